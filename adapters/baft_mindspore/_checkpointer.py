@@ -257,7 +257,8 @@ class Checkpointer(LoopCheckpointer):
         self._dataset = ref(dataset)
         batches = self.data.batches(dataset, epochs, prefetch)
         finished = not self._since_resume and self.data.is_past(dataset, epochs)
-        yield from self._epoch_checks.watch(batches, epochs, already_trained=finished)
+        batches = self._epoch_checks.watch(batches, epochs, already_trained=finished)
+        yield from self._watch_pass(batches, epochs, epoch_was_read=False)
 
     @property
     def epoch_started(self) -> bool:

@@ -55,6 +55,7 @@ from baft_torch._state.unwrap import OptimizerSet
 from baft_torch._state.watch import PLAIN_READS
 from baft_torch._state.weight_samples import WeightSampler
 from baft_torch._util.patching import MethodHooks
+from baft_torch._util.resume_step import ResumeStep
 from baftd.errors import Degraded, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
@@ -246,8 +247,11 @@ class Checkpointer(LoopCheckpointer):
         step = super().resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
+        self._extra.ddp.start(self._state.models, [*extra.values(), *nested.values()], self._warn_once)
         self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
         self._resume_step = self._data.resumed(step, position if step == initial_step else None)
+        if isinstance(self._resume_step, ResumeStep):  # the attached loader is at its last batch
+            self._session.run_reporter.empty_loop.has_ended = True
         if step and self._pipeline_schedule is not None:
             self._inference_hooks = isolate_shape_inference(
                 self._pipeline_schedule, self._state.models, self._generators
@@ -299,7 +303,8 @@ class Checkpointer(LoopCheckpointer):
             raise UsageError("batches() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
         batches = self._data.batches(loader, epochs, self.waits)
         finished = not self._since_resume and 0 < epochs <= self._data.cursor.epoch
-        return self._epoch_checks.watch(batches, epochs, already_trained=finished)
+        batches = self._epoch_checks.watch(batches, epochs, already_trained=finished)
+        return self._watch_pass(batches, epochs, epoch_was_read=self._epoch_checks.epoch_was_read)
 
     @contextmanager
     def window(self, kind: EventKind = EventKind.WAIT_RECV) -> Iterator[None]:
@@ -398,7 +403,7 @@ class Checkpointer(LoopCheckpointer):
         """Return what is saved besides the attached modules and optimizers."""
         holders = [self._data, self._extra, *self._custom.self_saving(), *self._optional_modules.values()]
         holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
-        holders += [*self._generators.values(), *self._extra.nested.values()]
+        holders += [*self._generators.values(), *self._extra.nested.values(), *self._extra.ddp.saved_objects()]
         holders += [*self._containers, *(table.collection for table in self._state.models.tables.values())]
         holders += [each.fused_optimizer for each in self._state.models.given if is_model_parallel(each)]
         for other in _RESUMED - {self}:  # further jobs of this process

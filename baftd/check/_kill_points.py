@@ -86,6 +86,6 @@ def describe_gaps(reference: Trace, kill_steps: Sequence[int]) -> Iterator[tuple
             options = f"--kill-after {ends[0] + 1} --steps {max(len(steps), ends[0] + 3)}"
             yield "later_epoch", f"A kill in a later epoch. To test it, pass {options}."
         if not any(steps[index - 1] in kill_steps for index in ends):
-            yield "epoch_end", f"A kill after the last step of an epoch. To test it, pass --kill-after {ends[0]}."
+            yield "epoch_end", f"Whether a resume from an epoch's last step is exact. Pass --kill-after {ends[0]}."
     if reference.reached_limit:
         yield "later_steps", f"Whatever first happens after step {steps[-1]}, such as an evaluation. See --steps."

@@ -9,6 +9,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
+from baftd.check._epoch_end import check_epoch_end
 from baftd.check._kill_points import choose_kills, find_epoch_ends
 from baftd.check.launcher import OUTPUT_VARIABLE, Launcher, Run
 from baftd.check.protocol import Plan
@@ -63,7 +64,7 @@ def run_check(
     plan = Plan(timeout=options.timeout, job=options.job)
     report(f"run 1: {options.steps} steps without interruption.")
     with open_launcher() as launcher:
-        reference = launcher.run(replace(plan, max_steps=options.steps), options.steps)
+        reference = launcher.run(replace(plan, max_steps=options.steps, epoch_loop="report"), options.steps)
     steps = reference.trace.steps
     require(reference, "run 1", _too_short(steps, options))
     if len(steps) < options.steps:
@@ -91,14 +92,15 @@ def run_check(
                 break
     if failure:
         show_output(restarted.output)
-    if failure or not needs_control_run(verdict):
+    elif needs_control_run(verdict):
+        report("the runs differ. One more without interruption shows whether the restart is the reason.")
+        with open_launcher() as launcher:
+            control = launcher.run(replace(plan, last_step=steps[-1]), len(steps))
+        require(control, f"run {len(restarts) + 3}", None)
+        verdict = judge(reference.trace, killed.trace, restarts, [control.trace], seed=options.seed)
+    if options.kill_after:
         return verdict
-
-    report("the runs differ. One more without interruption shows whether the restart is the reason.")
-    with open_launcher() as launcher:
-        control = launcher.run(replace(plan, last_step=steps[-1]), len(steps))
-    require(control, f"run {len(restarts) + 3}", None)
-    return judge(reference.trace, killed.trace, restarts, [control.trace], seed=options.seed)
+    return check_epoch_end(verdict, reference.trace, options.timeout, open_launcher, report, show_output)
 
 
 def _too_short(steps: list[int], options: Options) -> BaftError | None:

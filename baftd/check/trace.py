@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from baftd.check.protocol import Attached, Committed, Finished, LiveObject, Logged, Observed, Record, Resumed, State
+from baftd.check.protocol import (
+    Attached,
+    Committed,
+    EpochLoop,
+    Finished,
+    LiveObject,
+    Logged,
+    Observed,
+    Record,
+    Resumed,
+    State,
+)
 
 __all__ = ["Trace"]
 
@@ -23,6 +34,8 @@ class Trace:
     states: dict[int, dict[int, State]] = field(default_factory=dict)
     """By step and rank."""
     warnings: list[Logged] = field(default_factory=list)
+    epoch_loops: set[str] = field(default_factory=set)
+    """The jobs that call `batches()` once per epoch."""
     _objects: dict[tuple[str, int, int], dict[str, LiveObject]] = field(default_factory=dict)
     _resumed: dict[str, int] = field(default_factory=dict)
     _committed: set[int] = field(default_factory=set)
@@ -46,6 +59,8 @@ class Trace:
                 self._committed.add(record.step)
                 if record.is_last:
                     self._last_step = record.step
+            case EpochLoop():
+                self.epoch_loops.add(record.job)
             case Finished():
                 self._finished.add(record.rank)
             case Logged(event="not_checked"):

@@ -16,7 +16,7 @@ from baftd.check.trace import Trace
 from baftd.display import join_limited
 from baftd.telemetry._sentences import describe
 
-__all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs_control_run"]
+__all__ = ["Cause", "Verdict", "explain_empty_epoch", "format_names", "format_warning", "judge", "needs_control_run"]
 
 _UNFENCED_EVENT = "unfenced_update"
 """The check seals snapshots at once. This warning says that they would otherwise have been dropped."""
@@ -152,9 +152,10 @@ def judge(
     comparison = compare(reference, killed, restarts, controls)
     verdict = _with_comparison(verdict, comparison)
     causes = [Cause("restart_failed", failure)] if failure else _other_length(reference, restarts[-1])
+    causes += explain_empty_epoch(restarts[-1])
     unfenced = (each.fields["note"] for each in logged if each.event == _UNFENCED_EVENT)
     causes += [Cause(_UNFENCED_EVENT, note) for note in islice(unfenced, 1)]
-    warned = _warning_causes(logged, *Effect)
+    warned = [each for each in _warning_causes(logged, *Effect) if each not in causes]
     if (first := comparison.first) is not None:
         causes += _explain_difference(reference, first, warned, is_seeded=seed is not None)
         return replace(verdict, killed_after=max(step for step in kills if step < first.step), causes=causes)
@@ -173,6 +174,11 @@ def judge(
         return replace(verdict, result="nondeterministic", causes=list(dict.fromkeys(causes)))
     causes = causes or _lost_objects(find_lost_objects(reference, killed, restarts, controls))
     return replace(verdict, result="incomplete" if causes else "exact", causes=causes)
+
+
+def explain_empty_epoch(restarted: Trace) -> list[Cause]:
+    """Return the cause and the edit if a restart has failed after a loop that had no batch left."""
+    return _warning_causes((each for each in restarted.warnings if each.event == "empty_epoch"), Effect.DIFFERS)
 
 
 def _own_warnings(*runs: Trace) -> list[Logged]:

@@ -271,6 +271,7 @@ class ArrayCheckpointer:
             raise
         self.session.restored()
         self._step = self._resumed_step = max(resumed.step, initial_step)
+        self.session.run_reporter.empty_loop.resumed_step = self._step
         self._updates, self._changed = resumed.updates, False
         self._newest_step.counters.start(self.extra_restored or self._extra)  # a function may not be callable yet
         return self._step

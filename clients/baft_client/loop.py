@@ -300,7 +300,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
                     self._session.restored(ok=False, reason=str(error) or type(error).__name__)
                 raise
         self._session.restored(ok=True)
-        self._step = max(resumed.step, initial_step)
+        self._step = self._session.run_reporter.empty_loop.resumed_step = max(resumed.step, initial_step)
         self._hooks.resumed(resumed.updates)
         self._updates_at_boundary = self._hooks.updates
         if resumed.image is not None:
@@ -355,6 +355,15 @@ class LoopCheckpointer(LegacyHooks, ABC):
             sample: Returns some elements of such an array as a NumPy array, or None if it cannot be read.
         """
         self._live_objects = LiveObjects(ArrayObjects(shapes, array_type, sample), self._log, self._session._check)
+
+    def _watch_pass(self, batches: Iterator[Any], epochs: int, *, epoch_was_read: bool) -> Iterator[Any]:
+        """Yield the batches of one call of `batches()`, and note when they end. `baftd check` may withhold them."""
+        loop, check = self._session.run_reporter.empty_loop, self._session._check
+        loop.has_ended = False
+        is_first = epochs == 1 and (epoch_was_read or self._newest_step.counters.has_epoch)
+        if check is None or not check.probe.enter_epoch(is_first_of_loop=is_first):
+            yield from batches
+        loop.has_ended = True
 
     def _end_step(self, step: int) -> None:
         """Process the boundary of `step`, deferring errors to `_raise_pending`."""

@@ -455,6 +455,8 @@ class TrainingState:
             metadata["data_parallel"] = self.data_parallel
         if self.models.broadcast_buffers:
             metadata["broadcast_buffers"] = list(self.models.broadcast_buffers)
+        if own := [item.entry.name for item in self.items if item.spec.is_own_replica]:
+            metadata["own_replicas"] = "\n".join(own)
         blockers = {item.entry.name: item.spec.reshard_blocker for item in self.items if item.spec.reshard_blocker}
         if blockers:
             metadata["not_transferable"] = blockers

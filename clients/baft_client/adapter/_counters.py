@@ -25,6 +25,11 @@ class ScriptCounters:
         """Note values from before the first step. Any others are taken to start at 0."""
         self._initial.update(_integers(extra))
 
+    @property
+    def has_epoch(self) -> bool:
+        """Whether the script seems to count its epochs itself."""
+        return any(is_epoch_name(str(path[-1])) for path in self._initial)
+
     def observe(self, extra: object) -> None:
         """Note the values at a step boundary. Call it at most once per step."""
         before = self._per_step

@@ -45,6 +45,7 @@ def attempts(zygote: Zygote, *configs: dict[str, Any]) -> Run:
     [
         pytest.param({"loop": "prefetch"}, 7, id="prefetch"),
         pytest.param({"loop": "epoch-start"}, 7, id="epoch-start", marks=pytest.mark.full),
+        pytest.param({"loop": "epoch-start"}, 10, id="epoch-end", marks=pytest.mark.full),
         pytest.param({"loop": "batch-index"}, 3, id="batch-index", marks=pytest.mark.full),
         pytest.param({"loop": "fabric", "world": 2}, 7, id="fabric"),
         pytest.param({"loop": "fsdp1", "world": 2}, 7, id="fsdp1", marks=on_cpu),

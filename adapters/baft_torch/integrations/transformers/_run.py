@@ -362,6 +362,8 @@ class TrainingRun:
             self._data.begin_epoch(loop.epoch)
         stops = control.should_training_stop or control.should_epoch_stop
         self._skips_epoch = stops or loop.steps >= loop.steps_per_epoch
+        assert self.checkpointer is not None
+        self.checkpointer._session.run_reporter.empty_loop.has_ended = self._skips_epoch
 
     def _reopen(self, skip_batches: Method) -> Any:
         self._overridden_args.close()
