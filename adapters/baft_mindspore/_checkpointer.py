@@ -619,7 +619,7 @@ class Checkpointer(LoopCheckpointer):
         # In an auto-parallel graph too, only the optimizer keeps replicas equal.
         sharded = {entry.name for entry in saved.values() if entry.ranges is not None}
         interchangeable |= sharded & {one.name for one in self._parameters.named if not one.updated}
-        load_resharded(shards, list(selected.values()), self.rank, put, interchangeable=interchangeable)
+        load_resharded(shards, [*selected.values()], self.rank, put, interchangeable=interchangeable, world=self.world)
         self._report_unloaded(first, selected, ignored)
         aux_state, dropped = split_aux_state(aux_states, _PER_ITEM)
         aux_state["imported"] = first.get("imported", False)

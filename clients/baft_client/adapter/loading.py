@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -72,13 +73,15 @@ def load_resharded(
     put: Put = in_host_memory,
     *,
     interchangeable: Iterable[str] = (),
+    world: int | None = None,
 ) -> None:
     """Assemble each row-major source from the shards of all ranks. `put` transfers the bytes to each source.
 
-    The replicas of the `interchangeable` tensors may differ, like the moving averages of data-parallel ranks.
+    The replicas of the `interchangeable` tensors may differ, like the moving averages of data-parallel ranks. So
+    may all replicas if the checkpoint has this run's `world` size and the ranges of this rank.
 
     Raises:
-        LayoutError: The checkpoint does not cover the sources. The message lists all gaps, and nothing is written.
+        LayoutError: The checkpoint does not cover the sources, or other replicas differ. Nothing is written.
         VerificationFailed: A chunk does not match its digest.
     """
     wanted: list[ReadRequest] = []
@@ -92,7 +95,11 @@ def load_resharded(
             addresses.append(address)
             address += request.nbytes
     saved = shards.saved()
-    saved.select_replicas(interchangeable, rank)
+    own = set(map(_position, shards.entries(rank).values())) if shards.world == world else set()
+    ranged = [source.entry for source in sources if source.entry.ranges is not None]
+    unmoved = {entry.name for entry in ranged} if own.issuperset(map(_position, ranged)) else set()
+    wanted = [replace(each, from_rank=rank) if each.name in unmoved else each for each in wanted]
+    saved.select_replicas(set(interchangeable) - unmoved, rank)
     fills = plan_reads(saved, wanted, rank=rank)
     shards.prefetch(fills)
     for fill, address in zip(fills, addresses, strict=True):
