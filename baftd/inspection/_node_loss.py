@@ -9,8 +9,9 @@ from baftd.display import format_age, join_limited, pluralize
 
 if TYPE_CHECKING:
     from baftd.wire.messages import NodeLossStatus
+    from baftd.wire.messages.progress import Survival
 
-__all__ = ["node_loss_line"]
+__all__ = ["node_loss_line", "survival_line"]
 
 _LONG_CYCLE = 10.0
 """Seconds of replication and pause from which the cost of the moment says too little about the usual one."""
@@ -29,6 +30,26 @@ def node_loss_line(loss: NodeLossStatus, unreachable: Sequence[str] = ()) -> str
     if not loss.steps and loss.tier is None:
         return "losing one node now costs nothing: no step has completed yet"
     return f"losing one node now costs {_format_cost(loss)}{_format_cause(loss)}"
+
+
+def survival_line(survival: Survival) -> str:
+    """Format the losses that the replicated step survives, and why it does not survive that of a domain."""
+    fatal, cause = join_limited(survival.fatal_domains, 4), f"; {survival.problem}" if survival.problem else ""
+    if not survival.nodes:
+        return f"the replicated step does not survive losing domain {fatal}{cause}"
+    losses = ["any one node" if survival.nodes == 1 else f"any {survival.nodes} nodes"]
+    if survival.neighbors > survival.nodes and (survival.unlabeled or not survival.domains):
+        losses.append(f"any {survival.neighbors} neighbors by name")
+    if survival.domains:
+        losses.append(f"{'one of these domains' if fatal else 'any one domain'} ({join_limited(survival.domains, 4)})")
+    text = f"the replicated step survives losing {' or '.join(losses)}"
+    if fatal:
+        text += f", but not domain {fatal}"
+    if survival.unlabeled and (fatal or survival.domains):
+        text += f"; `domain` is not set on {join_limited(survival.unlabeled, 4)}"
+    elif len(survival.unlabeled) > survival.nodes + 1:
+        text += "; set `domain` to cover racks"
+    return text + cause
 
 
 def _format_after_failure(loss: NodeLossStatus, event: str) -> str:

@@ -72,6 +72,8 @@ class LeftoverPolicy:
     def __init__(self, state: NodeState, reporter: NodeReporter) -> None:
         self._state = state
         self._reporter = reporter
+        self.optional_in = 0
+        """The last epoch in which the node took more than its balanced share of replicas or parity."""
 
     def mark_redundant(self, ranks: Iterable[int]) -> None:
         """Record the ranks whose shards of the resume checkpoint the restore has verified, and keeps, elsewhere."""
@@ -181,6 +183,8 @@ class LeftoverPolicy:
         if checkpoint is None or history.is_abandoned(checkpoint):
             return Loss.NOTHING
         if history.epoch in (checkpoint.epoch, buffer.attempt_epoch):
+            if checkpoint == view.peer and purpose is Purpose.SNAPSHOT and self.optional_in == history.epoch:
+                return Loss.REDUNDANCY  # The state has grown. It must not fail for memory that was lent.
             if checkpoint == view.peer and purpose is not Purpose.REBALANCE:
                 return None
         elif checkpoint == view.committed:  # An earlier attempt placed it here, and all shards are in slots again.

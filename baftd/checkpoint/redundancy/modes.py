@@ -46,6 +46,7 @@ class ModeEstimate:
         problem: Why the mode is unusable, or an empty string.
         deduplicating: The nodes that save replicated ranges only once.
         slots: The number of slots per rank if memory is plentiful.
+        spread_memory: If replicas stay in their domain for lack of memory, the bytes per node with which they leave it.
     """
 
     mode: Redundancy
@@ -59,6 +60,7 @@ class ModeEstimate:
     problem: str
     deduplicating: frozenset[str]
     slots: SlotCounts
+    spread_memory: int = 0
 
     @property
     def survives_one_failure(self) -> bool:
@@ -156,24 +158,39 @@ def compare_modes(
         reduced = layout.unique_bytes + aux if len(ranks_on) == 1 else shards - all_copies + one_copy
         return policy.should_deduplicate(memory, shards, shards - all_copies, reduced)
 
+    def required_memory(node: str, need: NodeMemory, policy: MemoryPolicy) -> int:
+        """Return the bytes for a node's buffers and for the slots that it does not give up for them."""
+        shards = need.slots // need.slots_per_rank
+        unique = full_ranges.total_bytes(node) - full_ranges.replicated_bytes(node)[0] + ranks_on[node] * aux_capacity
+        is_paced = memory is not None and policy.is_paced(memory, shards, unique)
+        return need.received + need.parity + shards * (policy.slots.minimum if is_paced else policy.unpaced_slots)
+
     estimates = []
     for mode in MODES:
         counts = slot_counts(mode, nodes=len(ranks_on), durable=durable, configured=slots)
         policy = MemoryPolicy(counts, mode, len(ranks_on), copies, group)
         deduplicating = frozenset(node for node in ranks_on if deduplicates(node, policy))
         assignment, ranges = assign(deduplicating)
-        replica_plan = ReplicaPlan.of(mode, ranges, copies=copies, group=group, domains=domains)
+        refusing: set[str] = set()
+        spread_memory = 0
+        while True:  # A refusal moves replicas to balanced holders, which may then have to refuse others.
+            replica_plan = ReplicaPlan.of(mode, ranges, copies=copies, group=group, domains=domains, refusing=refusing)
+            need = memory_per_node(
+                assignment,
+                node_of_rank,
+                replica_plan,
+                durable=durable,
+                aux_capacity=aux_capacity,
+                slots=slots,
+                limit=memory,
+                device=device,
+            )
+            required = {node: required_memory(node, need[node], policy) for node in replica_plan.optional}
+            if not (short := {node for node in required if memory is not None and required[node] > memory}):
+                break
+            refusing |= short
+            spread_memory = spread_memory or max(required.values())
         tolerance = fault_tolerance(ranges.nodes, replica_plan, max_failures=max(max_failures, 1), durable=durable)
-        need = memory_per_node(
-            assignment,
-            node_of_rank,
-            replica_plan,
-            durable=durable,
-            aux_capacity=aux_capacity,
-            slots=slots,
-            limit=memory,
-            device=device,
-        )
         sent = _max_bytes_sent(ranges, replica_plan)
         estimates.append(
             ModeEstimate(
@@ -188,6 +205,7 @@ def compare_modes(
                 problem=_mode_problem(mode, tolerance, need, memory, sent, network_bytes),
                 deduplicating=deduplicating,
                 slots=slot_counts(mode, nodes=len(ranks_on), durable=durable, configured=slots, device=device),
+                spread_memory=spread_memory,
             )
         )
     return ModeComparison(next(estimate for estimate in estimates if estimate.mode == wanted), tuple(estimates))

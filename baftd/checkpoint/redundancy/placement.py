@@ -1,21 +1,26 @@
 """Choose the nodes that hold replicas of each node's shards.
 
-Nodes are ordered so that neighbors are in different failure domains, as far as the domain sizes allow. With k replicas,
-each k + 1 consecutive nodes form a group whose members hold each other's replicas. If the node count is not a multiple
-of k + 1, each node replicates to the next k nodes of a ring. These are the placements of Gemini (Wang et al., SOSP
-2023), whose groups minimize the number of node sets whose failure loses a checkpoint.
+Nodes form a ring, in the order of their names and with each failure domain kept together. A node's k holders are evenly
+spaced around the ring, so every node holds k replicas, and neighbors, which tend to share a rack, do not depend on each
+other. If k + 1 divides the node count, the holders form closed groups. As in Gemini (Wang et al., SOSP 2023), that
+minimizes the number of node sets whose failure loses a checkpoint.
 
-Nodes that already hold the same tensors are preferred, because only the difference has to be sent and stored.
+A node's *balanced* holders come from the ring of its *twins*, the nodes that share the most tensors with it, because
+only the difference has to be sent and stored. If that ring cannot cover the loss of a domain, a *distant* holder goes
+first. It may refuse for lack of memory, so the balanced holders remain the fallback.
 
-Parity groups are assigned round-robin, one domain after another, which spreads each domain over the most groups.
+Parity groups are assigned round-robin along the ring, which spreads each domain over the most groups.
+
+Releases up to 0.4.0 pair adjacent nodes. `legacy` selects their placement, since a mix of both would overload nodes.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+import re
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise, zip_longest
+from itertools import islice, pairwise, zip_longest
 
 from baftd.errors import UsageError
 
@@ -52,7 +57,25 @@ def interleave_domains(candidates: Iterable[PlacementCandidate]) -> tuple[str, .
     return tuple(node for row in zip_longest(*columns) for node in row if node is not None)
 
 
-def _holder_indices(index: int, count: int, copies: int) -> list[int]:
+def name_order(node: str) -> tuple[str, str]:
+    """Return a sort key that compares the numbers in node names by value, so that "n9" is next to "n10"."""
+    return re.sub("[0-9]+", lambda number: number[0].zfill(20), node), node
+
+
+def _ring_order(candidates: Iterable[PlacementCandidate]) -> tuple[str, ...]:
+    """Order nodes by name, except that the nodes of a domain follow its first one."""
+    domains: dict[str, list[str]] = defaultdict(list)
+    for candidate in sorted(candidates, key=lambda item: name_order(item.node)):
+        domains[candidate.domain or f"\0{candidate.node}"].append(candidate.node)
+    return tuple(node for nodes in domains.values() for node in nodes)
+
+
+def _spaced_indices(index: int, count: int, copies: int) -> list[int]:
+    size = min(copies + 1, count)
+    return [(index + step * count // size) % count for step in range(1, size)]
+
+
+def _adjacent_indices(index: int, count: int, copies: int) -> list[int]:
     size = copies + 1
     if count % size:
         return [(index + step) % count for step in range(1, min(size, count))]
@@ -61,13 +84,18 @@ def _holder_indices(index: int, count: int, copies: int) -> list[int]:
 
 
 class HolderRing:
-    """Nodes that are equally suitable as each other's replica holders, in the order of `interleave_domains`."""
+    """Nodes that are equally suitable as each other's replica holders."""
 
-    def __init__(self, members: Sequence[PlacementCandidate]) -> None:
-        self._order = interleave_domains(members)
+    def __init__(self, members: Sequence[PlacementCandidate], *, legacy: bool = False) -> None:
+        self._order = interleave_domains(members) if legacy else _ring_order(members)
+        self._indices = _adjacent_indices if legacy else _spaced_indices
+        self._exposed: dict[int, dict[str, str | None]] = {}
         self._index = {node: index for index, node in enumerate(self._order)}
         domain_of = {member.node: member.domain for member in members}
         self._domains = [domain_of[node] for node in self._order]
+        sizes = Counter(self._domains)
+        self._largest = max(sizes, key=sizes.__getitem__, default="")
+        self._minority = [node for node in self._order if domain_of[node] != self._largest]
         self._run_end = list(range(1, len(self._order) + 1))
         """For each index, the next one with another domain."""
         for index in reversed(range(len(self._order) - 1)):
@@ -78,34 +106,96 @@ class HolderRing:
         """Yield the other members, best first: by domain, then the balanced default, then ring order."""
         own, count = self._index[node], len(self._order)
         domain = self._domains[own] or None
-        chosen = dict.fromkeys(_holder_indices(own, count, copies))
+        chosen = dict.fromkeys(self._indices(own, count, copies))
+        first = next(iter(chosen), own)
         for in_domain in (False, True):
             yield from (self._order[index] for index in chosen if (self._domains[index] == domain) == in_domain)
-            for index, stop in ((own + 1, count), (0, own)):
+            for index, stop in ((first, count), (0, first)):
                 while index < stop:
                     if (self._domains[index] == domain) != in_domain:
                         index = self._run_end[index]
                         continue
-                    if index not in chosen:
+                    if index not in chosen and index != own:
                         yield self._order[index]
                     index += 1
 
+    def balanced(self, node: str, copies: int) -> list[str]:
+        """Return the holders with which every member holds equally many replicas."""
+        return [self._order[index] for index in self._indices(self._index[node], len(self._order), copies)]
+
+    def exposed(self, copies: int) -> dict[str, str | None]:
+        """Map the members whose balanced holders are all in their domain to a member outside it, if there is any.
+
+        Only a domain with more than half of the members has such nodes. The other members take them in turn.
+        """
+        if copies not in self._exposed:
+            largest, outside = self._largest, self._minority
+            nodes = [
+                node
+                for node in self._order
+                if largest and all(self._domain(one) == largest for one in (node, *self.balanced(node, copies)))
+            ]
+            self._exposed[copies] = {
+                node: outside[turn % len(outside)] if outside else None for turn, node in enumerate(nodes)
+            }
+        return self._exposed[copies]
+
+    def distant(self, node: str, twins: HolderRing, copies: int, overlap: int, *, whole: bool) -> str | None:
+        """Return the member that `node` should prefer to its balanced holders among `twins`, if there is any.
+
+        Args:
+            overlap: The share of its data that the twins hold, in 64ths.
+            whole: Replicas are stored in full, so a twin saves nothing.
+        """
+        exposed = twins.exposed(copies)
+        if len(twins._order) == len(self._order):
+            return exposed.get(node)
+        if not whole:
+            if not exposed:
+                return None
+            if twins._minority and (len(exposed) / len(twins._minority) + 1) * (64 - overlap) <= 64:
+                return exposed.get(node)  # Each twin outside the domain stores no more than one full replica.
+        holder = self.exposed(1).get(node) or self.balanced(node, 1)[0]
+        return holder if whole or not self._domain(node) or self._domain(holder) != self._domain(node) else None
+
+    def _domain(self, node: str) -> str:
+        return self._domains[self._index[node]]
+
+
+@dataclass(frozen=True)
+class HolderChoice:
+    """All other nodes, by their role for one node's replicas. `stand_ins` replace holders that fail, best first."""
+
+    distant: tuple[str, ...]
+    balanced: tuple[str, ...]
+    stand_ins: tuple[str, ...]
+
+
+def choose_holders(
+    own: PlacementCandidate,
+    others: Iterable[PlacementCandidate],
+    copies: int,
+    *,
+    whole: bool = False,
+    legacy: bool = False,
+) -> HolderChoice:
+    """Choose `copies` balanced holders for `own`, and at most one distant holder to go before them."""
+    candidates = {candidate.node: candidate for candidate in others if candidate.node != own.node}
+    overlap = max((candidate.overlap for candidate in candidates.values()), default=0)
+    twins = HolderRing([own, *(one for one in candidates.values() if one.overlap == overlap)], legacy=legacy)
+    everyone = HolderRing([own, *candidates.values()])
+    by_overlap = sorted(everyone.holders(own.node, 1), key=lambda node: -candidates[node].overlap)
+    first = islice(twins.holders(own.node, copies), copies) if legacy else twins.balanced(own.node, copies)
+    ranked = tuple(dict.fromkeys([*first, *by_overlap]))
+    distant = None if legacy else everyone.distant(own.node, twins, copies, overlap, whole=whole)
+    stand_ins = tuple(node for node in ranked[copies:] if node != distant)
+    return HolderChoice((distant,) if distant and distant not in ranked[:copies] else (), ranked[:copies], stand_ins)
+
 
 def rank_holders(own: PlacementCandidate, others: Iterable[PlacementCandidate], copies: int) -> tuple[str, ...]:
-    """Rank all other nodes as holders of the replicas of `own`, best first. The first `copies` should be used.
-
-    Nodes with more overlap come first. Ties prefer another domain, then the balanced default, then ring
-    order.
-    """
-    candidates = {candidate.node: candidate for candidate in others if candidate.node != own.node}
-    max_overlap = max((candidate.overlap for candidate in candidates.values()), default=0)
-    best = [candidate for candidate in candidates.values() if candidate.overlap == max_overlap]
-    ring = HolderRing([own, *best]).holders(own.node, copies)
-    rest = sorted(
-        (candidate for candidate in candidates.values() if candidate.overlap < max_overlap),
-        key=lambda candidate: (-candidate.overlap, candidate.node),
-    )
-    return (*ring, *(candidate.node for candidate in rest))
+    """Rank all other nodes as holders of the replicas of `own`, best first. The first `copies` should be used."""
+    choice = choose_holders(own, others, copies)
+    return (*choice.distant, *choice.balanced, *choice.stand_ins)
 
 
 def parity_groups(nodes: Sequence[str], group: int) -> tuple[tuple[str, ...], ...]:
@@ -123,11 +213,19 @@ def parity_groups(nodes: Sequence[str], group: int) -> tuple[tuple[str, ...], ..
     return tuple(tuple(nodes[start:stop]) for start, stop in pairwise(bounds))
 
 
-def assign_parity_groups(candidates: Iterable[PlacementCandidate], size: int) -> tuple[tuple[str, ...], ...]:
+def assign_parity_groups(
+    candidates: Iterable[PlacementCandidate], size: int, *, shrink: bool = False, legacy: bool = False
+) -> tuple[tuple[str, ...], ...]:
     """Assign nodes to groups sized as in `parity_groups`, with as few nodes of one domain in each group as possible.
 
-    The result, including the order within each group, depends only on the set of candidates.
+    With `shrink`, the groups are small enough that none has two nodes of one domain. That is impossible for a domain
+    with more than half of the nodes. The result, including the order within each group, depends only on the set of
+    candidates.
     """
-    order = [candidate.node for candidate in sorted(candidates, key=lambda item: (item.domain, item.node))]
+    members = sorted(candidates, key=lambda item: (item.domain, item.node))
+    order = tuple(member.node for member in members) if legacy else _ring_order(members)
     count = len(parity_groups(order, size))
-    return tuple(tuple(order[first::count]) for first in range(count))
+    if shrink:
+        sizes = Counter(member.domain for member in members if member.domain).values()
+        count = max([count, *(nodes for nodes in sizes if 2 * nodes <= len(order))])
+    return tuple(order[first::count] for first in range(count))

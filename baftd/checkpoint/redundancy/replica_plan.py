@@ -121,11 +121,13 @@ class ReplicaPlan:
     Attributes:
         peers: For each node, its replica holders and the tensor bytes that each receives and stores.
         groups: The parity groups.
+        optional: The nodes that store more than their balanced share, to cover the loss of a domain.
     """
 
     mode: Redundancy
     peers: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     groups: tuple[tuple[str, ...], ...] = ()
+    optional: frozenset[str] = frozenset()
 
     @staticmethod
     def of(
@@ -135,17 +137,21 @@ class ReplicaPlan:
         copies: int = 1,
         group: int = 4,
         domains: Mapping[str, str] | None = None,
+        refusing: Collection[str] = (),
     ) -> ReplicaPlan:
-        """Predict the placement that the daemons will agree on. `domains` gives each node's failure domain."""
+        """Predict the placement that the daemons will agree on.
+
+        Args:
+            domains: Each node's failure domain.
+            refusing: The nodes that lack the memory for more than their balanced share.
+        """
         nodes = ranges.nodes
         domain_of = domains or {}
         if mode == "parity":
-            return ReplicaPlan(
-                mode,
-                groups=assign_parity_groups(
-                    (PlacementCandidate(node, domain_of.get(node, "")) for node in nodes), group
-                ),
-            )
+            seats = [PlacementCandidate(node, domain_of.get(node, "")) for node in nodes]
+            groups = assign_parity_groups(seats, group, shrink=not refusing)
+            has_shrunk = groups != assign_parity_groups(seats, group)
+            return ReplicaPlan(mode, groups=groups, optional=frozenset(nodes if has_shrunk else ()))
         if mode == "none" or len(nodes) < 2:
             return ReplicaPlan(mode)
 
@@ -155,18 +161,26 @@ class ReplicaPlan:
             return HolderRing([PlacementCandidate(member, domain_of.get(member, "")) for member in members])
 
         peers: dict[str, dict[str, int]] = {}
-        for position, node in enumerate(nodes):
-            # The first `copies` nodes of `rank_holders`.
-            masks = [mask for overlap, mask in ranges.nodes_by_overlap(node) if overlap or mode != "replicas"]
-            chosen = list(islice(ring(masks[0] | 1 << position).holders(node, copies), copies)) if masks else []
-            for mask in masks[1:]:
-                if len(chosen) < copies:
-                    chosen += [nodes[other] for other in _positions_of(mask, copies - len(chosen))]
+        optional: set[str] = set()
+        position_of = {node: position for position, node in enumerate(nodes)}
+        for node, position in position_of.items():
+            # The same as `choose_holders`, but with rings that the nodes share.
+            masks = {overlap: mask for overlap, mask in ranges.nodes_by_overlap(node) if overlap or mode != "replicas"}
+            overlap = max(masks, default=0)
+            everyone, twins = ring(sum(masks.values()) | 1 << position), ring(masks.pop(overlap, 0) | 1 << position)
+            chosen = twins.balanced(node, copies)
+            for mask in masks.values():
+                others = (other for other in everyone.holders(node, 1) if mask >> position_of[other] & 1)
+                chosen += islice(others, min(copies - len(chosen), mask.bit_count()))
+            distant = everyone.distant(node, twins, copies, overlap, whole=mode == "peer")
+            if distant and distant not in chosen and distant not in refusing:
+                chosen = [distant, *chosen[:-1]]
+                optional.add(distant)
             peers[node] = {
                 holder: ranges.total_bytes(node) if mode == "peer" else ranges.missing_bytes(node, holder)
                 for holder in chosen
             }
-        return ReplicaPlan(mode, peers=peers)
+        return ReplicaPlan(mode, peers=peers, optional=frozenset(optional))
 
     def group_of(self, node: str) -> tuple[str, ...]:
         """Return the node's parity group, or only the node itself if it has none."""
@@ -184,8 +198,8 @@ def _mask_of(positions: Sequence[int]) -> int:
     return int.from_bytes(np.packbits(bits, bitorder="little").tobytes(), "little")
 
 
-def _positions_of(mask: int, limit: int | None = None) -> list[int]:
-    """Return the positions of the first `limit` bits that are set."""
+def _positions_of(mask: int) -> list[int]:
+    """Return the positions of the bits that are set."""
     data = np.frombuffer(mask.to_bytes(-(-mask.bit_length() // 8), "little"), np.uint8)
-    positions: list[int] = np.flatnonzero(np.unpackbits(data, bitorder="little").view(np.bool_))[:limit].tolist()
+    positions: list[int] = np.flatnonzero(np.unpackbits(data, bitorder="little").view(np.bool_)).tolist()
     return positions

@@ -200,6 +200,9 @@ def _memory_lines(plan: CapacityPlan) -> list[str]:
     if offer.assignment.mode == "node":
         count, nodes = len(offer.deduplicating), len(offer.memory)
         lines.append(f"  {count} of {nodes} nodes save the tensors that several of their ranks hold only once")
+    if offer.spread_memory and plan.domains and broken_domains(plan):
+        needed = format_bytes(offer.spread_memory, rounding="up")
+        lines.append(f"  covering the loss of a failure domain does not fit: it needs {needed} per node")
     fewest = min(usage.slots_per_rank for usage in offer.memory.values() if usage.slots)
     if fewest < offer.slots.peak and plan.memory_error() is None:
         holder = "a durable write" if len(offer.memory) == 1 else "a replication or a durable write"

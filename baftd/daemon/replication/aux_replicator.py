@@ -1,7 +1,8 @@
 """Frequent replication of this node's auxiliary state, in addition to full replicas or parity.
 
 When other nodes hold the same tensors, as in data parallelism, a lost node takes only its ranks' own state with it: the
-RNG state and the data position. That state is small, so it need not wait for the full replication.
+RNG state and the data position. That state is small, so it need not wait for the full replication. With
+`redundancy = "auto"`, this runs only while the full replicas bypass such a node to leave the failure domain.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ class AuxStateReplicator(Replicator):
         super().__init__(context, job)
         self._token: FencingToken | None = None
         """Fencing token of the attempt that last started a replication."""
-        job.apply(job.machine.set_aux_interval(1))
+        if context.settings.redundancy != "auto":
+            job.apply(job.machine.set_aux_interval(1))
 
     def start(self, order: StartReplication) -> None:
         """Start replicating, unless a replication for the same attempt is in progress."""
@@ -50,6 +52,10 @@ class AuxStateReplicator(Replicator):
 
     async def _replicate_aux(self, command: StartReplication) -> None:
         job = self._job
+        if self._context.settings.redundancy == "auto" and not job.replicas.placement.bypasses_twin:
+            job.has_aux_replicas = False
+            self._set_stride(command, 0)
+            return
         try:
             self.holders, self.problem = await self._place_replicas(command)
         except (BaftError, OSError) as error:

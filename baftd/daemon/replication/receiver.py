@@ -11,9 +11,11 @@ from functools import partial
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.records import replicated_from_record
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication._capacity import admit, measure_capacity
 from baftd.daemon.replication.patches import PatchFetcher
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.throttle import TransferThrottle
@@ -21,7 +23,7 @@ from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.slots.fetch import ShardTransfer, run_transfers, run_until_stopped
 from baftd.daemon.slots.replica_reuse import ReusableChunks
 from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ChunkLocation
-from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain
+from baftd.errors import BaftError, Degraded, Fenced, NoRoom, ProtocolError, TryAgain
 from baftd.memory.copy_files import ChunkKey, StoredReplica, consecutive_runs, list_chunks
 from baftd.peers.file_range import FileRange
 from baftd.wire.messages.nodes import (
@@ -72,7 +74,18 @@ class ReplicaReceiver:
             if head is not None
             else 0
         )
-        return ReplicaProbeReply(takes_part=True, alike=shared, stopping=self._context.is_draining)
+        return ReplicaProbeReply(takes_part=True, alike=shared, stopping=self._context.is_draining, spreads=True)
+
+    async def probe(self, job: LocalJob, message: ReplicaProbeRequest) -> ReplicaProbeReply:
+        """Describe this node's participation and, if the sender asks for it, its capacity."""
+        reply = self.describe_participation(job, message)
+        head, placement = job.machine.history.head, job.replicas.placement
+        if message.measure and reply.takes_part and head is not None:
+            checkpoint = head.checkpoint_at(message.step)
+            if placement.measured is None or placement.measured[0] != checkpoint:
+                placement.measured = checkpoint, start_optional_task(measure_capacity(job, checkpoint))
+            reply.shard_bytes, reply.capacity = await asyncio.shield(placement.measured[1])
+        return reply
 
     async def receive(self, job: LocalJob, message: ReplicateRequest) -> ReplicateReply:
         """Fetch the requested shards and report the progress. Errors go to the requesting node."""
@@ -119,6 +132,8 @@ class ReplicaReceiver:
     async def _fetch_all(
         self, job: LocalJob, message: ReplicateRequest, shards: list[ShardMetadata], work: _ReceiveTask
     ) -> None:
+        if not message.light:
+            await admit(job, message, work.checkpoint)
         own = [] if message.whole else job.replicas.local_shards(work.checkpoint)
         own = [one for one in own if not job.machine.leftovers.is_duplicate(one.shard)]  # Those may be evicted.
         try:
@@ -131,9 +146,15 @@ class ReplicaReceiver:
                 fetch = partial(self._fetch, job, message, shard, known, work)
                 held = [] if message.light else [one.shard for one in job.replicas if one.buffer not in AUX_BUFFERS]
                 purpose = job.machine.leftovers.replica_purpose(held, self._context.settings.copies * len(shards))
-                await allocate(self._context, job, fetch, purpose)
+                await allocate(self._context, job, fetch, Purpose.REPLICA if message.priority else purpose)
 
-        await run_transfers(self._context, [partial(store, shard) for shard in shards])
+        try:
+            await run_transfers(self._context, [partial(store, shard) for shard in shards])
+        except NoRoom:
+            # Until its first commit, an attempt shares the memory with the leftovers of the previous one.
+            if message.expected_bytes and work.checkpoint.epoch == message.token.epoch:
+                job.replicas.placement.budget.on_allocation_failed(self._context.clock())
+            raise
 
     async def _fetch(
         self,

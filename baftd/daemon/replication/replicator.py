@@ -13,13 +13,14 @@ from msgspec.structs import replace as replace_fields
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
+from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority
+from baftd.checkpoint.redundancy.placement import PlacementCandidate, choose_holders
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
-from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable
+from baftd.errors import BaftError, Degraded, NoRoom, ProtocolError, Unreachable
 from baftd.wire.messages.nodes import (
     EncodeParityRequest,
     RebuildOffer,
@@ -29,6 +30,7 @@ from baftd.wire.messages.nodes import (
     ReplicateReply,
     ReplicateRequest,
 )
+from baftd.wire.messages.progress import PlacementReport
 
 __all__ = ["Replicator", "poll_until_done", "replication_request"]
 
@@ -42,6 +44,8 @@ MIN_BACKOFF, MAX_BACKOFF = 1.0, 600.0
 """Bounds in seconds of the backoff after a failed replication of auxiliary state."""
 MEMBERSHIP_TTL = 10.0
 """Seconds for which the list of participating nodes is cached. Also the backoff after two consecutive failures."""
+MAX_SUBSTITUTES = 2
+"""Further nodes in other domains that are asked before the replicas stay in this node's domain."""
 
 
 class Replicator:
@@ -63,6 +67,15 @@ class Replicator:
         """Bytes that the holders have stored so far for the current step, whether transferred or reused."""
         self._backoff = 0.0
         """The current backoff, in seconds."""
+        self._peers: dict[str, PlacementCandidate] = {}
+        """All nodes that have taken part in the attempt. One that is absent for a while must not shift the others."""
+        self._replies: dict[str, ReplicaProbeReply] = {}
+        """Their last replies."""
+        self._peers_token: FencingToken | None = None
+        self._retry_at = 0.0
+        """When to try again to leave this node's domain."""
+        self._refusal: BaftError | None = None
+        """Why that failed last."""
 
     def start(self, order: StartReplication) -> None:
         """Cancel the running replication and start the one that `command` asks for."""
@@ -96,6 +109,8 @@ class Replicator:
                 raise
             return
         self._backoff, self._placed = 0.0, checkpoint
+        if command.token == job.token:
+            self._record_placement(checkpoint, command)
         if problem != self.problem:
             job.log.info("copies", step=checkpoint.step, on=self.holders, missing=problem or None)
             self.problem = problem
@@ -103,6 +118,49 @@ class Replicator:
         location |= job.planner.replication_schedule()
         for shard in shards:
             job.apply(job.machine.copied(shard.rank, checkpoint, location))
+
+    def _record_placement(self, checkpoint: CheckpointId, command: StartReplication) -> None:
+        """Publish the holders, warn if they do not cover this node's domain, and keep a bypassed twin up to date."""
+        job, settings, placement = self._job, self._context.settings, self._job.replicas.placement
+        is_parity, problem = settings.redundancy == "parity", ""
+        is_covered = (all if is_parity else any)(map(self._is_outside, self.holders))
+        if not is_covered and settings.redundancy != "none" and any(map(self._is_outside, self._peers)):
+            problem = self._explain_exposure()[:3000]
+        report = PlacementReport(domain=settings.domain, holders=list(self.holders), parity=is_parity, problem=problem)
+        last = command.last_replicated.checkpoint if command.last_replicated is not None else None
+        placement.reports = {key: one for key, one in placement.reports.items() if key == last} | {checkpoint: report}
+        if checkpoint.epoch == command.token.epoch:
+            if problem and not placement.problem:
+                job.log.warning("domain_not_covered", domain=settings.domain, why=problem)
+                placement.warning = f"losing domain {settings.domain} would lose the checkpoints in memory: {problem}"
+            placement.problem = problem
+        twins = {node for node, peer in self._peers.items() if peer.overlap == 64 and not self._is_outside(node)}
+        bypassed = placement.bypasses_twin
+        sends_tensors = any(self._peers[node].overlap < 64 for node in self.holders)
+        placement.bypasses_twin = settings.redundancy == "auto" and bool(twins) and sends_tensors
+        if placement.bypasses_twin and not bypassed:
+            job.apply(job.machine.set_aux_interval(1))
+
+    def _explain_exposure(self) -> str:
+        """Return why the holders do not cover the loss of this node's domain, and the next step."""
+        if self._is_legacy:
+            return "some daemons run baftd 0.4.0 or older. Upgrade them."
+        if isinstance(self._refusal, NoRoom):
+            return f"{self._refusal.message} Free memory there or raise `memory_limit`."
+        if self._refusal is not None:
+            return f"{self._refusal.message} Run `baftd doctor`."
+        return {
+            "replicas": 'no node of another domain holds the same tensors. Set redundancy = "auto".',
+            "parity": 'parity cannot cover a domain with more than half of the nodes. Set redundancy = "auto".',
+        }.get(self._context.settings.redundancy, "no node of another domain responds. Run `baftd doctor`.")
+
+    def _is_outside(self, node: str) -> bool:
+        """Return whether `node` is in another domain. A node without a label is a domain of its own."""
+        return not self._peers[node].domain or self._peers[node].domain != self._context.settings.domain
+
+    @property
+    def _is_legacy(self) -> bool:
+        return not all(reply.spreads for reply in self._replies.values())
 
     def _retry_delay(self) -> float:
         """Return the seconds to wait after a failure. After the first failure, the next step is tried immediately."""
@@ -123,25 +181,60 @@ class Replicator:
 
         Return the nodes that succeeded and, if they are too few, the reason. Raises `Degraded` if none succeeded.
         """
-        wanted = self._context.settings.copies
+        context, wanted = self._context, self._context.settings.copies
         participants, unresponsive = await self._find_participants(command)
-        own = PlacementCandidate(self._context.node, self._context.settings.domain)
-        nodes = rank_holders(own, participants, wanted)
-        nodes = (*(node for node in self.holders if node in nodes), *(n for n in nodes if n not in self.holders))
+        present = {one.node for one in participants}
+        own = PlacementCandidate(context.node, context.settings.domain)
+        ring = filter(self._qualifies, self._peers.values())
+        whole = context.settings.redundancy == "peer" and not command.aux_only
+        choice = choose_holders(own, ring, wanted, whole=whole, legacy=self._is_legacy)
+        ranked = [node for node in (*choice.distant, *choice.balanced, *choice.stand_ins) if node in present]
+        outside = set(filter(self._is_outside, ranked if own.domain and not self._is_legacy else ()))
+        substitutes = [node for node in choice.stand_ins if node in outside][:MAX_SUBSTITUTES]
+        nodes = list(dict.fromkeys([*(node for node in self.holders if node in present), *ranked]))
+        # One replica outside the domain is enough, so these are tried one at a time.
+        planned = {*self.holders, *choice.distant, *choice.balanced, *substitutes}
+        exits = [node for node in nodes if node in planned and node in outside]
+        if exits and not any(map(self._is_outside, self.holders)):
+            if self.holders and context.clock() < self._retry_at:
+                exits = []
+            else:
+                self._refusal = None
+        is_resume = command.shards[0].token != command.token
+        nbytes = sum(shard.image_length for shard in command.shards)
+
+        async def send(node: str) -> None:
+            expected = 0 if command.aux_only else nbytes if whole else nbytes * (64 - self._peers[node].overlap) // 64
+            priority = Priority.BALANCED
+            if node in choice.distant:
+                priority = Priority.DISTANT
+            elif node in exits and node in substitutes:
+                priority = Priority.SUBSTITUTE
+            elif node not in choice.balanced or (self._refusal and (is_resume or type(self._refusal) is not NoRoom)):
+                expected = 0  # A passing failure must not displace other nodes' replicas.
+            await self._replicate_to(node, command, expected, priority)
+
         succeeded: list[str] = []
         problems: list[str] = []
         while nodes and len(succeeded) < wanted:
-            batch, nodes = nodes[: wanted - len(succeeded)], nodes[wanted - len(succeeded) :]
-            answers = await asyncio.gather(
-                *(self._replicate_to(node, command) for node in batch), return_exceptions=True
-            )
+            first = [] if any(map(self._is_outside, succeeded)) else exits[:1]
+            batch = list(dict.fromkeys([*first, *nodes]))[: wanted - len(succeeded)]
+            answers = await asyncio.gather(*map(send, batch), return_exceptions=True)
             for node, answer in zip(batch, answers, strict=True):
+                nodes.remove(node)
                 if answer is None:
                     succeeded.append(node)
                 elif isinstance(answer, BaftError):
                     problems.append(f"{node}: {answer.message}")
+                    if node in exits:
+                        kind = NoRoom if isinstance(answer, NoRoom) else Degraded
+                        self._refusal = self._refusal or kind(f"{node} cannot store the replicas: {answer.message}")
+                        self._retry_at = 0.0 if is_resume else context.clock() + RETRY_SECONDS
+                        if node in substitutes and kind is NoRoom:
+                            nodes.append(node)  # It may still stand in if no other node can.
                 else:
                     raise answer
+            exits = [node for node in exits if node not in batch]
         problems += [f"{node} is not responding" for node in unresponsive]
         reason = "; ".join(problems[:4]) or "no other node takes part in the job"
         if not succeeded:
@@ -149,10 +242,11 @@ class Replicator:
             raise Degraded(f"node {self._context.node} has no replicas of its shards on other nodes: {reason}")
         return tuple(succeeded), f"{len(succeeded)} of {wanted} replicas: {reason}" if len(succeeded) < wanted else ""
 
-    async def _replicate_to(self, node: str, command: StartReplication) -> None:
+    async def _replicate_to(self, node: str, command: StartReplication, expected: int, priority: Priority) -> None:
         """Replicate to one node. Raises as `poll_until_done`."""
         context = self._context
         message = replication_request(context, context.node, self._job.name, command)
+        message.expected_bytes, message.priority = expected, priority.value
         started_ns = time.monotonic_ns()
         reply = await poll_until_done(context, node, message)
         self._bytes_sent += reply.fetched + reply.reused
@@ -164,6 +258,9 @@ class Replicator:
     def _min_shared_chunks(self, chunks: int) -> int:
         """Return how many of `chunks` sampled chunks a node must already hold to qualify as a replica holder."""
         return {"replicas": min(1, chunks), "none": chunks}.get(self._context.settings.redundancy, 0)
+
+    def _qualifies(self, peer: PlacementCandidate) -> bool:
+        return peer.overlap >= self._min_shared_chunks(64)
 
     async def _find_participants(self, command: StartReplication) -> tuple[list[PlacementCandidate], list[str]]:
         """Return the attempt's other nodes, with how much of the shards each holds, and the unresponsive live nodes.
@@ -183,6 +280,7 @@ class Replicator:
             token=wire_token(token),
             step=shards[0].step,
             chunks=await self._context.workers.urgent(replicas.sample, replicas.local_shards(shards[0].checkpoint)),
+            measure=self._context.settings.redundancy == "parity" and any(lease.info.domain for lease in leases),
         )
         domains = {lease.info.name: lease.info.domain for lease in leases if lease.info.name != self._context.node}
         slow = [node for node in domains if node in previously_unresponsive]
@@ -193,8 +291,15 @@ class Replicator:
         )
         replies = answers[0].replies | answers[1].replies
         shared = {node: replies[node].alike for node in domains if node in replies and replies[node].takes_part}
-        needed = self._min_shared_chunks(len(message.chunks))
-        participants = [PlacementCandidate(node, domains[node], n) for node, n in shared.items() if n >= needed]
+        if self._peers_token != token:
+            self._peers_token, self._peers, self._replies, self._refusal, self.holders = token, {}, {}, None, ()
+        before = self._is_legacy, {node: peer.domain for node, peer in self._peers.items()}
+        for node, alike in shared.items():
+            overlap = min(64, 64 * alike // len(message.chunks)) if message.chunks else 64
+            self._peers[node], self._replies[node] = PlacementCandidate(node, domains[node], overlap), replies[node]
+        if before != (self._is_legacy, {node: peer.domain for node, peer in self._peers.items()}):
+            self.holders = ()  # A node has appeared, was labeled or was upgraded, which changes the ring for all.
+        participants = [self._peers[node] for node in shared if self._qualifies(self._peers[node])]
         if shared and not participants:
             raise Degraded(f"node {self._context.node} has no replicas: no other node holds the same tensors.")
         unresponsive = [node for node in domains if node not in replies]

@@ -12,9 +12,10 @@ from typing import Protocol
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
+from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ReplicaStore
 from baftd.memory.arena import JobArena
 
 __all__ = ["slot_margin"]
@@ -28,6 +29,7 @@ class _Job(Protocol):
     clients: ClientTable
     machine: NodeStateMachine
     arena: JobArena
+    replicas: ReplicaStore
 
     @property
     def layouts(self) -> Mapping[int, Record]: ...
@@ -47,6 +49,8 @@ def slot_margin(job: _Job, rank: int, slot_bytes: int) -> int:
     local = {client.rank for client in job.clients.of_job(job.name) if client.alive and client.token == job.token}
     margin = slot_bytes * len([other for other in local if plans.get(other) != plans.get(rank)])
     expected = max((int(job.layouts[other].get("replica_bytes", 0)) for other in plans), default=0)
+    view = job.machine.last_view
+    expected = max(expected, NUM_BUFFERS * job.replicas.placement.budget.granted(view.peer if view else None))
     if expected and len(backed) >= job.context.required_slots:
         # Add room for each rank's two auxiliary-state replicas and the journal, which `stored` includes.
         expected += len(local) * min(3 * MAX_AUX_BYTES, slot_bytes // 4)

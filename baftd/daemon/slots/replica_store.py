@@ -18,6 +18,7 @@ from baftd.checkpoint.node.leftovers import Buffer
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS, NUM_BUFFERS, are_obsolete, choose_buffer
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
+from baftd.daemon.slots._placement import Placement
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import Degraded
 from baftd.memory.arena import JobArena
@@ -75,6 +76,14 @@ class ReplicaStore:
         """Rank -> the epoch of the last attempt that asked this node to hold its replica."""
         self._digest_cache: tuple[frozenset[bytes], frozenset[bytes]] = (frozenset(), frozenset())
         """The root digests of the shards last examined, and the digests of all their chunks."""
+        self._placement = Placement(None)
+
+    @property
+    def placement(self) -> Placement:
+        """Return the placement of the current attempt."""
+        if self._placement.token != self._machine.token:
+            self._placement = Placement(self._machine.token)
+        return self._placement
 
     def __iter__(self) -> Iterator[StoredReplica]:
         """Iterate over the complete replicas, those whose local slots still exist."""

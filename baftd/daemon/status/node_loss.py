@@ -18,6 +18,7 @@ from baftd.errors import BaftError
 from baftd.settings.addresses import parse_address
 from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
 from baftd.wire.messages.operator import IncompleteStatus, NodeLossStatus
+from baftd.wire.messages.progress import PlacementReport
 
 __all__ = [
     "available_memory",
@@ -117,6 +118,14 @@ def node_loss_status(context: DaemonContext, job: LocalJob, nodes: Sequence[Node
         replication_seconds=job.planner.governor.replication.round_seconds(),
         replication_period=job.planner.governor.replication.period(),
     )
+
+
+def placement_report(job: LocalJob) -> PlacementReport | None:
+    """Return where this node's shards of the replicated step are, or None if this daemon did not send them."""
+    view = job.view
+    if view is None or view.peer is None or not view.is_replicated_by_current_attempt:
+        return None
+    return job.replicas.placement.reports.get(view.peer)
 
 
 def _current_step(job: LocalJob, view: JobView, local: Sequence[Client]) -> int:

@@ -87,7 +87,7 @@ groups:
 
       - alert: BaftdJobUnprotected
         expr: |
-          max by (training_job, kind) (baftd_job_problem{kind=~"no_commit|memory|replication|diverged"}) == 1
+          max by (training_job, kind) (baftd_job_problem{kind=~"no_commit|memory|replication|domain|diverged"}) == 1
           and on (training_job) baftd_job_state{state="training"} == 1
           unless on (training_job) baftd_job_state{state="paused"} == 1
         for: 5m

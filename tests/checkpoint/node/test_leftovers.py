@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from baftd.checkpoint.model.ids import ReplicatedCheckpoint
 from baftd.checkpoint.node.leftovers import Buffer, Loss, Purpose
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
 from tests.checkpoint.node_machine import NodeMachine
@@ -27,6 +30,20 @@ def test_a_rank_that_is_gone_keeps_only_the_newest_commit(purpose: Purpose) -> N
     assert bool(select(machine, 1, purpose, [0])) == (purpose is Purpose.RESTORE)
     machine.do("evict", [(0, buffer.number) for buffer in select(machine, 3, purpose, [])])
     assert sorted(machine.headers) == committed
+
+
+def test_replicas_beyond_the_balanced_share_yield_to_required_slots() -> None:
+    machine = NodeMachine()
+    machine.begin_job(4)
+    machine.steps_everywhere(2)
+    leftovers, view = machine.core.leftovers, machine.core.last_view
+    replicated = ReplicatedCheckpoint(view.committed, view.token.epoch)
+    machine.core.apply_view(replace(view, version=view.version + 1, replicated=replicated))
+    replica = Buffer("replica", 1, 0, 1, view.committed)
+    assert not leftovers.select([replica], 1, Purpose.SNAPSHOT, [0])
+    leftovers.optional_in = view.token.epoch
+    assert leftovers.select([replica], 1, Purpose.SNAPSHOT, [0]) == {replica: Loss.REDUNDANCY}
+    assert not leftovers.select([replica], 1, Purpose.REPLICA, [0])
 
 
 def test_optional_slots_leave_space_for_the_parity_of_the_smallest_group() -> None:

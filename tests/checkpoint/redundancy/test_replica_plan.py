@@ -81,7 +81,7 @@ def test_copies_go_where_little_must_be_sent() -> None:
         "n0": {"n1": 64}, "n1": {"n2": 64}, "n2": {"n0": 64}, "n3": {"n4": 64}, "n4": {"n5": 64}, "n5": {"n3": 64},
     }  # fmt: skip
     assert ReplicaPlan.of("replicas", ranges).peers == auto.peers
-    assert ReplicaPlan.of("peer", ranges).peers["n0"] == {"n1": 464}
+    assert ReplicaPlan.of("peer", ranges).peers["n0"] == {"n3": 464}  # a twin would save nothing
     assert ReplicaPlan.of("auto", ranges, copies=3).peers["n0"] == {"n1": 64, "n2": 64, "n3": 464}
     assert set(ReplicaPlan.of("replicas", ranges, copies=3).peers["n0"]) == {"n1", "n2"}
     assert not ReplicaPlan.of("none", ranges).peers
@@ -92,4 +92,6 @@ def test_copies_leave_the_failure_domain() -> None:
     found = ReplicaPlan.of("auto", pipeline(), domains=domains).peers
     assert list(found["n0"]) == list(found["n1"]) == ["n2"]
     assert domains[next(iter(found["n2"]))] == "a"
-    assert list(found["n3"]) == ["n4"]  # all that hold the same are in its domain
+    assert found["n3"] == {"n2": 464}  # all that hold the same are in its domain
+    assert ReplicaPlan.of("auto", pipeline(), domains=domains, refusing={"n2"}).peers["n3"] == {"n4": 64}
+    assert ReplicaPlan.of("replicas", pipeline(), domains=domains).peers["n3"] == {"n4": 64}

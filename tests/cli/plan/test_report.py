@@ -147,11 +147,22 @@ def test_what_needs_less_memory_is_named(cli: Cli, declared: Path) -> None:
 def test_failure_domains(cli: Cli, declared: Path) -> None:
     """Nodes 0 and 1 hold the same and keep each other's copies, unless they fail together."""
     given = ("plan", "--layout", str(declared), "--ranks-per-node", "1", "--nodes-per-domain")
-    _, found = cli.json(*given, "2", "--redundancy", "peer")
-    assert found["survival"]["breaking_domains"] == ["node-0", "node-2"]  # likeness goes first
-    assert "2 of 2 failure domains: in-memory checkpoint lost; " in found["survival"]["sentences"][1]
+    for mode in ("auto", "replicas", "peer", "parity"):
+        assert cli.json(*given, "2", "--redundancy", mode)[1]["survival"]["breaking_domains"] == []
+    _, found = cli.json(*given, "2", "--redundancy", "none")
+    assert found["survival"]["breaking_domains"] == ["node-0", "node-2"]
+    assert "2 of 2 failure domains: in-memory checkpoint lost; " in found["survival"]["sentences"][0]
     _, found = cli.json(*given, "1")
     assert found["survival"]["sentences"][1] == "any one of 4 failure domains: recoverable from replicas on other nodes"
+
+
+@pytest.mark.parametrize("mode", ["auto", "parity"])
+def test_a_domain_that_does_not_fit_is_not_an_error(cli: Cli, mode: str) -> None:
+    given = f"plan --preset llama-2-7b --pp 2 --dp 2 --ranks-per-node 1 --nodes-per-domain 2 --redundancy {mode}"
+    code, out, _ = cli(*given.split(), "--node-memory", "170 GiB")
+    assert (code, "2 of 2 failure domains: in-memory checkpoint lost" in out) == (0, True)
+    [needed] = re.findall("failure domain does not fit: it needs (.*) per node", out)
+    assert "any one of 2 failure domains: recoverable" in cli(*given.split(), "--node-memory", needed)[1]
 
 
 def test_the_fullest_of_nodes_is_what_counts(cli: Cli, declared: Path) -> None:
@@ -219,13 +230,13 @@ def test_a_bidirectional_pipeline_is_one_row_for_each_pair_of_stages(cli: Cli, t
     assert re.search(r"^0\+3 and 1\+2 +4 ranks along pp ", out, re.MULTILINE)
 
 
-def test_losses_of_three_nodes_are_named(cli: Cli, declared: Path) -> None:
-    given = ("plan", "--layout", str(declared), "--ranks-per-node", "1", "--redundancy", "peer", "--copies", "2")
+def test_losses_of_three_nodes_are_named(cli: Cli) -> None:
+    given = ("plan", "--preset", "llama-2-7b", "--dp", "6", "--ranks-per-node", "1", "--copies", "2")
     code, out, _ = cli(*given, "--lose", "3")
     assert code == 0
     assert "  any 2 nodes: recoverable from replicas on other nodes" in out
     assert re.search(
-        r"^  node-0, node-1 and node-2 together; .*: in-memory checkpoint lost; nothing remains", out, re.MULTILINE
+        r"^  node-0, node-2 and node-4 together; .*: in-memory checkpoint lost; nothing remains", out, re.MULTILINE
     )
 
 
