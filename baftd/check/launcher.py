@@ -17,6 +17,7 @@ import msgspec
 
 from baftd.bootstrap import _baftd_hooks as hooks
 from baftd.bootstrap._baftd_seed import SEED_VARIABLE
+from baftd.check._real_jobs import RealJobs
 from baftd.check.protocol import PLAN_FILE, RECORDS_SUFFIX, Plan, Record
 from baftd.check.trace import Trace
 from baftd.errors import BaftError
@@ -64,6 +65,7 @@ class Command:
     on_output: Callable[[bytes], None]
     on_progress: Callable[[int, int], None]
     """Receives the number of steps that the run has saved, and the number that it is expected to save."""
+    on_warning: Callable[[str], None]
     seed: int | None = None
     """The seed for the global generators of the runs that start from the beginning."""
 
@@ -79,6 +81,8 @@ class Run:
     """The end of its stdout and stderr."""
     auto_attach: str
     """The summary of auto-attach, if that is used."""
+    real_jobs: Sequence[str] = ()
+    """The jobs that started on the user's own daemon before the command had saved a step."""
 
 
 @contextlib.contextmanager
@@ -87,7 +91,7 @@ def open_launcher(command: Command, settings: Settings) -> Iterator[Launcher]:
     with contextlib.ExitStack() as cleanup:
         daemon = PrivateDaemon(cleanup, "check", settings.shm_dir, partial(_daemon_environment, settings))
         daemon.start()
-        yield Launcher(command, daemon)
+        yield Launcher(command, daemon, settings.socket)
     if daemon.interrupted:  # after the last wait
         raise KeyboardInterrupt
 
@@ -107,7 +111,8 @@ def _daemon_environment(settings: Settings, work: Path, shm: Path) -> dict[str, 
 class Launcher:
     """Runs the command. Each run finds the checkpoints of the earlier ones. Create it with `open_launcher`."""
 
-    def __init__(self, command: Command, daemon: PrivateDaemon) -> None:
+    def __init__(self, command: Command, daemon: PrivateDaemon, real_socket: Path) -> None:
+        self._real_jobs = RealJobs(real_socket, command.on_warning)
         self._command = command
         self._daemon = daemon
         self._restarts = 0
@@ -139,9 +144,11 @@ class Launcher:
                 finally:
                     _kill(attempt)
             output.read()
+        if not records.trace.steps:
+            self._real_jobs.poll(force=True)
         self._restarts += 1
         summary = "" if self._auto_attach is None else self._auto_attach.report().summary()
-        return Run(records.trace, failure, output.tail.decode(errors="replace"), summary)
+        return Run(records.trace, failure, output.tail.decode(errors="replace"), summary, self._real_jobs.started)
 
     def _environment(self) -> Mapping[str, str]:
         environment = {name: value for name, value in os.environ.items() if name not in _SUPERVISOR_VARIABLES}
@@ -168,6 +175,8 @@ class Launcher:
             attempt.poll()  # first, so that the records of a process that has exited are complete
             output.read()
             records.read()
+            if not trace.steps and not self._restarts:
+                self._real_jobs.poll()
             return has_ended() or len(trace.steps) > saved
 
         self._command.on_progress(saved, expected)

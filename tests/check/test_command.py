@@ -63,6 +63,24 @@ def test_the_users_checkpoints_are_out_of_reach(daemon: Daemon, launcher: tuple[
     assert files(dirs) == before
 
 
+@pytest.mark.parametrize("has_finished", [False, pytest.param(True, marks=full)])
+def test_a_real_job_that_a_service_starts_is_named(daemon: Daemon, has_finished: bool) -> None:
+    base, job = daemon.dirs.base, [*JOB, "steps=2"]
+    if has_finished:
+        subprocess.run(job, env=daemon.environ(), check=True, timeout=100, capture_output=True)
+        assert "job arrays" not in run_check(["true"], env=daemon.environ()).err
+    serve = 'until [ -e submitted ]; do sleep 0.1; done; "$@"; touch served'
+    with subprocess.Popen(["sh", "-c", serve, "sh", *job], env=daemon.environ(), cwd=base) as service:
+        try:
+            submit = ["sh", "-c", "touch submitted; until [ -e served ]; do sleep 0.1; done"]
+            checked = run_check(submit, options=JSON, env=daemon.environ(), cwd=base, timeout=200)
+        finally:
+            service.kill()
+    assert checked.code == 1
+    assert "job arrays has started on your real daemon" in checked.err
+    assert "job arrays started on your real daemon" in checked.document["error"]["message"]
+
+
 @full
 def test_a_running_daemon_sees_nothing(daemon: Daemon) -> None:
     assert_exact([*JOB, f"run_dir={daemon.dirs.run}", f"shm_dir={daemon.dirs.shm}"], env=daemon.environ())

@@ -36,7 +36,8 @@ def check_environment(env: Mapping[str, str] | None = None) -> dict[str, str]:
     paths = [environment.get("PYTHONPATH"), *(str(ROOT / name) for name in ("", "clients", "adapters"))]
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment.get("PATH", os.defpath)])
-    return {"OMP_NUM_THREADS": "1", **environment}
+    # The check reads the status of the user's daemon, which must not be the developer's.
+    return {"OMP_NUM_THREADS": "1", "BAFTD_RUN_DIR": "/nonexistent/baftd", **environment}
 
 
 def run_check(

@@ -1,4 +1,4 @@
-"""Prove that a training command resumes exactly.
+"""Test whether a training command resumes exactly.
 
     baftd check -- torchrun --nproc-per-node 8 train.py
 
@@ -123,6 +123,7 @@ def run(arguments: argparse.Namespace) -> int:
         auto_attach_job=re.sub(r"(?<=.)-train\d+$", "", arguments.job or "check") if arguments.auto_attach else None,
         on_output=_forward if arguments.verbose else lambda data: None,
         on_progress=lambda saved, expected: progress.show("training", saved, expected),
+        on_warning=report,
         seed=arguments.seed,
     )
     options = Options(arguments.steps, arguments.kill_after or (), arguments.job, arguments.timeout, arguments.seed)
