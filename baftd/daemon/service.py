@@ -288,6 +288,7 @@ class Service:
         self.queries = QueryHandler(
             context, self.clients, self.jobs, self.replicators, self.restorer, self.rosters.read, self.started, http_url
         )
+        context.report_job = self.queries.activity.report
         self.manual_restore = ManualRestoreHandler(context, self.restorer, self.job, self.queries.known_jobs)
         metadata = NodeInfo(
             settings.node,
@@ -735,7 +736,7 @@ class Service:
                     replicator_class = ParityReplicator if self.settings.redundancy == "parity" else Replicator
                     self.replicators[name] = replicator = replicator_class(self.context, job)
                     job.set_replicator(replicator)
-                    if self.settings.redundancy in ("peer", "parity"):  # other modes already skip shared tensors
+                    if self.settings.redundancy in ("auto", "peer", "parity"):  # other modes never bypass a twin
                         self.aux_replicators[name] = aux_replicator = AuxStateReplicator(self.context, job)
                         job.set_aux_replicator(aux_replicator)
                 self.jobs[name] = job

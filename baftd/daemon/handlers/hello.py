@@ -131,7 +131,6 @@ class HelloHandler:
     def _reattach(self, job: LocalJob, client: Client) -> None:
         """Send a reconnected, running trainer the current state, and grant it slots again."""
         client.state = ClientState.TRAINING
-        job.progress.touch(self._context.clock())
         assert client.token is not None
         token, view, send = wire_token(client.token), job.view, self._context.server.send
         if view is not None:

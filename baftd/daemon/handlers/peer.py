@@ -26,6 +26,7 @@ from baftd.daemon.runtime.clients import ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.status.node_loss import available_memory
+from baftd.daemon.status.progress import is_alive_here
 from baftd.errors import Degraded, Fenced, ProtocolError
 from baftd.storage.base.relocated import relocation_problem
 from baftd.wire.messages import Ack
@@ -125,9 +126,7 @@ class PeerHandler:
         if isinstance(message, ReplicaProbeRequest):
             known = self._is_open(message.job)
             return (
-                self._receiver.describe_participation(await self._open_job(message.job), message)
-                if known
-                else ReplicaProbeReply()
+                await self._receiver.probe(await self._open_job(message.job), message) if known else ReplicaProbeReply()
             )
         if isinstance(message, ReplicateRequest):
             return await self._receiver.receive(await self._job_in_memory(message.job), message)
@@ -192,7 +191,7 @@ class PeerHandler:
                 self._hold(job)
             await job.flush(salvage=not message.rescue)  # a sealed slot is included once it is digested
             found.insert(0, msgpack.packb(inventory_record(job.inventory())))
-        token = job.token
+        token, report = job.token, self._context.report_job(job.name)
         known = [one for one in self._clients.of_job(job.name) if token and one.attempt_id == token.incarnation]
         training = [client for client in known if client.state in (ClientState.TRAINING, ClientState.RESTORING)]
         return InventoryReply(
@@ -201,8 +200,10 @@ class PeerHandler:
             broken=any(
                 client.state is not ClientState.TRAINING or not self._clients.check_alive(client) for client in known
             ),
-            advances=job.progress.is_advancing(self._context.clock()),
+            advances=is_alive_here(report),
+            report=report,
             reached=job.highest_step,
+            digests=message.digests and job.equality.answer(message.digests),
             durable_problem=problem,
             relocated=relocated,
             idle=progress.idle(job.name),

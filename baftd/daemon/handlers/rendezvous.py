@@ -254,7 +254,6 @@ class RendezvousClient:
         if token is None or token.incarnation != attempt.attempt_id:
             self._fail(job, attempt, Fenced(f"job {job.name}: another run has taken over."))
             return
-        job.progress.touch(self._context.clock())
         job.rank_lost_in = job.failure = None  # any rank that died while loading has been replaced
         for client in job.clients.of_attempt(job.name, attempt.attempt_id):
             client.token, client.state, client.resume.loaded = token, ClientState.TRAINING, True

@@ -27,6 +27,7 @@ from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime._fanout import expedite_writes, live_peers
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.status.progress import is_alive_here
 from baftd.errors import BaftError, Unreachable
 from baftd.wire.messages import Ack, TerminationNotice, TerminationRequest
 
@@ -98,15 +99,17 @@ class TerminationHandler:
     def delays_drain(self, job: LocalJob) -> bool:
         """Return True until the step at which a drain began is committed. That can take longer than `exit_wait`."""
         context, token = self._context, job.token
-        if token is None or not context.is_ending_for_drain(job.name) or token in (job.rank_lost_in, job.withdrawn_in):
+        if token is None or not context.is_ending_for_drain(job.name) or token == job.withdrawn_in:
             return False
         trainers = [one for one in job.clients.of_attempt(job.name, token.incarnation) if one.is_present]
-        if not trainers or not job.progress.is_advancing(context.clock()):
+        if not trainers or not is_alive_here(context.report_job(job.name)):
             return False
         if job.drain_snapshot is None or job.drain_snapshot[0] != token:
             step = max(finished_step(job, one) for one in trainers)
-            job.drain_snapshot = token, step, context.clock() + max(DRAIN_TIMEOUT, job.progress.stall_timeout)
+            job.drain_snapshot = token, step, context.clock() + max(DRAIN_TIMEOUT, 3 * job.progress.interval_seconds(1))
         _, step, deadline = job.drain_snapshot
+        if job.view is not None and job.view.restored is not None and step <= job.view.restored.step:
+            return False  # There is nothing new to save, and the first step can take minutes.
         self._requester.request_once(job, token, step)
         return committed_step(job) < step and context.clock() < deadline
 

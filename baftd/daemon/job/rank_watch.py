@@ -23,7 +23,8 @@ class RankWatch:
         self._created_at = self._heard_at = now
         self._step = 0
         self._stepped_at: float | None = None
-        self._paused_at: float | None = None
+        self._paused_at = now
+        """A restarted daemon cannot know what the rank did before, so that time counts as a pause."""
         self._is_paused = False
         self._busy_at: float | None = None
         self._cpu: tuple[float, float] | None = None
@@ -34,7 +35,7 @@ class RankWatch:
         if step <= self._step:
             return 0.0
         previous, self._step, self._stepped_at = self._stepped_at, step, now
-        return 0.0 if previous is None else now - max(previous, self._paused_at or previous)
+        return 0.0 if previous is None else now - max(previous, self._paused_at)
 
     def on_heartbeat(self, ping: Ping, now: float) -> None:
         """Record a heartbeat."""
@@ -66,7 +67,7 @@ class RankWatch:
             pid=pid,
             step=step,
             since_step=None if stepped_at is None else now - stepped_at,
-            since_pause=None if paused_at is None else now - paused_at,
+            since_pause=now - paused_at,
             since_message=silence,
             since_busy=None if self._busy_at is None else now - self._busy_at,
             is_stopped=_is_stopped(pid) if pid and silence >= INSPECT_AFTER else None,

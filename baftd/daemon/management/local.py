@@ -14,6 +14,7 @@ from baftd.checkpoint.model.metadata import StoredShard
 from baftd.daemon.durable.persist import newest_persistable, persist_newest
 from baftd.daemon.job.finalize import CheckpointFinalizer
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.reclaim import has_trainers
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
@@ -105,13 +106,7 @@ class LocalOperations:
         return self._context.tier
 
     def _is_running(self, name: str) -> bool:
-        job, clients = self._jobs.get(name), self._clients.of_job(name)
-        if job is not None and (job.orphans or job.rendezvous.active_attempts):
-            return True
-        if any(not one.has_ended and self._clients.check_alive(one) for one in clients):
-            return True
-        # A process that has outlived the previous daemon holds its lock, but may not have reconnected yet.
-        return bool(set(self._context.root.job(name).lock_holders()) - {one.rank for one in clients})
+        return has_trainers(self._jobs.get(name), self._clients.of_job(name), self._context.root.job(name))
 
     async def _catalog(self, request: CatalogRequest) -> NodeCatalog:
         context, name = self._context, request.job

@@ -113,10 +113,7 @@ class RendezvousLeader:
                 continue
 
     async def _find_predecessor(self, job: LocalJob) -> Predecessor | None:
-        """Return the trainers of the current token if all are alive and making progress.
-
-        An attempt that has lost a rank can no longer commit, so it blocks no one.
-        """
+        """Return the trainers of the current token if their attempt is alive."""
         now = self._context.clock()
         cached = self._predecessor_cache.get(job.name)
         if (
@@ -128,7 +125,9 @@ class RendezvousLeader:
         predecessor = None
         if (token := job.token) is not None:
             survey = await self._restorer.survey(job.name, shards=False, is_sufficient=_has_lost_rank)
-            predecessor = _live_predecessor(survey, token.incarnation, token.epoch)
+            if trainers := survey.live_attempt:
+                nodes = tuple(sorted(set(trainers.values())))
+                predecessor = Predecessor(token.incarnation, token.epoch, tuple(trainers), nodes)
         self._predecessor_cache[job.name] = (now, predecessor)
         return predecessor
 
@@ -196,13 +195,6 @@ class RendezvousLeader:
 async def _has_lost_rank(survey: JobSurvey) -> bool:
     """Return True if the current attempt has lost a rank. Its trainers on silent nodes then block no one."""
     return any(one.broken for one in survey.holdings.values())
-
-
-def _live_predecessor(survey: JobSurvey, attempt_id: str, epoch: int) -> Predecessor | None:
-    trainers, holdings = survey.live_trainers, survey.holdings.values()
-    if not trainers or any(one.broken for one in holdings) or not any(one.advances for one in holdings):
-        return None
-    return Predecessor(attempt_id, epoch, tuple(trainers), tuple(sorted(set(trainers.values()))))
 
 
 def _to_wire(phase: Phase) -> RendezvousReply:

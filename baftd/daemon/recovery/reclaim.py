@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.eviction import checkpoint_at_risk
@@ -11,16 +11,27 @@ from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.eviction import evict_leftovers
-from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError
+from baftd.memory.arena import JobArena
 
-__all__ = ["MemoryReclaimer"]
+__all__ = ["MemoryReclaimer", "has_trainers"]
 
 PERSIST_TIMEOUT = 240.0
 """Seconds that an allocation waits for a durable write without progress. Below the default `declare_timeout`."""
 MAX_REASON_LENGTH = 400
+
+
+def has_trainers(job: LocalJob | None, clients: Sequence[Client], arena: JobArena) -> bool:
+    """Return whether any trainer on this node may use a job's memory, even one whose attempt is no longer alive."""
+    if job is not None and (job.orphans or job.rendezvous.active_attempts):
+        return True
+    if any(client.alive and not client.has_ended for client in clients):
+        return True
+    # A process that has outlived the previous daemon holds its lock, but may not have reconnected yet.
+    return bool(arena.lock_holders().keys() - {client.rank for client in clients})
 
 
 class MemoryReclaimer:
@@ -44,11 +55,9 @@ class MemoryReclaimer:
     def is_active(self, name: str) -> bool:
         """Return True if a trainer or a restore is using the job on this node."""
         job = self._jobs.get(name)
-        if job is not None and (job.orphans or job.rendezvous.active_attempts or job.manual_restore_active):
-            return True
-        if any(client.alive and not client.has_ended for client in self._clients.of_job(name)):
-            return True
-        return bool(self._context.root.job(name).lock_holders())
+        # A trainer that has ended keeps its lock for as long as it has its slots mapped, so here that lock counts too.
+        clients = [client for client in self._clients.of_job(name) if client.alive and not client.has_ended]
+        return bool(job and job.manual_restore_active) or has_trainers(job, clients, self._context.root.job(name))
 
     def in_use(self, name: str) -> bool:
         """Return True if the job is active, or if a daemon is reading its slots or planning to."""

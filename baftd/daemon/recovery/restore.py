@@ -468,8 +468,7 @@ class Restore:
 
 
 def _check_not_training(job: str, survey: JobSurvey) -> None:
-    """Raise `TryAgain` if the job is training."""
-    trainers = list(survey.live_trainers)
-    if trainers and any(one.advances for one in survey.holdings.values()):
+    """Raise `TryAgain` if an attempt of the job is alive."""
+    if trainers := list(survey.live_attempt):
         names = ", ".join(trainers[:8])
         raise TryAgain(f"job {job} is training: {names}.", hint="Stop it first, or fence it with --force.")

@@ -11,9 +11,11 @@ from msgspec import structs
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
+from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
 from baftd.daemon.runtime._progress import DIGESTS, LOADS
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.status.progress import summarize_job
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
@@ -44,6 +46,8 @@ class JobSurvey:
     """The nodes that reported a durable directory or object store, one for each."""
     coordinator_store: str = ""
     """The coordinator's store ID when it received the inventories' history."""
+    leases: tuple[NodeLease, ...] = ()
+    """All nodes of the cluster, including those that were not asked."""
 
     @property
     def durable_problems(self) -> list[str]:
@@ -62,6 +66,20 @@ class JobSurvey:
             f"rank {process.rank} (pid {process.pid or 'unknown'}) on node {node}": node
             for node, holdings in sorted(self.holdings.items())
             for process in holdings.living
+        }
+
+    @property
+    def live_attempt(self) -> dict[str, str]:
+        """Return `live_trainers` if `baftd status` would call their attempt alive, and otherwise nothing."""
+        replies = self.holdings.values()
+        if any(one.report is None and (one.living or one.broken) for one in replies):  # a daemon before 0.5.0
+            is_alive = any(one.advances for one in replies) and not any(one.broken for one in replies)
+            return self.live_trainers if is_alive else {}
+        reports = {node: one.report for node, one in self.holdings.items() if one.report is not None}
+        if not summarize_job(reports, "", is_complete=not self.unreachable, leases=self.leases).alive:
+            return {}
+        return self.live_trainers or {  # They wait for their shards, are finishing, or have yet to reconnect.
+            f"{format_ranks(one.present)} on node {node}": node for node, one in sorted(reports.items()) if one.present
         }
 
     @property
@@ -121,7 +139,8 @@ class Surveyor:
                 until their leases expire.
             suspects: The nodes that count as silent from the start.
         """
-        leases = [lease for lease in await self._context.coordinator.nodes(sure=True) if lease.alive]
+        known = tuple(await self._context.coordinator.nodes(sure=True))
+        leases = [lease for lease in known if lease.alive]
         names = {lease.info.name for lease in leases} | {self._context.node}
         own = next((lease.info.store for lease in leases if lease.info.name == self._context.node), "")
         # Only one node reports each durable directory.
@@ -155,7 +174,7 @@ class Surveyor:
                 return False
 
         results = await gather_from_live_nodes(self._context, requests, can_stop if is_sufficient else None)
-        survey = self._combine(results, reporters)
+        survey = replace(self._combine(results, reporters), leases=known)
         for node, why in survey.unreachable.items():
             self._context.log.warning("node_does_not_answer", job=name, node=node, why=why)
         if survey.inventories:

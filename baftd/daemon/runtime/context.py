@@ -29,6 +29,7 @@ from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters
 from baftd.telemetry.log import Logger
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.progress import JobReport
 from baftd.wire.server import Server
 
 __all__ = ["BackgroundTasks", "ControlChannel", "DaemonContext", "start_optional_task"]
@@ -142,6 +143,9 @@ class DaemonContext:
 
     handle_peer_request: Callable[[str, NodeRequest], Awaitable[NodeReply]] = field(init=False)
     """Handles a request from the daemon of the named node. Set by the service."""
+
+    report_job: Callable[[str], JobReport] = field(init=False)
+    """`ActivityTracker.report`. Set by the service."""
 
     links: ControlChannel | None = None
     """Control channel to other daemons; None on a single node."""

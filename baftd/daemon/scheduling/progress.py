@@ -1,4 +1,4 @@
-"""Tracking of step boundaries, to tell a job that trains from one that hangs."""
+"""Tracking of step boundaries, to convert intervals from steps to seconds."""
 
 from __future__ import annotations
 
@@ -6,9 +6,6 @@ import statistics
 from collections import deque
 
 __all__ = ["StepProgress"]
-
-MIN_STALL_TIMEOUT = 60.0
-"""A job is stalled after max(this many seconds, three median periods) without a step boundary."""
 
 
 class StepProgress:
@@ -33,10 +30,6 @@ class StepProgress:
         """Count steps anew: the attempt may repeat some, and the time of the restart is not a step."""
         self._step = -1
 
-    def touch(self, now: float) -> None:
-        """Record activity other than a step boundary, such as the end of a restore."""
-        self._last = now
-
     @property
     def median_step(self) -> float:
         """Return the median seconds per step, or 0 before the second boundary."""
@@ -46,16 +39,3 @@ class StepProgress:
         """Return the seconds between events that are due every `every` steps, but only happen at a boundary."""
         stride = statistics.median_low(steps for _, steps in self._periods) if self._periods else 1
         return max(every, stride) * self.median_step
-
-    def is_advancing(self, now: float) -> bool:
-        """Return True if there was activity within `stall_timeout`."""
-        return self._last is not None and now - self._last <= self.stall_timeout
-
-    @property
-    def stall_timeout(self) -> float:
-        """Return the seconds without activity after which the job counts as stalled."""
-        return max(MIN_STALL_TIMEOUT, 3 * self.interval_seconds(1))
-
-    def age(self, now: float) -> float:
-        """Return the seconds since the last activity, or infinity if there was none."""
-        return float("inf") if self._last is None else now - self._last

@@ -173,8 +173,10 @@ class StatusReporter:
         here, rosters = self._context.node, self._activity.rosters if reply.nodes else RosterReply()
         reports = self._activity.cluster_reports()
         by_job = {name: reports.get(name, {}) for name in [*reports, *rosters.rosters]}
-        is_complete = self._activity.peers.is_complete
-        found = {name: summarize_job(by_job[name], here, is_complete=is_complete) for name in sorted(by_job)}
+        is_complete, leases = self._activity.peers.is_complete, self._activity.nodes
+        found = {
+            name: summarize_job(by_job[name], here, is_complete=is_complete, leases=leases) for name in sorted(by_job)
+        }
         found |= {name: with_roster(found[name], roster, rosters.now) for name, roster in rosters.rosters.items()}
         # A commit needs the daemons of all ranks, so it proves that the job does without a node that was down by then.
         ages = {job: min((one.commit_age or inf for one in by_job[job].values()), default=inf) for job in found}

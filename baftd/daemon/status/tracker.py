@@ -16,13 +16,13 @@ from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import TierName
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.activity import JobActivity, JobState, SavedCheckpoint
-from baftd.daemon.runtime.clients import ClientState
+from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
-from baftd.daemon.status.node_loss import node_loss_status
+from baftd.daemon.status.node_loss import node_loss_status, placement_report
 from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
-from baftd.daemon.status.progress import summarize_job
+from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
 from baftd.daemon.status.shared_memory import SharedMemoryReader
 from baftd.errors import BaftError
 from baftd.wire.messages._roster import RosterReply
@@ -40,7 +40,7 @@ QUIET_POLL_INTERVAL = 20.0
 STRAGGLER_INTERVAL = 10.0
 FILE_NAME = ".activity.json"
 """No job name begins with a dot."""
-PROBLEM_KINDS = ("no_commit", "durable", "replication", "memory", "diverged", "unrestorable")
+PROBLEM_KINDS = ("no_commit", "durable", "replication", "domain", "memory", "diverged", "unrestorable")
 
 
 class ActivityTracker:
@@ -99,6 +99,13 @@ class ActivityTracker:
             self._report(record) for record in list(self._context.activity.records.values()) if record.name in reported
         ]
 
+    def report(self, name: str) -> JobReport:
+        """Do the same for one job."""
+        if (job := self._jobs.get(name)) is None:
+            return JobReport(job=name, state="inactive")
+        self._update_open(job, time.time())
+        return self._report(job.recorder.record)
+
     def cluster_reports(self) -> dict[str, dict[str, JobReport]]:
         """Return the recent reports of all nodes, by job and node."""
         by_node = {node: reply.jobs or [] for node, reply in self.peers.reports().items()}
@@ -116,6 +123,7 @@ class ActivityTracker:
         longest_gap = record.longest_gap
         if not longest_gap and record.stepped_at is not None and record.resumes:  # only one step has been seen
             longest_gap = max(0.0, record.stepped_at - record.resumes[-1].at)
+        present, has_lost_rank = self._find_ranks(job) if job is not None else ([], False)
         failure = None
         if death is not None:
             node, age = self._context.node, now - death.at
@@ -133,8 +141,31 @@ class ActivityTracker:
             failure=failure,
             problem=problems[0].message if problems else "",
             commit_age=now - record.committed_at if record.committed_at else None,
+            placement=placement_report(job) if job is not None and is_running else None,
             compute=list(_compute_times(job)) if job is not None and record.state == "training" else [],
+            present=present,
+            has_lost_rank=has_lost_rank,
+            has_lost_node=job is not None and job.token is not None and job.token == job.withdrawn_in,
         )
+
+    def _find_ranks(self, job: LocalJob) -> tuple[list[int], bool]:
+        """Return `JobReport.present` and `JobReport.has_lost_rank`."""
+        server, token = self._context.server, job.token
+        if token is None:
+            return [], False
+
+        def takes_part(client: Client) -> bool:
+            if client.state is ClientState.FINISHED:  # The process may go on to other work.
+                silence = self._context.clock() - server.last_heard(client.peer)
+                return server.is_connected(client.peer) and silence < STALL_TIMEOUT
+            return client.is_present and not client.resume.failed
+
+        clients = job.clients.of_attempt(job.name, token.incarnation)
+        present = [one.rank for one in clients if job.clients.check_alive(one) and takes_part(one)]
+        has_lost_rank = len(present) < len(clients) or token == job.rank_lost_in
+        if job.recorder.record.state in ("training", "paused") and not has_lost_rank:
+            present += self.unconnected_ranks(job)
+        return present, has_lost_rank
 
     def refresh(self) -> list[JobActivity]:
         """Update the records without waiting for anything, and return those to report, sorted by name."""
@@ -159,6 +190,8 @@ class ActivityTracker:
         record.problems = sorted({problem.kind for problem in job_problems(job)})
         if (loss := node_loss_status(self._context, job, self.nodes)) is not None and loss.late:
             record.problems.append("replication")
+        if loss is not None and job.replicas.placement.problem:
+            record.problems.append("domain")
         pacing = pacing_status(job)
         record.overhead = pacing.expected if pacing is not None else None
         record.step_seconds = self._context.activity.counts(record).mean_step or record.step_seconds

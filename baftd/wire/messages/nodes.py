@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from baftd.checkpoint.serialization.shard import CHUNK
+from baftd.wire.messages._equality import DigestQuery, DigestReport
 from baftd.wire.messages.answers import Ack, ErrorReply
 from baftd.wire.messages.common import (
     Count,
@@ -178,6 +179,7 @@ class InventoryRequest(NodeMessage, tag="holdings_request"):
     """The sender's trainers received SIGTERM and are waiting for the current durable write."""
     report_parent: tuple[WireToken, list[Rank]] | None = None
     """Report these ranks' shards of the checkpoint that the epoch starts from, although no process has loaded them."""
+    digests: DigestQuery | None = None
 
 
 class LiveTrainer(Struct, frozen=True, kw_only=True):
@@ -206,7 +208,7 @@ class InventoryReply(Message, tag="holdings"):
     broken: bool = False
     """A trainer of the running attempt on this node has died, finished or left."""
     advances: bool = False
-    """A trainer on this node has completed a step recently."""
+    """Whether `report` alone shows a live attempt. Before 0.5.0, whether a trainer here has stepped recently."""
     reached: Count = 0
     """The highest step that this node has seen."""
     durable_problem: Text = ""
@@ -217,6 +219,9 @@ class InventoryReply(Message, tag="holdings"):
     """Seconds since each kind of work last moved the job's data on this node. Releases before 0.4.0 send none."""
     slots: list[SlotNeed] = []
     """Those of the newest attempt's registered ranks on this node, by rank. A spare allocates the same."""
+    digests: DigestReport | None = None
+    report: JobReport | None = None
+    """What the node reports for `baftd status`, if it has the job open. Releases before 0.5.0 send none."""
 
 
 class LoadShardsRequest(NodeMessage, tag="bring"):
@@ -266,6 +271,8 @@ class ReplicaProbeRequest(NodeMessage, tag="keeper_request"):
     step: Count = 0
     chunks: list[Digest] = []
     """Digests of a sample of large chunks from the sender's shards at `step`."""
+    measure: bool = False
+    """Also report `shard_bytes` and `capacity`."""
 
 
 class ReplicaProbeReply(Message, tag="keeper_reply"):
@@ -276,6 +283,12 @@ class ReplicaProbeReply(Message, tag="keeper_reply"):
     """Number of the sampled chunks that the node's own slots contain at the same step."""
     stopping: bool = False
     """The daemon is shutting down, so its node may be about to lose its memory."""
+    spreads: bool = False
+    """The daemon pairs distant nodes and knows `ReplicateRequest.priority`. Releases up to 0.4.0 do neither."""
+    shard_bytes: Count = 0
+    """The size of the node's own shards at that step."""
+    capacity: Count = 0
+    """The bytes of replicas or parity per step that fit beside its slots."""
 
 
 class ReplicateRequest(NodeMessage, tag="keep"):
@@ -296,6 +309,10 @@ class ReplicateRequest(NodeMessage, tag="keep"):
     """
     safe: tuple[Epoch, Count, Epoch] | None = None
     """The last replicated checkpoint, which must not be evicted: (epoch, step, epoch of the replicating attempt)."""
+    expected_bytes: Count = 0
+    """What the receiver should plan to store at every step, or 0 if it only stands in for another node."""
+    priority: Count = 0
+    """Above 0, the sender has a cheaper holder. See `baftd.checkpoint.redundancy._replica_budget`."""
 
 
 class EncodeParityRequest(NodeMessage, tag="encode"):

@@ -24,7 +24,7 @@ class RankReport(Struct, frozen=True, kw_only=True):
     since_step: float | None = None
     """None before the attempt's first step, which may include compilation."""
     since_pause: float | None = None
-    """Since it was last paused or waited for the daemon. None if it never was."""
+    """Since it was last paused or waited for the daemon, or since the daemon first saw it."""
     since_message: float = 0.0
     since_busy: float | None = None
     """Since its process last used a notable share of a core. None if the trainer does not report that."""
@@ -102,6 +102,34 @@ class RunStatus(Struct, frozen=True):
     nodes: list[NodeRole]
 
 
+class PlacementReport(Struct, frozen=True, kw_only=True):
+    """Where a node's shards of the newest replicated step are."""
+
+    domain: Text = ""
+    holders: list[Name] = []
+    parity: bool = False
+    """The holders are the other members of its parity group, so all of them are needed."""
+    problem: Text = ""
+    """Why the shards would be lost with the domain, although the job has nodes outside it."""
+
+
+class Survival(Struct, frozen=True, kw_only=True):
+    """The simultaneous losses after which the newest replicated step is still in memory."""
+
+    nodes: Count = 0
+    """Any this many nodes. It is 0 if some nodes have not reported their holders."""
+    neighbors: Count = 0
+    """Any this many nodes that are consecutive by name."""
+    domains: list[Text] = []
+    """Any one of these failure domains."""
+    fatal_domains: list[Text] = []
+    """None of these."""
+    unlabeled: list[Name] = []
+    """The nodes without a `domain`."""
+    problem: Text = ""
+    """One node's `PlacementReport.problem`."""
+
+
 class JobReport(Struct, frozen=True, kw_only=True):
     """A job's newest attempt, as one node sees its own ranks."""
 
@@ -122,6 +150,13 @@ class JobReport(Struct, frozen=True, kw_only=True):
     commit_age: float | None = None
     """Seconds since the job last committed a new step."""
     compute: list[ComputeTime] = []
+    placement: PlacementReport | None = None
+    present: list[Rank] | None = None
+    """The ranks of the attempt that load, train or wait in `finish()` here. Releases before 0.5.0 send None."""
+    has_lost_rank: bool = False
+    """Whether this node has learned that a rank of the attempt has exited."""
+    has_lost_node: bool = False
+    """Whether the coordinator has given up on a daemon of the attempt, which may only have been stopped."""
 
 
 class JobProgress(Struct, frozen=True, kw_only=True):
@@ -148,3 +183,8 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     """The costs of the most recent restarts on this node, oldest first."""
     stragglers: list[Straggler] = []
     run: RunStatus | None = None
+    survival: Survival | None = None
+    epoch: Count = 0
+    """The attempt's fencing epoch."""
+    alive: bool | None = None
+    """Whether replacing the attempt takes `takeover=True` or `--force`. Releases before 0.5.0 send None."""

@@ -311,22 +311,15 @@ def test_nothing_completes_or_trains_without_every_rank(events: list[tuple[int, 
 
 def test_pace() -> None:
     pace = StepProgress()
-    assert not pace.is_advancing(0.0)
-    pace.touch(0.0)
-    assert pace.is_advancing(60.0)
     for step in range(1, 5):
         pace.record_boundary(step, 40.0 * step)
         pace.record_boundary(step, 40.0 * step + 5)  # another rank, the same boundary
     assert pace.median_step == 40.0
-    assert pace.is_advancing(160.0 + 120.0)
-    assert not pace.is_advancing(160.0 + 121.0)
 
 
-def test_a_job_with_long_launches_advances_until_three_of_them_are_overdue() -> None:
+def test_an_interval_lasts_at_least_one_launch() -> None:
     pace = StepProgress()
     for launch in range(1, 5):
         pace.record_boundary(100 * launch, 200.0 * launch)
     assert pace.median_step == 2.0
     assert (pace.interval_seconds(10), pace.interval_seconds(300)) == (200.0, 600.0)
-    assert pace.is_advancing(800.0 + 600.0)
-    assert not pace.is_advancing(800.0 + 601.0)

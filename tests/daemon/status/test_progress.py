@@ -11,8 +11,10 @@ import sys
 import pytest
 
 from baftd.daemon.job.rank_watch import RankWatch
-from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
+from baftd.daemon.recovery.survey import JobSurvey
+from baftd.daemon.status.progress import STALL_TIMEOUT, is_alive_here, summarize_job
 from baftd.wire.messages import Ping
+from baftd.wire.messages.nodes import InventoryReply, LiveTrainer
 from baftd.wire.messages.progress import AttemptFailure, JobReport, RankReport
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, wait_until
@@ -20,6 +22,7 @@ from tests.support.prometheus import get
 
 LATE = {"since_step": 50.0, "since_busy": 49.0}
 BUSY = {"since_step": 50.0, "since_busy": 0.0}
+PAUSED = {"since_step": 900.0, "since_busy": 900.0, "since_pause": 0.0}
 
 
 def summarize(first, second, **job):
@@ -51,16 +54,27 @@ def summarize(first, second, **job):
         (LATE, {**LATE, "since_pause": 5}, {}, "", ""),
         ({"since_busy": 900}, {"since_message": 900, "is_stopped": False}, {}, "", ""),
         ({}, {"since_message": 900}, {}, "", "no heartbeat from rank 1"),
+        (PAUSED, {**PAUSED, "since_message": 45}, {}, "", "no heartbeat from rank 1"),
+        (PAUSED, {**PAUSED, "since_message": 65}, {}, "No heartbeat from rank 1", ""),
+        (PAUSED, {**PAUSED, "since_message": 65, "is_stopped": False}, {}, "", ""),
+        ({"since_busy": 900}, {"since_busy": 900}, {}, "no first step", ""),
+        (PAUSED, PAUSED, {"world": 3, "step_age": 900}, "exited or unreachable: rank 2", ""),
+        ({}, {}, {"world": 3, "step_age": 1, "has_lost_node": True}, "", ""),
+        ({}, {}, {"world": 3, "step_age": 1, "has_lost_rank": True}, "exited or unreachable: rank 2", ""),
+        (PAUSED, PAUSED, {"has_lost_node": True}, "", ""),
     ],
     ids=[
         "training", "stopped", "stopped in a long step", "silent in a container", "hung", "one rank hung", "evaluating",
         "older trainers", "holding the GIL", "spinning", "long steps", "a gap like an earlier one", "paused",
-        "just after a pause", "compiling", "compiling in a container",
+        "just after a pause", "compiling", "compiling in a container", "briefly silent in a pause", "frozen in a pause",
+        "compiling in a pause", "hung in the first step", "paused without a rank", "a daemon is stopped",
+        "stepping without a rank", "a lost node has returned",
     ],
 )  # fmt: skip
 def test_stall_rules(first, second, job, stall, warning):
     progress = summarize(first, second, **job)
     assert progress.state == ("stalled" if stall else "training")
+    assert progress.alive == (not stall)
     assert stall in progress.stall
     assert [warning in text for text in progress.warnings] == ([True] if warning else [])
 
@@ -82,6 +96,15 @@ def test_stall_rules(first, second, job, stall, warning):
 def test_states_of_nodes_are_combined(states, expected):
     reports = {f"n{i}": JobReport(job="gpt", state=state, epoch=epoch) for i, (state, epoch) in enumerate(states)}
     assert {summarize_job(reports, node, is_complete=False).state for node in reports} == {expected}
+
+
+@pytest.mark.parametrize(("paused", "broken", "expected"), [(True, False, 2), (True, True, 0), (False, False, 0)])
+def test_a_survey_with_an_older_daemon_uses_each_nodes_own_verdict(paused, broken, expected):
+    rank = RankReport(rank=0, **PAUSED if paused else LATE)
+    report = JobReport(job="gpt", state="training", world=2, ranks=[rank], present=[0])
+    new = InventoryReply(living=[LiveTrainer(rank=0, pid=7)], advances=is_alive_here(report), report=report)
+    old = InventoryReply(living=[LiveTrainer(rank=1, pid=8)], broken=broken)
+    assert len(JobSurvey((), {"a": new, "b": old}, {}).live_attempt) == expected
 
 
 def test_the_first_failure_is_the_cause():

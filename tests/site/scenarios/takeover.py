@@ -1,0 +1,201 @@
+"""Which attempts a restore or a second launch may replace. A drain waits for the others."""
+
+import signal
+import time
+from contextlib import nullcontext
+from functools import partial
+from types import SimpleNamespace
+
+from tests.site.hardware import Rates
+from tests.site.kernel import Process, kernel
+from tests.site.registry import scenario
+from tests.site.scenarios.membership import SMALL
+from tests.site.spec import JOB
+
+
+class Attempt:
+    """Runs one rank per node, without a launcher. Like a collective of NCCL, `hold` does not notice a dead peer."""
+
+    def __init__(self, site, nodes):
+        from baft_client.session import Session
+        from tests.site import launcher, trainer
+
+        def attach(job, *, rank, **options):
+            self.sessions[rank] = Session.attach(job, rank=rank, **options)
+            return self.sessions[rank]
+
+        group, trainer.Session = site.groups[-1], SimpleNamespace(attach=attach)
+        site.groups.append(launcher.Group(group.attempt + 1, group.world))
+        self.sessions, self._all_reduce, group.all_reduce = {}, group.all_reduce, self._enter
+        self.is_held, self.paused = False, ()
+        self.ranks = [Process(f"rank{i}", node, partial(trainer.main, site, group, i)) for i, node in enumerate(nodes)]
+
+    def _enter(self, rank):
+        if self.is_held:
+            with self.sessions[rank].paused() if rank in self.paused else nullcontext():
+                while self.is_held:
+                    kernel.sleep(1)
+        self._all_reduce(rank)
+
+    def hold(self, seconds, *, paused=(), busy=False):
+        time.process_time = lambda: kernel.now * busy
+        self.is_held, self.paused = True, paused
+        kernel.sleep(seconds)
+
+
+def boot(site, count=0):
+    """Add `count` nodes, and end `baftd run` on all nodes before it starts anything."""
+    nodes = [site.boot() for _ in range(count)]
+    site.send(signal.SIGKILL, *(node.supervisor for node in site.nodes))
+    site.sleep(2)
+    return nodes
+
+
+def start(site, tier="peer"):
+    boot(site)
+    attempt = Attempt(site, site.nodes)
+    site.wait_for_resume()
+    if tier:
+        site.wait_for_commit(tier)
+    return attempt
+
+
+def expect(site, state, *, alive):
+    """Check the status on every node, and that none restores a live attempt."""
+    from baftd.errors import TryAgain
+    from baftd.wire.messages import RestoreRequest, StatusRequest
+
+    for node in [one for one in site.nodes if one.daemon.alive]:
+        assert not alive or isinstance(node.request(RestoreRequest(JOB)), TryAgain), f"{node.name} restored the job"
+        progress = node.request(StatusRequest(remains=True)).progress[JOB]
+        assert (progress.state, progress.alive) == (state, alive), progress
+
+
+def launch_in_vain(site, nodes):
+    second, before = Attempt(site, nodes), len(site.log.find("rank_failed", error="TryAgain"))
+    site.wait_until(lambda: not any(rank.alive for rank in second.ranks), "a refusal", within=90)
+    assert len(site.log.find("rank_failed", error="TryAgain")) == before + len(nodes)
+
+
+def take_over(site, old, within):
+    new = Attempt(site, site.nodes)
+    site.wait_for_resume(within)
+    site.send(signal.SIGKILL, *old.ranks)
+    site.wait_for_commit("peer")
+    return new
+
+
+@scenario(**SMALL)
+def paused_job_is_not_replaced(site):
+    """Rank 1 waits idly for rank 0. The refused launch fails on a node without ranks, which must not count."""
+    attempt = start(site)
+    attempt.hold(10, paused=[0])
+    launch_in_vain(site, [site.nodes[1], *boot(site, 1)])
+    expect(site, "paused", alive=True)
+    site.send(signal.SIGKILL, site.nodes[0].daemon)
+    site.nodes[0].start_daemon()
+    site.sleep(1)
+    expect(site, "paused", alive=True)
+    attempt.is_held = False
+
+
+@scenario(full=True, **SMALL)
+def busy_job_is_replaced_only_once_it_stalls(site):
+    attempt = start(site)
+    attempt.hold(300, busy=True)
+    launch_in_vain(site, site.nodes)
+    expect(site, "training", alive=True)
+    site.sleep(300)
+    expect(site, "stalled", alive=False)
+    take_over(site, attempt, within=10)
+
+
+@scenario(full=True, **SMALL)
+def first_step_is_replaced_only_after_a_long_idle_time(site):
+    attempt = start(site, tier=None)
+    attempt.hold(700, busy=True)
+    expect(site, "training", alive=True)
+    attempt.hold(650)
+    expect(site, "stalled", alive=False)
+    take_over(site, attempt, within=10)
+
+
+@scenario(full=True, **SMALL)
+def loading_job_is_not_replaced(site):
+    from baft_client.session import Session
+
+    old = start(site)
+    site.send(signal.SIGKILL, *old.ranks)
+    restored = Session.restored
+    Session.restored = lambda session: (kernel.sleep(150), restored(session))
+    Attempt(site, site.nodes)
+    site.sleep(10)
+    launch_in_vain(site, site.nodes)
+    expect(site, "starting", alive=True)
+    site.wait_for_resume()
+
+
+@scenario(full=True, steps=3, rates=Rates(disk=0.05), **SMALL | {"shard_gb": 16})
+def finishing_job_is_not_replaced(site):
+    attempt = start(site, "memory")
+    site.sleep(20)
+    launch_in_vain(site, site.nodes)
+    expect(site, "training", alive=True)
+    site.wait_until(lambda: not any(rank.alive for rank in attempt.ranks), "the end of the job")
+    assert site.committed["durable"] == 3
+
+
+@scenario(full=True, **SMALL)
+def job_with_a_stopped_daemon_is_not_replaced(site):
+    start(site)
+    site.send(signal.SIGTERM, site.nodes[1].daemon)
+    site.sleep(90)
+    assert not site.nodes[1].daemon.alive
+    expect(site, "training", alive=True)
+    site.nodes[1].start_daemon()
+
+
+def replace_after_each_fault(site, **survivor):
+    attempt = start(site)
+    for number, state, seconds in ((signal.SIGKILL, "failed", 1), (signal.SIGSTOP, "stalled", 31), (0, "stalled", 13)):
+        attempt.hold(5, **survivor)
+        if number:
+            site.send(number, attempt.ranks[1])
+        else:
+            site.lose(site.nodes[1])
+            boot(site, 1)
+        site.sleep(seconds)
+        expect(site, state, alive=False)
+        attempt = take_over(site, attempt, within=20)  # The restore waits 10 s to salvage a snapshot.
+
+
+@scenario(**SMALL)
+def paused_survivor_is_replaced(site):
+    replace_after_each_fault(site, paused=[0, 1])
+
+
+@scenario(full=True, **SMALL)
+def spinning_survivor_is_replaced(site):
+    replace_after_each_fault(site, busy=True)
+
+
+@scenario(full=True, **SMALL)
+def survivor_without_a_commit_is_replaced(site):
+    attempt = start(site, tier=None)
+    attempt.hold(5, paused=[0], busy=True)
+    site.lose(site.nodes[1])
+    boot(site, 1)
+    take_over(site, attempt, within=20)
+
+
+@scenario(full=True, nnodes=(2, 2), settings={"interval": "10 steps"}, **SMALL)
+def drain_waits_for_an_evaluation(site):
+    site.wait_for_resume()
+    site.boot()
+    site.wait_until(lambda: site.step == 15, "a step without a snapshot")
+    group, until, time.process_time = site.groups[-2], kernel.now + 200, lambda: kernel.now
+    all_reduce = group.all_reduce
+    group.all_reduce = lambda rank: (kernel.sleep(max(0, until - kernel.now)), all_reduce(rank))
+    site.sleep(90)
+    site.nodes[0].roster("drain", "n0")
+    assert site.wait_for_resume(within=150).step >= 15
