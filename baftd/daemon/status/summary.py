@@ -93,9 +93,7 @@ def _is_superseded(job: LocalJob, token: FencingToken | None) -> bool:
 
 def _describe_fenced(job: LocalJob | None) -> str:
     """Describe the trainers that keep running although they are fenced, or return "" if there are none."""
-    if job is None or all(
-        not one.is_training or one.token in (None, job.token) for one in job.clients.of_job(job.name)
-    ):
+    if job is None or {one.token for one in job.clients.of_job(job.name) if one.is_training} <= {None, job.token}:
         return ""
     return "the trainers on this node are fenced by a restore or a newer run, and save nothing. Restart them."
 
@@ -190,7 +188,7 @@ class StatusReporter:
                 found[name] = replace(found[name], goodput=record.ledger.goodput, restarts=record.ledger.restarts)
                 if record.unsaved and here in found[name].nodes and record.state == "finished":
                     reply.unsaved[name] = record.unsaved
-                elif found[name].state not in RUNNING_STATES and (fenced := _describe_fenced(self._jobs.get(name))):
+                elif record.state not in RUNNING_STATES and (fenced := _describe_fenced(self._jobs.get(name))):
                     reply.unsaved[name] = fenced
         remote = [name for name in found if here not in by_job[name] and found[name].state in RUNNING_STATES]
         remote += [name for name in found if here not in by_job[name] and found[name].state == "failed"]
