@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import prod
 
@@ -115,6 +115,16 @@ class Consolidator:
         """Like `global_tensor`, but use only the lowest rank's copy of each range."""
         first = {one.entry.ranges: (rank, one) for rank, one in reversed(self.saved.get(name, []))}
         return self._assemble(name, list(first.values()))
+
+    def with_ranges(self, name: str, parts: Mapping[int, tuple[tuple[int, ...], Box]]) -> Consolidator:
+        """Return a consolidator for one rank-local tensor, given its global shape and box on each rank."""
+        saved = [
+            (rank, replace(one, entry=replace(one.entry, global_shape=parts[rank][0], ranges=parts[rank][1])))
+            for rank, one in self.saved[name]
+        ]
+        found = Consolidator(self.shards, self.digests_of)
+        found.saved = {name: saved}
+        return found
 
     def local_tensor(self, rank: int, entry: TensorEntry) -> ConsolidatedTensor | None:
         """Return `entry` as `rank` saved it, or None if it was deduplicated to other ranks."""

@@ -10,12 +10,13 @@ from typing import Any
 
 from baftd.checkpoint.planning.tensor_index import element_size
 from baftd.convert._extra_values import value_tensors
-from baftd.convert.consolidate import ConsolidatedTensor, as_local_tensor
+from baftd.convert.consolidate import ConsolidatedTensor, Consolidator, as_local_tensor
 from baftd.convert.shard_files import ExportContext
 from baftd.display import join_limited
-from baftd.errors import LayoutError, UsageError
-from baftd.formats.dcp_state import StoredStateDict, find_model_key, flat_key, is_stored_state_dict
+from baftd.errors import FormatError, LayoutError, UsageError
+from baftd.formats.dcp_state import StoredStateDict, find_model_key, flat_key, is_optimizer_key, is_stored_state_dict
 from baftd.formats.tensor_subclasses import decode_subclasses, inner_names
+from baftd.text import parse_json
 
 __all__ = ["AUX_KIND", "EXTRA_PREFIX", "MODEL_PREFIX", "TorchState"]
 
@@ -77,10 +78,11 @@ class TorchState:
         }
         """The wrapper subclass for its own name and for those of its inner tensors."""
         self._broadcast = {name for aux in self.aux_states for name in aux.get("broadcast_buffers", ())}
+        self._own_replicas = {name for aux in self.aux_states for name in aux.get("own_replicas", "").splitlines()}
         # The DeepSpeed integration accepts only data parallelism.
         world = len(self.aux_states)
         self._data_parallel = all(aux.get("data_parallel") == world or "deepspeed" in aux for aux in self.aux_states)
-        self._differing_buffers: set[str] = set()
+        self._differing: set[str] = set()
         self._engine_prefix = ""
         self._engine_prefix = _engine_prefix([self.key_of(name) for name in self.names(MODEL_PREFIX)])
 
@@ -159,10 +161,12 @@ class TorchState:
         if problems:
             first = next(iter(problems))
             listed = join_limited([f"{name}: {why}" for name, why in problems.items()], 3, "; ")
+            hint = "Describe the sharding with attach(parallel=, layout=, names=), resume and save one step."
+            if all(map(is_optimizer_key, problems)):
+                hint = "Pass --weights-only to export only the model."
             raise LayoutError(
                 f"{self._option} needs full tensors, but {len(problems)} cannot be reconstructed: {listed}.",
-                hint="Describe the sharding with attach(parallel=, layout=, names=), resume and save one step. "
-                "--format safetensors exports rank-local tensors as they are.",
+                hint=f"{hint} --format safetensors exports rank-local tensors as they are.",
                 tensor=first,
             )
         return [replace(tensor, name=key) for key, tensor in found.items()]
@@ -200,8 +204,8 @@ class TorchState:
     def notes(self, *, adapters_only: bool = False) -> list[str]:
         """Return remarks for the user about the tensors that were assembled."""
         notes = []
-        if self._differing_buffers:
-            names = join_limited(sorted(self._differing_buffers), 3)
+        if self._differing:
+            names = join_limited(sorted(self._differing), 3)
             notes.append(f"These tensors differ between replicas, so the first rank's were exported: {names}.")
         if self.has_custom_entries and not adapters_only:
             notes.append("Entries that an overridden state_dict() or a hook adds to the model are not exported.")
@@ -212,6 +216,12 @@ class TorchState:
 
     def _assemble(self, name: str) -> ConsolidatedTensor | str:
         """Return the full tensor that is stored under `name`, or the reason why there is none."""
+        if name in self._own_replicas and (replicas := self._with_recorded_ranges(name)) is not None:
+            tensor = replicas.global_tensor(name)
+            if isinstance(tensor, str) and name.startswith((MODEL_PREFIX, EXTRA_PREFIX)):  # as with local SGD
+                self._differing.add(name)
+                return replicas.first_replica(name)
+            return tensor
         if name in self._blockers:
             return f"it was saved as a rank-local shard, because {self._blockers[name]}"
         saved = self._consolidator.saved.get(name, [])
@@ -224,7 +234,7 @@ class TorchState:
         # Running statistics differ between replicas. DistributedDataParallel and DCP also keep the first rank's.
         rank_local = all(entry.ranges is None for entry in entries)
         if self.state_dict is not None:
-            is_replica = all(entry.shape == entry.global_shape for entry in entries)
+            is_replica = not is_optimizer_key(name) and all(entry.shape == entry.global_shape for entry in entries)
         else:
             is_replica = (
                 rank_local
@@ -232,9 +242,26 @@ class TorchState:
                 and (name in self._broadcast or self._data_parallel)
             )
         if is_replica and {(entry.kind, entry.shape) for entry in entries} == {("volatile", entries[0].shape)}:
-            self._differing_buffers.add(name)
+            self._differing.add(name)
             return as_local_tensor(name, *saved[0])
         return "it was saved as rank-local, and differs between ranks" if rank_local else tensor
+
+    @cached_property
+    def _parts(self) -> list[Any]:
+        """The global shape and the boxes of each rank's rank-local shards, by name."""
+        return [parse_json(aux.get("parts", "{}"), "the saved ranges", FormatError) for aux in self.aux_states]
+
+    def _with_recorded_ranges(self, name: str) -> Consolidator | None:
+        """Return a consolidator that knows each rank's place in a tensor that is declared "own", if that is one box."""
+        if name not in self._blockers:
+            return self._consolidator
+        parts = {}
+        for rank, placement in self._consolidator.saved[name]:
+            shape, boxes = self._parts[rank].get(name, ((), ()))
+            if len(boxes) != 1 or tuple(stop - start for start, stop in boxes[0]) != placement.entry.shape:
+                return None
+            parts[rank] = tuple(shape), tuple((start, stop) for start, stop in boxes[0])
+        return self._consolidator.with_ranges(name, parts)
 
     def _content(self, tensor: ConsolidatedTensor) -> object:
         """Return a value that is equal for tensors with the same sharding and bytes."""

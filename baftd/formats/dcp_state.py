@@ -6,6 +6,7 @@ auxiliary state: the nesting of the keys, and the other values as the opaque byt
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -26,6 +27,17 @@ KeyPath: TypeAlias = "tuple[str | int, ...]"
 def flat_key(path: KeyPath) -> str:
     """Return the name that DCP gives to the value at `path`."""
     return ".".join(map(str, path))
+
+
+def is_optimizer_key(name: str) -> bool:
+    """Return True if a dotted name leads through a key such as "optim" or "optimizer_0"."""
+    return re.search(r"(^|[._])opt(im|imizer)?s?_?\d*\.", name.partition("model.")[0]) is not None
+
+
+def differing_values(by_rank: Iterable[Mapping[str, bytes]]) -> list[str]:
+    """Return the names under which ranks saved different bytes."""
+    first: dict[str, bytes] = {}
+    return sorted({name for each in by_rank for name, data in each.items() if first.setdefault(name, data) != data})
 
 
 def find_model_key(tensor_paths: Iterable[KeyPath]) -> str | None:
@@ -56,10 +68,12 @@ class StoredStateDict:
     Attributes:
         tensors: The path of each tensor, by DCP name.
         values: The path and the bytes of each other value, by DCP name.
+        differing: The names of the values that differ between ranks.
     """
 
     tensors: dict[str, KeyPath]
     values: dict[str, tuple[KeyPath, bytes]]
+    differing: Sequence[str] = ()
 
     @classmethod
     def from_aux_states(cls, aux_states: Sequence[Mapping[str, Any]]) -> StoredStateDict:
@@ -72,7 +86,7 @@ class StoredStateDict:
         if formats := {part.get("format") for part in parts} - {_FORMAT}:
             raise FormatError(f"unsupported DCP state in the checkpoint: expected format {_FORMAT}, got {formats}.")
         data = {name: value for part in reversed(parts) for name, value in part["bytes"].items()}
-        found = cls({}, {})
+        found = cls({}, {}, differing_values(part["bytes"] for part in parts))
         for metadata in filter(None, (part["metadata"] for part in parts)):
             paths = metadata["planner_data"] if isinstance(metadata["planner_data"], dict) else {}
             for name, tensor in metadata["items"].items():

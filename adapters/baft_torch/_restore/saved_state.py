@@ -107,7 +107,9 @@ class SavedState:
         for rank, index, param, key, param_name in self._local:
             if param.local[key] and param_name not in self._equal:
                 self._copy_param_ranges(entries[rank], index, param_name)
-        self.tensors = SavedSet.of(entries, shards.same_bytes, base=self.base, exact=exact)
+        self.tensors = SavedSet.of(
+            entries, shards.same_bytes, base=self.base, exact=exact, compare_stable=True, sample_overlaps=True
+        )
 
     def base(self, name: str) -> str:
         """Return the base name for a saved name. A base name maps to itself."""
@@ -153,6 +155,12 @@ class SavedState:
                 if not self.shards.same_bytes(part.holders[0], peer.holders[0], box):
                     return False
         return True
+
+    def has_differing_replicas(self) -> bool:
+        """Return True if data-parallel ranks saved different weights or optimizer state."""
+        own = {self.base(name) for aux in self.aux_states.values() for name in aux.get("own_replicas", "").splitlines()}
+        failed = (name for name in self.tensors.names() if isinstance(self.tensors.look_up(name), Problem))
+        return any(name in own or name in self.tensors.differing for name in failed)
 
     def was_sharded(self, name: str) -> bool:
         """Return True if the parameter of an optimizer state tensor was sharded when it was saved."""

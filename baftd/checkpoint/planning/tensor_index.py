@@ -7,7 +7,7 @@ rank-local. It can be loaded only if a single rank saved it, or if all ranks sav
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
@@ -17,7 +17,15 @@ import numpy as np
 import numpy.typing as npt
 
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, flat_boxes, format_box, full_box, volume
+from baftd.checkpoint.sharding.ranges import (
+    Box,
+    flat_boxes,
+    format_box,
+    full_box,
+    intersection,
+    split_row_major,
+    volume,
+)
 from baftd.display import join_limited
 from baftd.errors import LayoutError
 
@@ -38,6 +46,13 @@ MAX_LISTED_PROBLEMS = 20
 """Maximum number of problems listed in one error. The rest are only counted."""
 VECTORIZE_MIN_PARTS = 16
 """Number of parts from which overlap queries use numpy."""
+OVERLAP_SAMPLE = 4096
+"""Number of elements that `sample_overlaps` compares in each overlap."""
+DIFFERING_REPLICAS_HINT = (
+    "State that differs between replicas can only return to the ranks that saved it, so resume with the saved layout. "
+    "To change the layout, first average that state across the replicas and save a step, or start a new job from "
+    "exported weights."
+)
 
 
 @dataclass(frozen=True)
@@ -144,6 +159,10 @@ class SavedSet:
     exact: bool = False
     compare_stable: bool = False
     """Compare the replicas of stable tensors too. By default only volatile replicas are compared."""
+    sample_overlaps: bool = field(default=False, kw_only=True)
+    """Compare a sample of replicas that nodes have deduplicated into different parts, whose digests prove nothing."""
+    differing: set[str] = field(default_factory=set, init=False)
+    """The base names for which `look_up` has found replicas that differ."""
     _by_base: dict[str, list[tuple[str, SavedTensor]]] = field(default_factory=dict, repr=False)
     _exact_names: set[str] = field(default_factory=set, repr=False)
     _found: dict[tuple[str, int | None], GlobalTensor | Problem] = field(default_factory=dict, repr=False)
@@ -157,12 +176,13 @@ class SavedSet:
         base: Callable[[str], str] = str,
         exact: bool = False,
         compare_stable: bool = False,
+        sample_overlaps: bool = False,
     ) -> SavedSet:
         """Build the index from each rank's (stored name, entry) pairs. Aliases are indexed like primary names.
 
         Without `same_bytes`, a rank-local tensor can be loaded only if no other rank saved one with the same name.
         """
-        found = cls(same_bytes, base, exact, compare_stable)
+        found = cls(same_bytes, base, exact, compare_stable, sample_overlaps=sample_overlaps)
         for rank in sorted(saved):
             for stored_name, entry in saved[rank]:
                 tensor = SavedTensor(rank, stored_name, entry)
@@ -274,14 +294,24 @@ class SavedSet:
         for tensor in tensors:
             for box in _entry_boxes(tensor.entry):
                 parts.setdefault(box, []).append(tensor)
-        for box, holders in parts.items():
-            # Stable replicas are normally trusted. Volatile tensors change between updates, so ranks may diverge.
-            for other in holders[1:]:
-                must_compare = self.compare_stable or other.entry.kind == "volatile"
-                if must_compare and not self._equal(holders[0], other, box, unknown=True):
-                    reason = f"the replicas of ranks {holders[0].rank} and {other.rank} differ"
-                    return Problem(name, None, format_box(box), reason)
-        return _build_global_tensor(name, first.dtype, shape, element_size([tensor.entry for tensor in tensors]), parts)
+        found = _build_global_tensor(name, first.dtype, shape, element_size([each.entry for each in tensors]), parts)
+        for one, other, box in self._replicas_to_compare(found) if sharded else ():
+            if not self._equal(one, other, box, unknown=True):
+                self.differing.add(self.base(name))
+                reason = f"the replicas of ranks {one.rank} and {other.rank} differ"
+                return Problem(name, None, format_box(box), reason, DIFFERING_REPLICAS_HINT)
+        return found
+
+    def _replicas_to_compare(self, tensor: GlobalTensor) -> Iterator[tuple[SavedTensor, SavedTensor, Box]]:
+        for part in tensor.parts:
+            for other in part.holders[1:]:
+                if self.compare_stable or other.entry.kind == "volatile":
+                    yield part.holders[0], other, part.box
+        if self.sample_overlaps and tensor.itemsize and sum(volume(p.box) for p in tensor.parts) > prod(tensor.shape):
+            for part in tensor.parts:
+                for peer in tensor.near(part.box):
+                    if part.box < peer.box and (box := intersection(part.box, peer.box)) is not None:
+                        yield part.holders[0], peer.holders[0], next(split_row_major(box, OVERLAP_SAMPLE))
 
     def _merge_if_identical(self, a: GlobalTensor, b: GlobalTensor) -> GlobalTensor | None:
         """Merge two tensors that share a base name, or return None unless all their parts are identical."""

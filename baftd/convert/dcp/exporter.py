@@ -154,6 +154,9 @@ class _StateDictBuilder:
         self._saved += [(stored.tensors[name], name) for name in names]
         if not weights_only:
             self._inline += [_Leaf(path, data) for path, data in stored.values.values()]
+            if stored.differing:
+                listed = join_limited(stored.differing, 3)
+                self.notes.append(f"These values differ between ranks, so the first rank's were exported: {listed}.")
 
     def add_model(self, root: KeyPath) -> None:
         """Add the parameters, buffers and extra states of the modules."""

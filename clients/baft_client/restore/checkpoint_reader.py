@@ -156,7 +156,7 @@ class SavedShards:
     def saved(self, *, base: Callable[[str], str] = str, exact: bool = False) -> SavedSet:
         """Return an index of all saved tensors by name. The arguments are passed to `SavedSet.of`."""
         saved = {rank: image.entries.items() for rank, image in self._images.items()}
-        return SavedSet.of(saved, self.same_bytes, base=base, exact=exact)
+        return SavedSet.of(saved, self.same_bytes, base=base, exact=exact, compare_stable=True, sample_overlaps=True)
 
     def same_bytes(self, a: SavedTensor, b: SavedTensor, box: Box | None = None) -> bool:
         """Return whether two saved tensors are equal within `box` of the global tensor.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -12,6 +13,9 @@ from baft_client.restore.checkpoint_reader import SavedShards
 from baft_torch._util.dtypes import dtype_of
 from baft_torch.integrations.dcp._format import read_aux_state
 from baftd.checkpoint.planning.reshard import Problem, ReadPlan, ReadRequest, SavedSet, find_reads
+from baftd.display import join_limited
+from baftd.formats.dcp_state import differing_values, is_optimizer_key
+from baftd.telemetry import get_logger
 
 __all__ = ["OpenCheckpoint"]
 
@@ -37,6 +41,12 @@ class OpenCheckpoint:
         for each in (*reversed(shards.ranks), self._preferred):
             self._bytes.update(aux[each]["bytes"])
         self._tensors = SavedSet.of({each: shards.entries(each).items() for each in shards.ranks})
+        self._compared = shards.saved()
+        self._same_world = shards.world == world
+        differing = [] if self._same_world or rank else differing_values(each["bytes"] for each in aux.values())
+        if names := list(filter(is_optimizer_key, differing)):
+            note = f"these values differ between the saved ranks, so the lowest rank's are used: {join_limited(names)}"
+            get_logger("torch").bind(job=job, rank=rank).warning("reshard", step=self.step, reason=note)
 
     def locate(self, items: Sequence[ReadItem]) -> tuple[list[ReadPlan | bytes | None], list[Problem]]:
         """Return the source of each item, and the problems of those that these shards lack.
@@ -58,7 +68,11 @@ class OpenCheckpoint:
             return saved
         box = tuple((start, start + size) for start, size in zip(item.storage_offsets, item.lengths, strict=True))
         request = ReadRequest(name, saved.dtype, saved.shape, box, saved.itemsize)
-        plans, problems = find_reads(self._tensors, [request], rank=self._preferred)
+        if self._same_world and (own := find_reads(self._tensors, [replace(request, from_rank=self._preferred)])[0]):
+            return own[0]
+        # Plain tensors are volatile. Outside the optimizer, any replica will do, as with DCP's own storage.
+        may_differ = self._tensors.holders(name)[0].entry.kind == "volatile" and not is_optimizer_key(name)
+        plans, problems = find_reads(self._tensors if may_differ else self._compared, [request], rank=self._preferred)
         return problems[0] if problems else plans[0]
 
     def prefetch(self, sources: Sequence[ReadPlan | bytes | None]) -> None:
