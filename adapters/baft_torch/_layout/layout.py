@@ -17,8 +17,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from math import prod
 from typing import Any, TypeAlias
 
@@ -47,7 +49,7 @@ Declared: TypeAlias = "str | tuple[Sequence[int], Sequence[Any]] | None"
 """The sharding of one tensor, as given in `attach(layout=)`. One of:
 
 - `"replicated"`: every rank that has this name holds the same elements.
-- `"own"`: the tensor is rank-local.
+- `"own"`: the tensor is rank-local, so its replicas may differ. Optimizer state follows its parameter.
 - `(global_shape, ranges)`: the tensor is a shard. `ranges` has one `(start, stop)` per dimension. It may also be a list
   of such ranges, if the local tensor concatenates them along dimension 0, or a single `(start, stop)` of the flattened
   global tensor, if the local tensor is 1-D.
@@ -112,6 +114,8 @@ class ShardSpec:
     """The range in the flattened global tensor, if the local tensor is a 1-D slice of it."""
     is_sharded: bool = False
     """True if some rank holds only part of the tensor. With uneven sharding, another may still hold all of it."""
+    is_own_replica: bool = False
+    """True if its place in the global tensor is known, but it is declared "own" because its replicas may differ."""
 
     @property
     def box(self) -> Box | None:
@@ -121,7 +125,8 @@ class ShardSpec:
     @property
     def reshard_blocker(self) -> str:
         """Return why the saved tensor cannot be resharded: `problem`, or else `remark` for an unregistered shard."""
-        return self.problem or (self.remark if self.is_sharded and not self.registered else "")
+        remark = 'it is declared "own", and its replicas may differ' if self.is_own_replica else self.remark
+        return self.problem or (remark if self.is_sharded and not self.registered else "")
 
     @property
     def serialized_chunks(self) -> list[Any]:
@@ -131,6 +136,10 @@ class ShardSpec:
     def as_rank_local(self, *, problem: str = "", remark: str = "") -> ShardSpec:
         """Return a copy that is saved as rank-local."""
         return replace(self, registered=False, problem=problem or self.problem, remark=remark or self.remark)
+
+    def as_own(self) -> ShardSpec:
+        """Return a copy that every replica saves for itself."""
+        return replace(self, registered=False, is_own_replica=True) if self.registered else self
 
 
 def unsharded(shape: Sequence[int], *, registered: bool) -> ShardSpec:
@@ -229,10 +238,10 @@ class JobLayout:
             LayoutError: The described sharding does not match the tensor.
             UnsupportedTensor: The tensor cannot be saved.
         """
-        _check_savable(tensor, name)
-        explicit = self._from_user_layout(name, tensor)
-        if explicit is not None:
-            return explicit
+        infer = partial(self._infer_spec, name, tensor, origin)
+        return self._declared_or(infer, name, tensor, is_replica=origin.replicated or is_dtensor(tensor))
+
+    def _infer_spec(self, name: str, tensor: torch.Tensor, origin: TensorOrigin) -> ShardSpec:
         if is_dtensor(tensor):
             return self._from_dtensor(name, tensor, origin)
         if self.parallel is not None and origin.described:
@@ -246,12 +255,16 @@ class JobLayout:
         self, name: str, tensor: torch.Tensor, param: ShardSpec, param_shape: Sequence[int]
     ) -> ShardSpec:
         """Return this rank's shard of an optimizer state tensor. `param` is the spec of its parameter."""
-        _check_savable(tensor, name)
-        explicit = self._from_user_layout(name, tensor)
-        if explicit is not None:
-            return explicit
+        infer = partial(self._infer_state_spec, name, tensor, param, param_shape)
+        return self._declared_or(infer, name, tensor, is_replica=True)
+
+    def _infer_state_spec(
+        self, name: str, tensor: torch.Tensor, param: ShardSpec, param_shape: Sequence[int]
+    ) -> ShardSpec:
         if is_dtensor(tensor):
             spec = dtensor_shard_spec(name, tensor)
+            if param.is_own_replica:
+                return spec.as_own()
             return spec if param.registered else spec.as_rank_local(remark=param.remark)
         if tensor.dim() and tuple(tensor.shape) == tuple(param_shape):
             return param
@@ -260,9 +273,8 @@ class JobLayout:
     def unattached_shard_spec(self, name: str, tensor: torch.Tensor) -> ShardSpec:
         """Return this rank's shard of an optimizer parameter that no attached module owns. Its name is not global."""
         _check_savable(tensor, name)
-        explicit = self._from_user_layout(name, tensor)
-        if explicit is not None:
-            return explicit
+        if (given := self.declared(name, tensor)) is not None:
+            return self._parse_user_spec(name, tensor, given)
         if not is_dtensor(tensor):
             return unsharded(tensor.shape, registered=False)
         spec = dtensor_shard_spec(name, tensor)
@@ -325,9 +337,10 @@ class JobLayout:
 
     # ------------------------------------------------------------ explicit layout
 
-    def _from_user_layout(self, name: str, tensor: torch.Tensor) -> ShardSpec | None:
+    def declared(self, name: str, tensor: torch.Tensor) -> Declared:
+        """Return what `source` says about a tensor."""
         source = self.source
-        given: Any = None
+        given: Declared = None
         if isinstance(source, Mapping):
             for pattern, value in source.items():
                 if fnmatchcase(name, pattern):
@@ -336,7 +349,21 @@ class JobLayout:
                     break
         elif source is not None:
             given = source(name, tensor)
-        return None if given is None else self._parse_user_spec(name, tensor, given)
+        return given
+
+    def _declared_or(
+        self, infer: Callable[[], ShardSpec], name: str, tensor: torch.Tensor, *, is_replica: bool
+    ) -> ShardSpec:
+        """Return the declared or else the inferred spec. A shard or a certain replica that is "own" keeps its place."""
+        _check_savable(tensor, name)
+        if (given := self.declared(name, tensor)) is None:
+            return infer()
+        if given == "own":
+            with suppress(LayoutError):  # "own" is also the remedy for placements that contradict the tensor
+                spec = infer().as_own()
+                if spec.is_own_replica and (is_replica or spec.is_sharded):
+                    return spec
+        return self._parse_user_spec(name, tensor, given)
 
     def _parse_user_spec(self, name: str, tensor: torch.Tensor, given: Any) -> ShardSpec:
         local = unwrap_dtensor(tensor)
@@ -403,7 +430,8 @@ class JobLayout:
         """Raise UsageError for a pattern of `attach(layout=)` that has matched no tensor."""
         if isinstance(self.source, Mapping):
             for pattern in self.source:
-                if pattern not in self.used and not pattern.startswith("optim."):
+                # Optimizer state and the further modules of an integration appear later.
+                if pattern not in self.used and not pattern.startswith(("optim.", "extra.*")):
                     raise UsageError(
                         f"layout={{{pattern!r}: ...}} matches no tensor.",
                         hint=f"The tensors are: {', '.join(names[:20]) or 'none'}. The first matching pattern wins.",

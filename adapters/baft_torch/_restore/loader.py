@@ -26,6 +26,7 @@ from baft_torch._restore.restore import find_mismatches, load
 from baft_torch._restore.shared_state import SharedState
 from baft_torch._restore.subclasses import inner_tensors_as_saved
 from baft_torch._state import rng as _rng
+from baft_torch._state.ddp import DDP_STATE
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unwrap import merges_states
@@ -219,7 +220,7 @@ class CheckpointLoader:
         self.state.rebuild()
         return (
             self.data.matches(aux_state)
-            and set(aux_state.get("extra", {})) - set(self.extra.modules) == self.extra.names
+            and set(aux_state.get("extra", {})) - {*self.extra.modules, DDP_STATE} == self.extra.names
             and not find_mismatches(image, self.state, aux_state)
         )
 

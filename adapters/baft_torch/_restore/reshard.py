@@ -26,9 +26,11 @@ from baft_torch._restore.shared_state import SharedState, select_shared_state
 from baft_torch._restore.subclasses import load_context, wrapper_differences
 from baft_torch._restore.targets import Target
 from baft_torch._state.aux_state import from_tree
+from baft_torch._state.ddp import DDP_STATE
 from baft_torch._state.state import TensorItem, TrainingState
 from baft_torch._state.subclasses import FlatTensor
 from baftd.checkpoint.planning.reshard import find_reads
+from baftd.checkpoint.planning.tensor_index import DIFFERING_REPLICAS_HINT
 from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import ModelMismatch
 from baftd.formats.tensor_subclasses import Description
@@ -121,6 +123,8 @@ def plan_reshard(
     problems += _find_unclaimed(plan, reducer, failed=bool(problems))
     if problems:
         error = _mismatch(problems, shards, rank, plan.hint)
+        if saved.has_differing_replicas():
+            error.hint = DIFFERING_REPLICAS_HINT + plan.hint
         if is_imported:
             error.hint = (
                 "This step was imported, so baft_torch.attach() needs the model and optimizer that saved it, and the "
@@ -320,7 +324,7 @@ def _plan_aux_state(
     loader: bool,
 ) -> list[str]:
     problems: list[str] = []
-    saved = {name for aux in aux_states.values() for name in aux.get("extra", {})}
+    saved = {name for aux in aux_states.values() for name in aux.get("extra", {})} - {DDP_STATE}
     problems += [f"extra {name} was saved but is not attached" for name in sorted(saved - set(extra))]
     problems += [f"extra {name} is attached but was not saved" for name in sorted(set(extra) - saved)]
     had = any("loader" in aux for aux in aux_states.values())

@@ -105,18 +105,20 @@ class _SavedChunks:
             )
         return dtype
 
-    def entry_for(self, row: TensorItem) -> tuple[str, TensorEntry]:
-        """Return the stored name and entry for one chunk of a live tensor that has the same chunks."""
+    def targets_in(self, item: TensorItem) -> list[tuple[str, TensorEntry, torch.Tensor]]:
+        """Return each stored name and entry with its view of a live tensor that has the same chunks."""
         if len(self.entries) == 1:
-            return self.entries[0]
-        return next(each for each in self.entries if each[1].ranges == row.entry.ranges)
+            return [(*self.entries[0], item.target())]
+        local = local_tensor(item.live, item.entry.name)
+        views = {chunk.box: local[chunk.slices] for chunk in item.spec.chunks}
+        return [(stored, entry, views[entry.ranges or ()]) for stored, entry in self.entries]
 
     def ordered_like(self, param: TensorItem | None) -> _SavedChunks:
         """Return the entries in the order in which the parameter's local tensor stores the same ranges."""
-        order = [] if param is None else [row.entry.ranges for row in param.siblings]
+        order = [] if param is None else [chunk.box for chunk in param.spec.chunks]
         if len(self.entries) == 1 or {entry.ranges for _, entry in self.entries} != set(order):
             return self
-        return _SavedChunks(tuple(sorted(self.entries, key=lambda each: order.index(each[1].ranges))))
+        return _SavedChunks(tuple(sorted(self.entries, key=lambda each: order.index(each[1].ranges or ()))))
 
 
 @dataclass
@@ -203,8 +205,8 @@ def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any])
     for name, item in live.items():
         if id(item) not in done and name in saved.tensors:
             done.add(id(item))
-            for row in item.siblings:
-                _write(saved, *saved.tensors[name].entry_for(row), row.target(), name)
+            for stored, entry, target in saved.tensors[name].targets_in(item):
+                _write(saved, stored, entry, target, name)
             _bump_versions(item.live, item.local, *([item.outer.tensor] if item.outer else []))
     saved.flush()
     for name, flat in model_subclasses(state).items():
@@ -273,7 +275,9 @@ def _subclass_differences(saved: _SavedTensors, state: TrainingState) -> list[st
         found += wrapper_differences(live[name], saved.subclasses[name])
         # The inner tensors may be rank-local, and have the same shapes on a different mesh.
         was, now = ((each["shape"], each.get("shard")) for each in (saved.subclasses[name], state.descriptions[name]))
-        if was != now:
+        # Up to 0.4.0, a tensor that is declared "own" was saved without its ranges.
+        is_own = state.models.layout.declared(name, live[name].tensor) == "own"
+        if was != now and not (is_own and was == (now[0], None)):
             found.append(f"{name} was saved with shape and ranges {was} but now has {now}")
     for tree in state.optimizers:
         params = dict(tree.params)
@@ -306,10 +310,9 @@ def _tensor_differences(name: str, rows: _SavedChunks, item: TensorItem) -> list
     if saved_shape is not None and live_shape is not None and saved_shape != live_shape:
         return [f"{name} was saved with shape {list(saved_shape)} but now has {list(live_shape)}"]
     if len(rows.entries) > 1 or len(item.siblings) > 1:
-        saved_ranges, live_ranges = (
-            [each.ranges for each in some] for some in ([e for _, e in rows.entries], _entries(item))
-        )
-        if saved_ranges != live_ranges:
+        saved_ranges = [entry.ranges for _, entry in rows.entries]
+        live_ranges = sorted(chunk.box for chunk in item.spec.chunks)
+        if saved_ranges != live_ranges or item.spec.flat is not None:
             return [f"{name} was saved with ranges {saved_ranges} but now has {live_ranges}"]
         return []
     if saved.shape != live.shape:
@@ -341,10 +344,6 @@ def _unregistered_shard_differences(
                 f"but now has {spec.serialized_chunks[1]} of {spec.serialized_chunks[0]}"
             )
     return found
-
-
-def _entries(item: TensorItem) -> list[TensorEntry]:
-    return sorted((row.entry for row in item.siblings), key=lambda entry: entry.ranges or ())
 
 
 def _optimizer_differences(trees: Any, state: TrainingState) -> list[str]:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 
 from baft_client.adapter import rng
+from baft_client.adapter._large_tensors import LiveState
 from baft_client.adapter.extra import ExtraState as PlainExtraState
+from baft_client.adapter.extra import Walker
 from baft_torch._state.aux_state import TorchWalker
+from baft_torch._state.ddp import DDP_STATE, DdpState
 from baft_torch._state.rng import HostGenerator, preserved
 from baftd.errors import ModelMismatch, UsageError
 
@@ -22,6 +25,7 @@ class ExtraState(PlainExtraState):
     def __init__(self, values: Mapping[str, Any] | None) -> None:
         """Read every value once. Raise UsageError or StateTreeError, with its path, if one cannot be saved."""
         given = dict(values or {})
+        self.ddp = DdpState()
         self._generators = generators_in(given)
         self.modules = {name: value for name, value in given.items() if isinstance(value, torch.nn.Module)}
         """The modules among the values. They are saved as tensors, with the model."""
@@ -40,12 +44,24 @@ class ExtraState(PlainExtraState):
         """Return the attached values by name, without generators and modules."""
         return self._values
 
+    def borrow(self, walker: Walker | None = None, only: Iterable[str] | None = None) -> dict[str, object]:
+        """See the base class. Given a snapshot's `walker`, it adds the state of DistributedDataParallel."""
+        state = super().borrow(walker, only)
+        if walker is None or not (ddp := self.ddp.read()):
+            return state
+        walker.borrowed_bytes, walker.nested = 0, None
+        state[DDP_STATE] = walker.pack(ddp, f"extra.{DDP_STATE}")
+        sizes = state.sizes if isinstance(state, LiveState) else {}
+        return LiveState(state, {**sizes, DDP_STATE: walker.borrowed_bytes}) if walker.borrowed_bytes else state
+
     def _is_iterator(self, value: object) -> bool:
         return super()._is_iterator(value) and not isinstance(value, torch.nn.Module)
 
     def load(self, saved: Mapping[str, Any], *, allow_missing: bool = False) -> None:
         """Load the values. A module also loads a `state_dict()` that a wrapper object saved under its name."""
-        super().load({k: v for k, v in saved.items() if k not in self.modules}, allow_missing=allow_missing)
+        values = {k: v for k, v in saved.items() if k not in self.modules}
+        self.ddp.loaded = self._loader(DDP_STATE).unpack(values.pop(DDP_STATE, {}))
+        super().load(values, allow_missing=allow_missing)
         for name, module in self.modules.items():
             if name in saved:
                 try:

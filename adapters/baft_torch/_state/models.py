@@ -228,10 +228,13 @@ class ModelTree:
                     spec = spec.as_rank_local(remark="its process group covers only some of the ranks")
                 self._parameters[name] = NamedTensor(name, tensor, origin, spec)
         elif table.spec is not None:
-            self._parameters[name] = NamedTensor(name, parameter, origin, table.spec)
+            is_own = self.layout.declared(name, parameter) == "own"
+            self._parameters[name] = NamedTensor(name, parameter, origin, table.spec.as_own() if is_own else table.spec)
             fused = FUSED_PREFIX + name.removeprefix("model.")
             for key, (tensor, spec) in table.state.items():
-                self._parameters[f"{fused}.{key}"] = NamedTensor(f"{fused}.{key}", tensor, origin, spec)
+                path = f"{fused}.{key}"
+                shard = spec.as_own() if is_own or self.layout.declared(path, tensor) == "own" else spec
+                self._parameters[path] = NamedTensor(path, tensor, origin, shard)
             if table.kernel is not None:
                 self._extra.append((fused, table))
 
@@ -265,6 +268,14 @@ class ModelTree:
     def roots(self) -> dict[str, nn.Module]:
         """Return the attached modules by name, without DDP and compile wrappers."""
         return {root.prefix.rstrip("."): root.module for root in self._roots}
+
+    def ddp_wrappers(self) -> Iterator[tuple[str, nn.Module]]:
+        """Yield the name and the wrapper of each module or submodule that is wrapped in DistributedDataParallel."""
+        seen: set[nn.Module] = set()
+        for root, module in zip(self._roots, [*self.given, *self.extra_modules.values()], strict=True):
+            for path, each in module.named_modules(seen, root.prefix.rstrip(".")):
+                if isinstance(each, nn.parallel.DistributedDataParallel):
+                    yield ".".join(part for part in path.split(".") if part not in _WRAPPERS), each
 
     def is_saved(self, root: str, key: str) -> bool:
         """Return True if `key` in the `state_dict()` of `roots[root]` names a tensor or extra state found here."""

@@ -33,6 +33,7 @@ from baft_client.adapter._unsaved.framework import (
 from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph, class_attribute
 from baft_torch._device.tensors import is_freed
 from baft_torch._state.state import TrainingState
+from baft_torch._util.classes import is_instance
 
 __all__ = ["TorchObjects"]
 
@@ -58,6 +59,8 @@ class TorchObjects(Framework):
         self._trained_shapes: list[torch.Size] = []
         self._sizes: set[int] = set()
         """Numbers of elements that make a tensor parameter-sized."""
+        self._hook_parts: dict[int, nn.Module] = {}
+        """The DDP wrapper for the `id()` of each object that its communication hook refers to."""
 
     def saved(self) -> SavedObjects:
         """Return what is saved now, and index its tensors."""
@@ -82,6 +85,7 @@ class TorchObjects(Framework):
         sizes = [[param.numel() for param in group] for group in groups]
         self._sizes = {size for group in sizes for size in (*group, sum(group))} | {sum(map(sum, sizes))}
         self._sizes -= {0, 1}
+        self._hook_parts = {id(part): module for module in modules for part in self._hook_references(module)}
         return saved
 
     def children(self, value: Any) -> Iterable[Edge] | None:
@@ -125,7 +129,18 @@ class TorchObjects(Framework):
         if _is(value, LRScheduler | ReduceLROnPlateau) and self._drives_saved_optimizer(value):
             problem = "drives an attached optimizer but is not saved, so its schedule starts over after a restart"
             return Candidate(node, event="scheduler_not_saved", problem=problem, changes_needed=0)
+        if is_instance(value, "torch.distributed.algorithms.model_averaging.averagers", "ModelAverager"):
+            return Candidate(node, "Let PostLocalSGDOptimizer call it, and pass that optimizer to attach()")
+        if default is None and id(value) in self._hook_parts:
+            remedy = "Keep its tensors and numbers directly in the state that you pass to register_comm_hook()"
+            return Candidate(node, remedy, anchor=self._hook_parts[id(value)])
         return default or self._weight_copies(node)
+
+    def _hook_references(self, module: nn.Module) -> Iterator[object]:
+        """Yield the parts of a communication hook's state, and what the hook itself is bound to."""
+        graph = ObjectGraph(self.children)
+        for hook, state in _attribute(module, "_comm_hooks", ()):
+            yield from (part for each in (hook, state) for _, part in graph.children(each) if part is not state)
 
     def generator_state(self, generator: Any) -> object:
         """Return the seed of a `torch.Generator`, and the state of any other."""

@@ -24,6 +24,7 @@ from baft_torch.integrations.accelerate._checkpointer import AccelerateCheckpoin
 from baft_torch.integrations.accelerate._prepared import Prepared
 
 if TYPE_CHECKING:
+    from baft_torch._layout.layout import LayoutSource
     from baftd.settings import Settings
 
 __all__ = ["attach"]
@@ -37,6 +38,7 @@ def attach(
     strict: bool | None = None,
     audit: int | None = None,
     stable: Sequence[str] = (),
+    layout: LayoutSource | None = None,
     settings: Settings | None = None,
 ) -> Checkpointer:
     """Attach everything that an `Accelerator` manages to this node's baftd daemon.
@@ -56,6 +58,7 @@ def attach(
         strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.
         audit: Compare every byte of every N-th snapshot with the live tensors before the update. None uses the setting.
         stable: `fnmatch` patterns for the names of buffers that do not change between optimizer updates.
+        layout: Tensors whose replicas differ, such as `{"model.*": "own"}` for local SGD. See `baft_torch.attach`.
         settings: Settings to use instead of those from the environment and baftd.toml.
 
     Returns:
@@ -68,5 +71,5 @@ def attach(
     prepared = Prepared(accelerator, extra or {})
     with new_session(job, settings=settings, strict=strict, audit=audit) as session:
         if prepared.uses_deepspeed:
-            return AccelerateDeepSpeedCheckpointer(session, prepared, stable)
-        return AccelerateCheckpointer(session, prepared, stable)
+            return AccelerateDeepSpeedCheckpointer(session, prepared, stable, layout)
+        return AccelerateCheckpointer(session, prepared, stable, layout)

@@ -14,7 +14,7 @@ from baft_client.source import Resumed
 from baft_torch._checkpointer import Checkpointer
 from baft_torch._data.loader import USE_BATCHES, components, prepared_loader
 from baft_torch._dist.group import resolve_parallel
-from baft_torch._layout.layout import JobLayout
+from baft_torch._layout.layout import JobLayout, LayoutSource
 from baft_torch._state import rng as _rng
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.models import ModelTree
@@ -77,18 +77,21 @@ class _PreparedCheckpointer(Checkpointer):
 class AccelerateCheckpointer(_PreparedCheckpointer):
     """Saves and restores the prepared objects of a single-process, DDP or FSDP2 job."""
 
-    def __init__(self, session: Session, prepared: Prepared, stable: Sequence[str]) -> None:
+    def __init__(
+        self, session: Session, prepared: Prepared, stable: Sequence[str], layout: LayoutSource | None
+    ) -> None:
         self._prepared = prepared
         self._calls = 0
         self._restored = self._overwritten = False
         optimizers = unwrap_optimizers(prepared.optimizers)
-        layout = JobLayout(session.rank, session.world, resolve_parallel(None, session))
+        job_layout = JobLayout(session.rank, session.world, resolve_parallel(None, session), source=layout)
         given = prepared.models[0] if len(prepared.models) == 1 else prepared.models
         extras = ExtraState(prepared.extra)
-        models = ModelTree(given, world=session.world, layout=layout, extra=extras.modules)
+        models = ModelTree(given, world=session.world, layout=job_layout, extra=extras.modules)
         state = TrainingState(models, optimizers.optimizers, stable)
         super().__init__(session, state, optimizers, None, extras)
         self._load_hook = prepared.accelerator.register_load_state_pre_hook(self._before_load_state)
+        self._local_sgd_patches = prepared.counters.follow_local_sgd()
         self._report_additions()
 
     def resume(
@@ -181,17 +184,22 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
 
     def _detach(self) -> None:
         self._load_hook.remove()
+        self._local_sgd_patches.close()
         super()._detach()
 
 
 class AccelerateDeepSpeedCheckpointer(_PreparedCheckpointer, DeepSpeedCheckpointer):
     """Saves and restores the prepared objects of a job that uses the DeepSpeed plugin."""
 
-    def __init__(self, session: Session, prepared: Prepared, stable: Sequence[str]) -> None:
+    def __init__(
+        self, session: Session, prepared: Prepared, stable: Sequence[str], layout: LayoutSource | None
+    ) -> None:
         self._prepared = prepared
         (engine,) = prepared.models
         check_supported(engine)
-        super().__init__(session, engine, partitions_of(engine), None, prepared.extra, stable)
+        partitions = partitions_of(engine)
+        partitions.user_layout = layout
+        super().__init__(session, engine, partitions, None, prepared.extra, stable)
         self._report_additions()
 
     def step(self, count: int = 1) -> None:

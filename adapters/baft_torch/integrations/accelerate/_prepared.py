@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 import accelerate
 from accelerate import Accelerator, DistributedType
+from accelerate.local_sgd import LocalSGD
 from accelerate.scheduler import AcceleratedScheduler
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -26,6 +28,7 @@ from baft_torch._data.loader import (
     has_state,
     is_persistent,
 )
+from baft_torch._util.patching import patch_attribute
 from baftd.errors import UsageError
 
 __all__ = ["Prepared"]
@@ -42,14 +45,34 @@ class Counters:
         self._step = 0
         self.calls = 0
         """Number of `ckpt.step()` calls since the job began."""
+        self._local_steps = self._recorded_local_steps = 0
+        """Number of steps in the current `LocalSGD` block."""
+
+    def follow_local_sgd(self) -> ExitStack:
+        """Make a `LocalSGD` block continue its period after a resume, until the result is closed."""
+        step, leave, patches = LocalSGD.step, LocalSGD.__exit__, ExitStack()
+
+        def counted_step(block: Any) -> None:
+            block.num_steps = block.num_steps or self._local_steps
+            step(block)
+            self._local_steps = block.num_steps
+
+        def reset_and_leave(block: Any, *error: Any) -> Any:
+            self._local_steps = 0
+            return leave(block, *error)
+
+        patches.callback(patch_attribute(LocalSGD, "step", counted_step))
+        patches.callback(patch_attribute(LocalSGD, "__exit__", reset_and_leave))
+        return patches
 
     def record(self, calls: int) -> None:
         """Read the counters at the end of an accumulation."""
-        self._step, self.calls = self._accelerator.step, calls
+        self._step, self.calls, self._recorded_local_steps = self._accelerator.step, calls, self._local_steps
 
     def state_dict(self) -> dict[str, int]:
         """Return the counters as plain data."""
-        return {"step": self._step, "calls": self.calls, "accumulation": self._accelerator.gradient_accumulation_steps}
+        state = {"step": self._step, "calls": self.calls, "accumulation": self._accelerator.gradient_accumulation_steps}
+        return state | ({"local_sgd": self._recorded_local_steps} if self._local_steps else {})
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Restore the counters."""
@@ -58,6 +81,7 @@ class Counters:
             step -= step % accumulation  # an accumulation ends when the step is a multiple of its length
         self._accelerator.step = self._step = step
         self.calls = state["calls"]
+        self._local_steps = self._recorded_local_steps = state.get("local_sgd", 0)
 
 
 class LoaderStates:

@@ -21,6 +21,7 @@ from baft_torch.integrations.deepspeed._engine import check_supported
 from baft_torch.integrations.deepspeed._partitions import partitions_of
 
 if TYPE_CHECKING:
+    from baft_torch._layout.layout import LayoutSource
     from baftd.settings import Settings
 
 __all__ = ["DeepSpeedCheckpointer", "attach"]
@@ -35,6 +36,7 @@ def attach(
     strict: bool | None = None,
     audit: int | None = None,
     stable: Sequence[str] = (),
+    layout: LayoutSource | None = None,
     settings: Settings | None = None,
 ) -> DeepSpeedCheckpointer:
     """Attach a DeepSpeed engine to this node's baftd daemon.
@@ -51,6 +53,7 @@ def attach(
         strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.
         audit: Compare every byte of every N-th snapshot with the live tensors before the update. None uses the setting.
         stable: `fnmatch` patterns for the names of buffers that do not change between optimizer updates.
+        layout: Tensors whose replicas differ, such as `{"model.*": "own"}` for local SGD. See `baft_torch.attach`.
         settings: Settings to use instead of those from the environment and baftd.toml.
 
     Returns:
@@ -61,5 +64,6 @@ def attach(
     """
     check_supported(engine)
     partitions = partitions_of(engine)
+    partitions.user_layout = layout
     with new_session(job, settings=settings, strict=strict, audit=audit) as session:
         return DeepSpeedCheckpointer(session, engine, partitions, dataloader, extra or {}, stable)

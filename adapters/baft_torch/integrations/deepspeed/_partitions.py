@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
 import torch.distributed as dist
 import xxhash
 
-from baft_torch._layout.layout import Declared, JobLayout
+from baft_torch._layout.layout import Declared, JobLayout, LayoutSource, ShardSpec, TensorOrigin
 from baft_torch._state.models import ModelTree, NamedTensor
 from baft_torch.integrations.deepspeed._engine import require
 from baftd.errors import UsageError
@@ -26,8 +26,32 @@ from baftd.errors import UsageError
 __all__ = ["Partitions", "partitions_of", "release_gathered"]
 
 
+@dataclass(frozen=True)
+class _EngineLayout(JobLayout):
+    """Combines the engine's sharding with `attach(layout=)`, which cannot change ZeRO's partitions."""
+
+    known: Mapping[int, Declared] = field(default_factory=dict)
+    """The sharding of the weights and masters, by `id()`."""
+    own_weights: set[str] = field(default_factory=set)
+
+    def declared(self, name: str, tensor: torch.Tensor) -> Declared:
+        given, known = super().declared(name, tensor), self.known.get(id(tensor))
+        if known != "replicated":
+            return known or given
+        if given == "own" and name.startswith("model."):
+            self.own_weights.add(name)
+        return given or ("own" if self.own_weights and name.startswith("optim.") else known)  # masters follow weights
+
+    def shard_spec(self, name: str, tensor: torch.Tensor, origin: TensorOrigin) -> ShardSpec:
+        is_replicated = origin.replicated or self.known.get(id(tensor)) == "replicated"
+        return super().shard_spec(name, tensor, replace(origin, replicated=is_replicated))
+
+
 class Partitions:
     """The tensors of an engine without ZeRO, in which every rank holds everything."""
+
+    user_layout: LayoutSource | None = None
+    """The value of `attach(layout=)`."""
 
     def __init__(self, engine: Any, groups: Sequence[Sequence[torch.Tensor]] = ()) -> None:
         """Inspect the engine. `groups` has the module parameters that have masters, in the masters' order."""
@@ -62,7 +86,7 @@ class Partitions:
 
     def model_tree(self, rank: int, world: int, extra: Mapping[str, torch.nn.Module]) -> ModelTree:
         """Return the tensors of the engine's module and of the `extra` modules."""
-        return ModelTree(self._engine.module, layout=JobLayout(rank, world, source=self._layout_of), extra=extra)
+        return ModelTree(self._engine.module, layout=self._job_layout(rank, world), extra=extra)
 
     @contextmanager
     def exposed(self) -> Iterator[None]:
@@ -72,8 +96,8 @@ class Partitions:
     def finish_load(self) -> None:
         """Rebuild the copies that the checkpoint omits. Call it on all ranks, because it may communicate."""
 
-    def _layout_of(self, name: str, tensor: torch.Tensor) -> Declared:
-        return self._layouts.get(id(tensor))
+    def _job_layout(self, rank: int, world: int) -> JobLayout:
+        return _EngineLayout(rank, world, source=self.user_layout, known=self._layouts)
 
     def _declare_partitioned(self, masters: Sequence[torch.Tensor]) -> None:
         """Describe each master as this rank's part of the concatenation of all ranks' masters."""
@@ -123,7 +147,7 @@ class _Zero3Partitions(Partitions):
                 self._add_slice(param, part)
 
     def model_tree(self, rank: int, world: int, extra: Mapping[str, torch.nn.Module]) -> ModelTree:
-        return _Zero3ModelTree(self, self._engine.module, JobLayout(rank, world, source=self._layout_of), extra)
+        return _Zero3ModelTree(self, self._engine.module, self._job_layout(rank, world), extra)
 
     def local_slice(self, param: torch.Tensor) -> torch.Tensor:
         """Return a view of this rank's elements of a module parameter."""

@@ -14,6 +14,7 @@ from baft_torch.integrations.lightning._support import PACKAGES, check_trainer
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
+    from baft_torch._layout.layout import LayoutSource
     from baftd.settings import Settings
 
 __all__ = ["BaftCallback"]
@@ -38,6 +39,7 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
         strict: Raise snapshot errors instead of only logging them. None uses the setting.
         audit: Compare every N-th snapshot with the live tensors. None uses the setting.
         stable: Patterns for buffers that change only in optimizer updates. See `baft_torch.attach`.
+        layout: Tensors whose replicas differ, such as `{"model.*": "own"}` for local SGD. See `baft_torch.attach`.
         settings: Settings to use instead of those from the environment and baftd.toml.
         fresh: Ignore the job's checkpoints.
         takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
@@ -59,6 +61,7 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
         strict: bool | None = None,
         audit: int | None = None,
         stable: Sequence[str] = (),
+        layout: LayoutSource | None = None,
         settings: Settings | None = None,
         fresh: bool = False,
         takeover: bool = False,
@@ -70,7 +73,7 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
         self._options = FitOptions(
             extra=dict(extra or {}),
             checkpoint_hooks=checkpoint_hooks,
-            attach={"strict": strict, "audit": audit, "stable": stable, "settings": settings},
+            attach={"strict": strict, "audit": audit, "stable": stable, "layout": layout, "settings": settings},
             resume={"fresh": fresh, "takeover": takeover, "reshard": reshard, "timeout": timeout, "keep": keep},
         )
         self._fit: FitHooks | None = None
@@ -107,7 +110,7 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
             return
         if sum(isinstance(callback, BaftCallback) for callback in trainer.callbacks) > 1:
             raise UsageError("the Trainer has more than one BaftCallback.", hint="Pass only one.")
-        check_trainer(trainer)
+        check_trainer(trainer, has_layout=self._options.attach["layout"] is not None)
         job = f"{self.job}-fit{self._completed_fits + 1}" if self._completed_fits else self.job
         self._fit = FitHooks(trainer, job, self._options)
 

@@ -96,6 +96,7 @@ class TrainerState:
         self.metrics = MetricState(trainer, hooks, warn)
         self._trainer = trainer
         self._loop = trainer.fit_loop
+        self._averager = getattr(trainer.strategy, "_model_averager", None)
         self._data = data
         self._warn = warn
         self._components = ComponentState(trainer, warn, checkpoint_hooks)
@@ -128,6 +129,7 @@ class TrainerState:
         owners = [*trainer.callbacks, trainer.lightning_module, trainer.datamodule]
         methods = ("state_dict", "on_save_checkpoint")
         saving = [each for each in owners if any(_saves_itself(each, name) for name in methods)]
+        saving.append(self._averager)
         return [self._loop, self._loop.epoch_loop, self._data, self.metrics, trainer.precision_plugin, *saving]
 
     # ------------------------------------------------------------ save
@@ -193,6 +195,7 @@ class TrainerState:
             "val_logger_steps": dict(val_loop._seen_batches_per_dataloader),
             "validated": val_loop._has_run,
             "restarting": loop._restarting,
+            **({} if self._averager is None else {"averager_step": self._averager.step}),
             "flags": {
                 "training": {name: not initial for name, each, initial in self._modes if each.training != initial}
             },
@@ -303,6 +306,8 @@ class TrainerState:
             attrgetter(path)(loop).load_state_dict(state)
         loop.epoch_loop._batches_that_stepped = progress["logger_step"]
         loop.epoch_loop.val_loop._has_run = progress["validated"]
+        if self._averager is not None:
+            self._averager.step = progress.get("averager_step", self._averager.step)
         for name, each, _ in self._modes:
             if name in progress["flags"]["training"]:
                 each.training = progress["flags"]["training"][name]

@@ -95,7 +95,7 @@ def check_version(trainer: Any) -> None:
         raise UsageError(f"BaftCallback does not support Lightning {version}.", hint=_VERSION_HINT)
 
 
-def check_trainer(trainer: Any) -> None:
+def check_trainer(trainer: Any, *, has_layout: bool = False) -> None:
     """Raise UsageError if training with `trainer` could not be resumed correctly."""
     check_version(trainer)
     lightning = lightning_of(trainer)
@@ -108,6 +108,11 @@ def check_trainer(trainer: Any) -> None:
                 hint=_VERSION_HINT,
             ) from None
     _check_strategy(trainer.strategy, lightning.strategies)
+    if getattr(trainer.strategy, "_model_averaging_period", None) is not None and not has_layout:
+        raise UsageError(
+            "BaftCallback does not support post-local SGD without a layout, because the ranks' weights differ.",
+            hint='Use BaftCallback(job, layout={"model.*": "own"}).',
+        )
     for name, (effect, hint) in _UNSUPPORTED_CALLBACKS.items():
         if found := callbacks_of_type(trainer, name):
             raise UsageError(
@@ -129,9 +134,4 @@ def _check_strategy(strategy: Any, strategies: Any) -> None:
         raise UsageError(
             f"BaftCallback does not support {type(strategy).__name__}.",
             hint="Use a single device or DDP. To shard the model, use ModelParallelStrategy with fully_shard().",
-        )
-    if getattr(strategy, "_model_averaging_period", None) is not None:
-        raise UsageError(
-            "BaftCallback does not support post-local SGD: the ranks' weights differ, but DDP weights are saved once.",
-            hint="Remove model_averaging_period and the post-local SGD hook from DDPStrategy.",
         )

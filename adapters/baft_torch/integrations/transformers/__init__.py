@@ -17,6 +17,7 @@ from baft_torch.integrations.transformers._support import check_trainer
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
+    from baft_torch._layout.layout import LayoutSource
     from baftd.settings import Settings
 
 __all__ = ["BaftCallback", "enable"]
@@ -36,6 +37,7 @@ def enable(
     strict: bool | None = None,
     audit: int | None = None,
     stable: Sequence[str] = (),
+    layout: LayoutSource | None = None,
     settings: Settings | None = None,
 ) -> BaftCallback:
     """Make `trainer.train()` save snapshots to baftd and resume from the newest one.
@@ -58,6 +60,7 @@ def enable(
         strict: If True, snapshot errors stop training instead of only being logged. None uses the setting.
         audit: Compare every N-th snapshot with the live tensors. None uses the setting.
         stable: Patterns for buffers that do not change between optimizer updates, as in `baft_torch.attach()`.
+        layout: Tensors whose replicas differ, such as `{"model.*": "own"}` for local SGD. See `baft_torch.attach`.
         settings: Settings to use instead of those from the environment and baftd.toml.
 
     Returns:
@@ -74,7 +77,7 @@ def enable(
     options = Options(
         extra=dict(extra or {}),
         replay_data=replay_data,
-        attach={"strict": strict, "audit": audit, "stable": stable, "settings": settings},
+        attach={"strict": strict, "audit": audit, "stable": stable, "layout": layout, "settings": settings},
         resume={"takeover": takeover, "reshard": reshard, "timeout": timeout, "keep": keep},
     )
     callback = BaftCallback(trainer, job, options, fresh=fresh)
