@@ -28,8 +28,8 @@ LARGE = 300_000
     ("lost", "tier"),
     [
         pytest.param(["node-b"], "peer", id="one"),
-        pytest.param(["node-a", "node-c"], "peer", id="two"),
-        pytest.param(["node-a", "node-b"], "durable", id="two that hold the copies of each other"),
+        pytest.param(["node-a", "node-b"], "peer", id="two"),
+        pytest.param(["node-a", "node-c"], "durable", id="two that hold the copies of each other"),
     ],
 )
 @pytest.mark.sample(1)
