@@ -93,6 +93,7 @@ class Checkpointer(LoopCheckpointer):
         self._register_extra(extra)
         self._state = StepState(session.world)
         session.fetch = self._fetch
+        session._rank_info.peek = lambda sources, all_bytes: self._state.peek(sources, all_bytes)
         self._check_arrays(lambda: {spec.shape for spec in self._initial.values()}, jax.Array, sample_array)
         self._is_new_job = True
         self._template: Template | None = None

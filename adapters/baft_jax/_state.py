@@ -7,7 +7,7 @@ step writes to new memory instead. On an accelerator it is a finished copy in ho
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import compress, zip_longest
@@ -26,6 +26,7 @@ from baftd.errors import UnsupportedTensor, UsageError
 __all__ = ["StepState"]
 
 _MAX_MARKER_ELEMENTS = 1 << 14
+_SAMPLES = 16
 _AVAL, _SHARDING, _is_deleted = attrgetter("aval"), attrgetter("sharding"), methodcaller("is_deleted")
 
 
@@ -122,19 +123,37 @@ class StepState:
     def fetch(self, sources: Sequence[Source]) -> None:
         """Point some of the collected sources at host memory, which stays valid and unchanged until `release`."""
         sources = [source for source in sources if source in self._origins]
-        parts, current, shards = [], -1, {}
-        for index, spec, device in map(self._origins.__getitem__, sources):
-            if index != current:
-                current, shards = index, _shards_by_device(spec, self._leaves[index])
-            parts.append(shards[device])
-            if spec.needs_transfer:  # on the CPU, this call would do nothing at three times the cost of the view
-                parts[-1].copy_to_host_async()  # all transfers are under way before the first wait
+        parts = []
+        for part, needs_transfer in self._parts(sources):
+            parts.append(part)
+            if needs_transfer:  # on the CPU, this call would do nothing at three times the cost of the view
+                part.copy_to_host_async()  # all transfers are under way before the first wait
         views = list(map(np.ascontiguousarray, parts))
         self._views += views
         for source, view, address in zip(sources, views, array_addresses(views), strict=True):
             if view.nbytes != (entry := source.entry).nbytes:
                 raise UnsupportedTensor(f"a shard of {entry.name} has {view.nbytes} bytes, not {entry.nbytes}.")
             source.address = address
+
+    def peek(self, sources: Sequence[Source], all_bytes: bool) -> Iterator[memoryview]:
+        """Yield all bytes or a sample of each source. Unlike `fetch`, this keeps no shard in host memory."""
+        parts = self._parts(sources)
+        values: Iterable[Any]
+        if all_bytes:  # an array caches its copy in host memory, so a temporary one is transferred
+            values = (jax.device_put(part, may_alias=False) if transfer else part for part, transfer in parts)
+        else:
+            values = jax.device_get(
+                [_sample_on_device(x) if transfer else _sample(np.asarray(x)) for x, transfer in parts]
+            )
+        return (np.ascontiguousarray(value).reshape(-1).view(np.uint8).data for value in values)
+
+    def _parts(self, sources: Sequence[Source]) -> Iterator[tuple[Any, bool]]:
+        """Yield the array of each source, and whether it is outside host memory."""
+        current, shards = -1, {}
+        for index, spec, device in map(self._origins.__getitem__, sources):
+            if index != current:
+                current, shards = index, _shards_by_device(spec, self._leaves[index])
+            yield shards[device], spec.needs_transfer
 
     def release(self) -> None:
         """Drop the host memory of the last `fetch`. No copy may be in progress."""
@@ -177,6 +196,13 @@ class _TreeShape:
                 )
         self.is_jax = [issubclass(kind, jax.Array) for kind in types]
         self.others = [index for index, is_jax in enumerate(self.is_jax) if not is_jax]
+
+
+def _sample(array: Any) -> Any:
+    return array.reshape(-1)[:: max(1, (array.size - 1) // (_SAMPLES - 1))]
+
+
+_sample_on_device = jax.jit(_sample)
 
 
 def _find_repeats(arrays: list[Any]) -> list[int]:

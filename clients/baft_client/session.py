@@ -120,7 +120,8 @@ class Session:
     fetch = _RankField[Callable[[Sequence[Source]], None] | None]()
     """Function that sets the addresses of sources that were collected without one. It requires `disable_standby`.
 
-    It is called when a snapshot begins, with the sources that this rank saves at least in part.
+    It is called when a snapshot begins, with the sources that this rank saves at least in part, or must compare with
+    another rank's.
     """
     run_specific = _RankField[list[str]]()
     """Glob patterns for auxiliary state that differs even after an exact resume. `baftd check` skips it."""

@@ -78,7 +78,7 @@ def test_an_audit_covers_every_piece(engine: CopyEngine) -> None:
     source = np.frombuffer(np.random.default_rng(0).bytes(sum(SIZES)), dtype=np.uint8)
     copy, starts = source.copy(), np.cumsum([0, *SIZES]).tolist()
     segments = [Segment(source.ctypes.data + at, at, n) for at, n in zip(starts, SIZES, strict=False)]
-    assert digest_segments(engine, segments) == [engine.digest(each.source, each.nbytes) for each in segments]
+    assert digest_segments(engine.digest, segments) == [engine.digest(each.source, each.nbytes) for each in segments]
     assert find_difference(engine, segments, copy.ctypes.data) is None
     for index, at in ((3, SIZES[3] - 1), (1, SIZES[1] - 1), (1, PIECE_BYTES), (1, PIECE_BYTES - 1), (0, 0)):
         copy[starts[index] + at] ^= 1

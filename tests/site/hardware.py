@@ -139,6 +139,8 @@ def _scaled_constants(scale):
         "baft_client.device.streams": {"MIN_POLL_INTERVAL": 0.02, "MAX_POLL_INTERVAL": 0.05},  # to save real time
         "baft_client._parallel": {"PIECE_BYTES": PIECE},
         "baft_client.device.host_memory": {"PIN_BYTES": PIECE},
+        "baft_client.device._reader": {"BUFFER_BYTES": 8 * PIECE},
+        "baft_client.snapshot._replicas": {"CHEAP_BYTES": scale},
         "baft_client.snapshot.device_shard": {"SMALL_BYTES": scale},
         "baft_client.snapshot.pending": {"MIN_POLL_INTERVAL": 0.02, "MAX_POLL_INTERVAL": 0.05},
     }

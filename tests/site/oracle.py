@@ -4,7 +4,7 @@
 - No abandoned step is restored, and no epoch is given to two attempts.
 - A restart finds the newest committed step. If one node has lost its memory, it finds the newest replicated step, and
   in any case the newest durable one. A node that a spare has replaced counts as lost while it does not answer.
-- Nothing is quarantined, unless the scenario makes replicas differ.
+- Nothing is quarantined, unless the scenario makes replicas differ. Steps that are then in doubt count as absent.
 - Every complete durable checkpoint holds the right bytes, and the newest one is never deleted.
 - A daemon never calls a job healthy after a quarantined step, or three aborted ones, that no commit has followed.
 - `baftd run` exits with 0 only if the last step is finite and stored in the most durable tier.
@@ -41,6 +41,7 @@ class Oracle:
         self._silent = {}
         self._failed_steps = defaultdict(set)
         """For each daemon and epoch, the steps that have failed since the last commit."""
+        self._doubted = range(0)
         self._quarantine_reasons = {}
         self._printed = defaultdict(str)
         """The output of each `baftd run`."""
@@ -56,6 +57,9 @@ class Oracle:
             self._quarantine_reasons[fields["step"]] = fields["why"]
             if not self._spec.has_defect("differ", fields["step"]):
                 kernel.errors.append(f"an intact checkpoint was quarantined: {event}")
+        elif event.name == "steps_in_doubt":
+            assert self._spec.has_defect("differ", fields["before"]), f"equal replicas were doubted: {event}"
+            self._doubted = range(fields["first"], fields["before"])
         elif event.name == "run":
             self._printed[process] += fields["text"]
         elif event.name == "finished" and process.name != "daemon":
@@ -107,7 +111,7 @@ class Oracle:
             return
         for tier, tolerated in (("memory", 0), ("peer", 1), ("durable", np.inf)):
             floor = self._floors[attempt][tier]
-            if step < floor:
+            if step < floor and floor not in self._doubted:
                 losses = self._losses - self._losses_before[self.lineage[floor]] + self._silent[attempt]
                 assert losses > tolerated, f"resumed from step {step}, although the {tier} tier had step {floor}"
             if step < self.committed[tier]:
@@ -123,7 +127,7 @@ class Oracle:
         tier, image = open_tier(settings, cluster=bool(settings.redis)), bytearray(2 * self._spec.shard_bytes)
         complete = [stored for stored in tier.list(JOB) if stored.state == "complete"]
         is_shared = self._spec.data_parallel or self._spec.twins > 1
-        for stored in complete:
+        for stored in (one for one in complete if one.checkpoint.step not in self._doubted):
             checkpoint, words = stored.checkpoint, []
             for rank in range(stored.world):
                 tier.fetch(JOB, checkpoint, rank, BufferSink(memoryview(image)))

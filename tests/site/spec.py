@@ -39,6 +39,8 @@ class Spec:
     defect: str = ""
     """What goes wrong on the last rank from step `defect_at`: its weights "differ" or turn "nan", or it "skips"."""
     defect_at: int = 1
+    differing: str = "weights"
+    """What differs: all "weights", one "word" of them that no sample covers, the "optimizer" or an "optimizer word"."""
     hang_timeout: float | None = None
     rates: Rates = field(default_factory=Rates)
     devices_share_memory: bool = False

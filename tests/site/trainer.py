@@ -18,6 +18,7 @@ from tests.site.kernel import kernel
 from tests.site.spec import JOB
 
 UPDATE_SHARE = 0.1
+DIFFERING = {"weights": slice(None), "word": 5, "optimizer": slice(PIECE // 8), "optimizer word": 5}
 SKIP_REASON = "state_dict() raised an error"
 
 
@@ -34,7 +35,7 @@ def weights(spec, attempt, step, rank):
     nbytes = spec.shard_bytes + 3 * PIECE * (spec.uneven and rank == 0)
     words = np.arange(first, first + nbytes // 8, dtype=np.int64)
     if spec.has_defect("differ", step, rank) or spec.has_defect("nan", step, rank):
-        words |= 0x7FF << 52
+        words[DIFFERING[spec.differing]] |= 0x7FF << 52
     return words.reshape(-1, PIECE // 8)
 
 
@@ -65,9 +66,11 @@ def _train(site, group, rank, session):
     shape, prefix = state.shape[1:], "" if spec.data_parallel else f"stage{spec.stage(rank)}."
     dtype = "F64" if spec.defect == "nan" else "I64"
     entry = partial(TensorEntry, dtype=dtype, shape=shape, nbytes=PIECE, global_shape=shape, ranges=((0, shape[0]),))
+    names = [f"{prefix}w{index}" for index in range(len(state))]
+    if spec.differing.startswith("optimizer"):
+        names[:2] = f"optim.0.{prefix}w2.momentum", f"optim.0.{prefix}w2.variance"
     sources = SourceTable(
-        Source(entry(f"{prefix}w{index}"), row.ctypes.data, row, 8, device=spec.device)
-        for index, row in enumerate(state)
+        Source(entry(name), row.ctypes.data, row, 8, device=spec.device) for name, row in zip(names, state, strict=True)
     )
     accelerator = Accelerator()
     device = Device(accelerator, accelerator)

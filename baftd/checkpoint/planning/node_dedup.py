@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import prod
 
 from baftd.checkpoint.model.dedup_groups import node_plan_id
@@ -28,11 +28,13 @@ class DedupPlan:
         plan: A 16-byte ID of the plan.
         slices: The slices of each rank. Empty for the ranks of other nodes.
         nbytes: The bytes that each rank saves, excluding auxiliary state.
+        compared: By rank, the indices of the entries whose fingerprints must match before a step commits.
     """
 
     plan: bytes
     slices: tuple[tuple[EntrySlice, ...], ...]
     nbytes: tuple[int, ...]
+    compared: Mapping[int, list[int]] = field(default_factory=dict)
 
 
 def can_deduplicate(entry: TensorEntry) -> bool:

@@ -2,8 +2,8 @@
 
 At the step boundary, the trainer writes its unique data (header, volatile tensors, auxiliary state) to the slot. It
 then stores the *boundary digest*, a digest of those chunks' digests, in the slot header. Stable tensors are copied
-afterward, until the staging barrier. If another rank holds the same stable range, its verified shard has the same
-bytes.
+afterward, until the staging barrier. If another rank holds the same stable range, its verified shard should have
+the same bytes, which the daemon checks.
 """
 
 from __future__ import annotations

@@ -78,8 +78,11 @@ class CoordinatorHandler:
             job.counters.add("quarantined")
             where = [f"rank {rank} on node {node}" if node else f"rank {rank}, durable" for rank, node in event.ranks]
             step, epoch = event.checkpoint.step, event.checkpoint.epoch
-            job.log.error("quarantined", step=step, epoch=epoch, ranks=where, why=event.reason)
+            job.log.error(
+                "quarantined", step=step, epoch=epoch, ranks=where, why=job.equality.explain(step, event.reason)
+            )
             job.refuse_step(event.checkpoint, event.reason)
+            job.equality.on_quarantined(event)
             job.durable.advance()
         elif isinstance(event, CommitWithdrawn):
             job.withdrawn_in = job.token
@@ -105,6 +108,7 @@ class CoordinatorHandler:
 
     def _on_committed(self, job: LocalJob, event: CheckpointCommitted) -> None:
         job.recorder.on_commit(event.tier, event.checkpoint)
+        job.equality.on_committed(event)
         if event.tier != "durable":
             job.withdrawn_in = None  # a commit needs every rank, so the node is back
         if event.tier == "memory":

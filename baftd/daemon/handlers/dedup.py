@@ -8,6 +8,9 @@ blocks for long: a rank that registers before the others is told to retry at its
 a different tree, all ranks must register again. A daemon restart loses this state, which is harmless until a rank
 registers again, because every shard records the plan that it was saved under. A step is aborted if ranks that share a
 plan saved it under different ones.
+
+Ranks send digests of their optimizer state with their registrations, so that a plan leaves out what differs between
+them. That only spares a second plan: no step commits before `EqualityMonitor` has compared the plan's replicas.
 """
 
 from __future__ import annotations
@@ -20,12 +23,15 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from baftd.checkpoint.health._equality import find_difference, is_optimizer_state, state_pattern
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import Record, token_from_record
-from baftd.checkpoint.planning.dedup_policy import is_interval_long, is_worth_switching, node_sizes
+from baftd.checkpoint.planning._compared import with_comparisons, without_unequal
+from baftd.checkpoint.planning.dedup_policy import NodeSizes, is_interval_long, is_worth_switching, node_sizes
 from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, plan_node_dedup
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
+from baftd.checkpoint.serialization._fingerprints import Fingerprints
 from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for, check_entries
 from baftd.daemon.job.adaptation import recorded_text
 from baftd.daemon.job.local_job import LocalJob
@@ -34,6 +40,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain
 from baftd.wire.messages import ErrorReply
+from baftd.wire.messages._equality import DeclaredFingerprints, DigestsNeeded
 
 __all__ = ["DedupHandler"]
 
@@ -50,6 +57,7 @@ class _Registration(NamedTuple):
 
     entries: list[TensorEntry]
     unsplittable: tuple[int, ...]
+    has_fingerprints: bool
 
 
 @dataclass
@@ -70,6 +78,10 @@ class _Round:
     replica_bytes: int = 0
     """The expected size of the buffers for other nodes' replicas or parity."""
     registered: dict[int, _Registration] = field(default_factory=dict)
+    digests: dict[int, Fingerprints] = field(default_factory=dict)
+    """Those of each rank's optimizer state."""
+    per_rank: frozenset[str] = frozenset()
+    """`EqualityState.per_rank` when the plan was made."""
     aux_capacity: int = 0
     """The largest space for auxiliary state among the ranks."""
     can_deduplicate: bool = True
@@ -90,10 +102,23 @@ class _Round:
         return {rank: registration.entries for rank, registration in self.registered.items()}
 
     @property
+    def is_comparable(self) -> bool:
+        return all(registration.has_fingerprints for registration in self.registered.values())
+
+    @property
     def estimated_bytes(self) -> int:
         """The size of one slot of each rank, if all are as large as the largest so far."""
         largest = max(sum(entry.nbytes for entry in entries) for entries in self.entries.values())
         return len(self.ranks) * (largest + self.aux_capacity)
+
+    def plannable(self) -> dict[int, list[TensorEntry]]:
+        """Return `entries`, with those that must not be deduplicated marked. Blocks."""
+        on_device = {rank: registration.unsplittable for rank, registration in self.registered.items()}
+        return without_unequal(self.entries, on_device, lambda name: state_pattern(name) in self.per_rank)
+
+    def sizes(self) -> NodeSizes:
+        """Add up the ranks' full copies. Blocks."""
+        return node_sizes(self.plannable(), self.aux_capacity)
 
     def restart(self) -> _Round:
         """Return a synchronized round in which no rank has registered yet."""
@@ -121,19 +146,20 @@ class DedupHandler:
         *,
         aux_bytes: int = 0,
         node_plans: bool = False,
+        fingerprints: DeclaredFingerprints | None = None,
     ) -> DedupPlan | None:
         """Register the entries that a rank holds and return the plan, or None if every rank saves all its entries.
 
         `node_plans` is True if the rank can restore a checkpoint whose nodes have different plans.
 
-        Raises `TryAgain` while the plan depends on ranks that have not registered, and `UsageError` for an invalid
-        entry.
+        Raises `TryAgain` while the plan depends on ranks that have not registered or on this rank's digests, and
+        `UsageError` for an invalid entry.
         """
         context = self._context
         # validate first, so that one rank's error does not fail the others
         await context.workers.urgent(check_entries, entries)
         available = await context.workers.urgent(context.available_memory, job.name)
-        registration = _Registration(entries, tuple(unsplittable))
+        registration = _Registration(entries, tuple(unsplittable), fingerprints is not None)
         aux_capacity = aux_capacity_for(aux_bytes)
         current = self._current_round(job, client, token, node_plans)
         if not current.synchronized:
@@ -156,8 +182,11 @@ class DedupHandler:
                     raise TryAgain(f"job {job.name}: the ranks on this node have begun to deduplicate in the meantime.")
                 return None
         changed = current.registered.get(client.rank) != registration
+        changed |= current.result.done() and current.per_rank != job.equality.state.per_rank
         if changed and not current.missing:
             current = self._rounds[job] = current.restart()  # a different tree: all ranks must register again
+        if changed and fingerprints is not None:
+            _take_digests(current, client.rank, entries, fingerprints)
         current.registered[client.rank] = registration
         current.aux_capacity = max(current.aux_capacity, aux_capacity)
         if changed and not current.missing:
@@ -298,8 +327,9 @@ class DedupHandler:
         """Decide whether to deduplicate, now that all ranks have registered, and set the round's result."""
         workers, result = self._context.workers, None
         try:
+            _compare_digests(job, current)
             plan = await workers.urgent(_compute_plan, current)
-            sizes = await workers.urgent(node_sizes, current.entries, current.aux_capacity)
+            sizes = await workers.urgent(current.sizes)
             policy, reduced = self._policy(current), sum(plan.nbytes) + len(current.ranks) * current.aux_capacity
             decided = self._is_required() or bool(current.reason)
             if not decided and policy.should_deduplicate(available, sizes.shards, sizes.unique, reduced):
@@ -309,6 +339,9 @@ class DedupHandler:
             if decided or current.reason:
                 result = plan
                 job.log.info("divided", plan=plan.plan.hex()[-8:], bytes=sum(plan.nbytes), most=max(plan.nbytes))
+                if not current.is_comparable:
+                    note = "upgrade the trainers, or set deduplicate = never if their replicas can differ"
+                    job.log.warning("replicas_not_compared", note=note)
             self._report_shortage(job, current, available, sizes.shards if result is None else reduced, sizes.unique)
         except BaftError as error:
             current.reason = ""
@@ -357,12 +390,13 @@ class DedupHandler:
         workers = self._context.workers
         snapshot = current.restart()
         snapshot.registered, snapshot.aux_capacity = dict(current.registered), current.aux_capacity
+        snapshot.per_rank = job.equality.state.per_rank
         try:
             plan = await workers.urgent(_compute_plan, snapshot)
         except BaftError as error:
             job.log.info("not_divided", why=str(error), note="every rank saves all of its tensors")
             return  # `reviewing` stays set: the registrations will conflict next time too
-        sizes = await workers.urgent(node_sizes, snapshot.entries, snapshot.aux_capacity)
+        sizes = await workers.urgent(snapshot.sizes)
         available = await workers.urgent(self._context.available_memory, job.name)
         policy, most = self._policy(current), max(plan.nbytes)
         if not is_worth_switching(sizes, plan) and current.registered == snapshot.registered:
@@ -384,15 +418,35 @@ class DedupHandler:
         self._request_registration(job, current.token, current.ranks)
 
 
+def _take_digests(current: _Round, rank: int, entries: Sequence[TensorEntry], sent: DeclaredFingerprints) -> None:
+    """Keep the digests of a rank's optimizer state. Raises `DigestsNeeded` if it has some, and has not sent them."""
+    current.digests.pop(rank, None)
+    if sent.digests:
+        current.digests[rank] = Fingerprints(current.token.incarnation, sent.step, sent.ids, digests=sent.digests)
+    elif sent.digests is None and any(is_optimizer_state(one.name) and can_deduplicate(one) for one in entries):
+        raise DigestsNeeded(f"the optimizer state of rank {rank} must be compared before it is deduplicated.")
+
+
+def _compare_digests(job: LocalJob, current: _Round) -> None:
+    """Find the per-rank optimizer state, among the ranks that have registered at the same step."""
+    for step in sorted({one.step for one in current.digests.values()}):
+        digests = {rank: one for rank, one in current.digests.items() if one.step == step}
+        difference = find_difference(step, digests, current.entries)
+        if current.token == job.token and difference and not all(map(job.equality.state.is_per_rank, difference.names)):
+            job.equality.on_difference(difference)
+    current.per_rank = job.equality.state.per_rank
+
+
 def _compute_plan(current: _Round) -> DedupPlan:
     """Compute the plan of a round in which all ranks have registered. Blocks. Raises `LayoutError`."""
-    registered = current.entries
+    registered = current.plannable()
     if len(registered) < current.world:
-        return plan_node_dedup(registered, current.world)
-    from baftd.checkpoint.planning.dedup import plan_dedup  # imports NumPy, which most daemons never need
+        plan = plan_node_dedup(registered, current.world)
+    else:
+        from baftd.checkpoint.planning.dedup import plan_dedup  # imports NumPy, which most daemons never need
 
-    unsplittable = {rank: registration.unsplittable for rank, registration in current.registered.items()}
-    return plan_dedup(registered, unsplittable)
+        plan = plan_dedup(registered, {rank: one.unsplittable for rank, one in current.registered.items()})
+    return with_comparisons(plan, registered) if current.is_comparable else plan
 
 
 def _has_grown(job: LocalJob, rank: int, entries: Sequence[TensorEntry]) -> bool:

@@ -181,8 +181,9 @@ class SnapshotHandler:
         division = None
         if message.dedup:
             division = await self._dedup.register(
-                job, client, token, held, message.uncut, aux_bytes=message.small_bytes, node_plans=message.node_dedup
-            )
+                job, client, token, held, message.uncut, aux_bytes=message.small_bytes, node_plans=message.node_dedup,
+                fingerprints=message.fingerprints,
+            )  # fmt: skip
         plan = b"" if division is None else division.plan
         shares = () if division is None else division.slices[client.rank]
 
@@ -200,7 +201,7 @@ class SnapshotHandler:
             held=sum(entry.nbytes for entry in held if entry.kind == "stable") if plan else 0,
             schedule=message.schedule, device=message.device, numa_node=message.numa_node,
         )  # fmt: skip
-        record |= self._dedup.layout_fields(job, token)
+        record |= self._dedup.layout_fields(job, token) | job.equality.layout_fields(message.fingerprints, division)
         job.record_layout(client.rank, record)
         self._dedup.announce_plan(job, token, plan)
         grants: list[Grant] = []
@@ -235,6 +236,7 @@ class SnapshotHandler:
             cadence=self.cadence(job, message.token),
             plan=plan,
             shares=[Share(share.entry, None if share.ranges is None else list(share.ranges)) for share in shares],
+            compared=[] if division is None else division.compared.get(client.rank, []),
         )
         self._context.server.send(client.peer, reply)
         job.log.info(
@@ -245,7 +247,8 @@ class SnapshotHandler:
     async def _provision(self, job: LocalJob, client: Client, message: Declare, layout: ShardLayout) -> RankSlots:
         """Provide the layout's slots. An unchanged request keeps its slots, including those still being backed."""
         check_active = partial(self._check_active, job, client, message)
-        last, request = self._registrations[client], (msgspec.structs.replace(message, id=0), layout.tree_digest)
+        last = self._registrations[client]
+        request = msgspec.structs.replace(message, id=0, fingerprints=None), layout.tree_digest
         if last.slots is not None and last.request == request:
             check_active()
             active = {slot.index for slot in job.machine.tables.get(client.rank) or () if not slot.retired}
@@ -348,7 +351,9 @@ class SnapshotHandler:
             shard, digested = job.files.read_sealed_shard(rank, slot, generation, message.digests)
             if (shard.token, shard.step, shard.updates) != (token, message.step, message.updates):
                 raise FormatError(f"slot {slot} of rank {rank} holds step {shard.step}, not {message.step}.")
-            digested = digested and job.divergence.passes(slot, shard)  # otherwise the digest task screens it
+            # A shard that fails either check is left to the digest task, which drops or screens it.
+            digested = not job.equality.refusal(slot, shard) and digested and job.divergence.passes(slot, shard)
+            shard = job.equality.keyed(shard) if digested else shard
         except (FormatError, VerificationFailed, OSError) as error:
             job.counters.add("torn")
             job.log.warning("seal_refused", rank=rank, step=message.step, why=str(error))

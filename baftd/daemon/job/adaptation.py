@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from baftd.checkpoint.health._equality import describe_per_rank
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import token_from_record
 from baftd.daemon.job.local_job import LocalJob
@@ -18,4 +19,5 @@ def recorded_text(job: LocalJob, token: FencingToken | None, key: str) -> str:
 def recorded_adaptation(job: LocalJob) -> str:
     """Describe how this node has adapted the newest attempt's snapshots, or return "" if it has not."""
     reason, shortage = recorded_text(job, job.token, "dedup_reason"), recorded_text(job, job.token, "shortage")
-    return "; ".join(filter(None, (reason and f"replicas are deduplicated: {reason}", shortage)))
+    per_rank = describe_per_rank(patterns) if (patterns := job.equality.state.per_rank) else ""
+    return "; ".join(filter(None, (reason and f"replicas are deduplicated: {reason}", per_rank, shortage)))

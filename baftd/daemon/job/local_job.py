@@ -42,6 +42,7 @@ from baftd.checkpoint.node.commands import (
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job._durable_requests import Outcome
 from baftd.daemon.job._durable_write import DurableWriter
+from baftd.daemon.job._equality import EqualityMonitor
 from baftd.daemon.job._final_replication import FinalReplication
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobJournal
@@ -173,6 +174,7 @@ class LocalJob:
         self.changed = asyncio.Event()
         """Set to make `wait_until` evaluate its condition."""
         self.planner = SnapshotPlanner(self)
+        self.equality = EqualityMonitor(self)
         self.salvager = SnapshotSalvager(self)
         self.divergence = DivergenceMonitor(
             context, machine, self.files, self.apply, self.annotate, self.wait_until, self.durable.request
@@ -186,6 +188,7 @@ class LocalJob:
             self.apply,
             files=self.files,
             divergence=self.divergence,
+            equality=self.equality,
             counters=self.counters,
             spans=self.spans,
         )
@@ -283,6 +286,7 @@ class LocalJob:
         """Report to the trainers and to `baftd status` that a sealed snapshot of the current attempt is unusable."""
         if self.token is None or checkpoint.epoch != self.token.epoch:
             return
+        reason = self.equality.explain(checkpoint.step, reason)
         self.durable.requests.on_step_aborted(checkpoint.step, reason)
         if checkpoint.step > self.committed_step:  # otherwise one copy of an existing checkpoint is damaged
             self.incomplete.on_refused(checkpoint, reason, self.context.clock())

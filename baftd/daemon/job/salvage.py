@@ -5,6 +5,9 @@ had finished; otherwise it is taken from the verified shard of a rank that holds
 result is an ordinary verified shard. Surviving ranks seal their snapshots when they learn of the death, so such a
 replica may take a moment to appear. A standby snapshot is salvaged in the same way, but never has stable tensors.
 
+Another rank's bytes are used only if they were equal to the dead rank's in the last step that both have saved, and if
+they match the samples that the dead rank took at the step boundary.
+
 A device rank can die with several begun snapshots. All are salvaged, since the other ranks may have any of those steps.
 They are reported in step order, because a rank's report of one step aborts the earlier ones that it lacks.
 """
@@ -15,7 +18,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Protocol, TypeVar
 
-from baftd.checkpoint.model.ids import WriterId
+from baftd.checkpoint.model.ids import CheckpointId, WriterId
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.model.slot_state import SlotState
@@ -23,6 +26,8 @@ from baftd.checkpoint.node.commands import NodeCommand, SalvageSlot
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DAEMON, Slot
 from baftd.checkpoint.recovery.salvage import SalvagePlan, plan_salvage
+from baftd.daemon.job._equality import EqualityMonitor
+from baftd.daemon.job._replica_digests import differing_names, groups_differ, tensors_of
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.verifier import SlotVerifier
 from baftd.daemon.runtime._fanout import Answers, live_peers, memory_shards
@@ -69,6 +74,7 @@ class SalvagingJob(Protocol):
     clients: ClientTable
     machine: NodeStateMachine
     divergence: DivergenceMonitor
+    equality: EqualityMonitor
     verifier: SlotVerifier
     counters: Counters
     log: Logger
@@ -145,6 +151,8 @@ class _SalvageTask:
         try:
             shard = await self._complete()
             await self._wait_for_earlier_steps()
+            if refusal := job.equality.refusal(command.slot, shard):
+                raise Degraded(refusal)
             await job.divergence.screen(command.slot, shard)
         except asyncio.CancelledError:
             raise  # the daemon is shutting down; its successor finds the slot unchanged
@@ -158,7 +166,7 @@ class _SalvageTask:
                 task.cancel()
         job.counters.add("rescued")
         job.log.info("step_rescued", rank=command.rank, step=step, bytes=shard.image_length)
-        job.apply(job.machine.salvaged(command.rank, command.slot, command.generation, shard))
+        job.apply(job.machine.salvaged(command.rank, command.slot, command.generation, job.equality.keyed(shard)))
 
     async def _wait_for_earlier_steps(self) -> None:
         if self._earlier:
@@ -177,6 +185,7 @@ class _SalvageTask:
             return shard
         self.needs_replica = True
         unreplicated = [place.entry.name for place in plan_salvage(partial.image, {command.rank: partial.image}).unique]
+        unreplicated += [entry.name for entry in partial.image.entries if job.equality.state.is_per_rank(entry.name)]
         while True:
             if not unreplicated:
                 await self._wait_for_digests()
@@ -189,6 +198,7 @@ class _SalvageTask:
             }
             plan = plan_salvage(partial.image, layouts)
             if not plan.unique:
+                self._check_local_history(plan)
                 return await self._copy_from_local(partial, plan, replicas)
             remote = None if unreplicated else await self._find_remote_replica()
             if remote is not None:
@@ -229,6 +239,18 @@ class _SalvageTask:
         done = view.committed if view is not None else None
         if done is not None and done.epoch == shard.token.epoch and done.step >= shard.step:
             raise Degraded(f"step {done.step} is already committed.")
+        since = done if done is not None and done.epoch == shard.token.epoch else CheckpointId(shard.token.epoch, 0)
+        if view is not None and any(one > since for one in view.quarantined):
+            raise Degraded("replicas have differed since the last commit, so no other rank can supply its data.")
+
+    def _earlier_shards(self, rank: int) -> dict[CheckpointId, tuple[int, ShardMetadata]]:
+        """Return the slots and the verified shards of a local rank's earlier steps in the job's lineage."""
+        machine = self._job.machine
+        return {
+            shard.checkpoint: (slot.index, shard)
+            for slot in machine.tables[rank].verified_slots()
+            if (shard := slot.shard) and shard.step < self._shard.step and machine.history.valid(shard.checkpoint)
+        }
 
     def _can_expect_replica(self, *, local: bool = False) -> bool:
         """Return True if another rank may still seal the step. `local` says that one on this node may."""
@@ -256,6 +278,19 @@ class _SalvageTask:
             if slot is not None and slot.shard is not None and rank != self._command.rank:
                 found[rank] = (slot, slot.shard)
         return found
+
+    def _check_local_history(self, plan: SalvagePlan) -> None:
+        """Raise `Degraded` if a tensor to be copied differed in the last step that both ranks have saved."""
+        files, own = self._job.files, self._earlier_shards(self.rank)
+        for rank in {read.rank for read in plan.reads}:
+            theirs = self._earlier_shards(rank)
+            if last := max(own.keys() & theirs.keys(), default=None):
+                pair = (own[last], theirs[last])
+                tensors = (tensors_of(files.layout_of(one.rank, slot, one.tree_digest), one) for slot, one in pair)
+                if names := differing_names(*tensors) & {
+                    one.target.entry.name for one in plan.reads if one.rank == rank
+                }:
+                    raise Degraded(f"{min(names)!r} differed from that of rank {rank} at step {last.step}.")
 
     async def _copy_from_local(
         self, partial: PartialSnapshot, plan: SalvagePlan, replicas: Mapping[int, tuple[Slot, ShardMetadata]]
@@ -298,7 +333,11 @@ class _SalvageTask:
         holdings = [reply for _, answers in results for reply in answers.replies.values()]
         # A node that has not replied may have live ranks.
         self._remote_ranks_alive = any(one.living for one in holdings) or len(holdings) < len(names)
-        return next((held for shards, _ in results for held in shards if _same_layout(held.shard, shard)), None)
+        found, own = [held for shards, _ in results for held in shards], self._earlier_shards(self.rank)
+        for other in (held.shard for held in found if held.shard.tree_digest == shard.tree_digest):
+            if other.checkpoint in own and groups_differ(own[other.checkpoint][1], other):
+                raise Degraded(f"its tensors differed from those of rank {other.rank} at step {other.step}.")
+        return next((held for held in found if _same_layout(held.shard, shard)), None)
 
     async def _fetch(self, partial: PartialSnapshot, remote: StoredShard) -> ShardMetadata:
         """Fetch the missing chunks from a remote replica. Existing data is untouched, so a failure can be retried."""

@@ -12,12 +12,13 @@ from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import CancelVerify, NodeCommand, VerifySlot
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.daemon.job._equality import EqualityMonitor
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.slots.files import SlotFiles
 from baftd.damage import is_damage
-from baftd.errors import BaftError, Degraded, FormatError
+from baftd.errors import BaftError, Degraded, FormatError, VerificationFailed
 from baftd.telemetry.counters import Counters
 from baftd.telemetry.spans import Spans
 
@@ -38,6 +39,7 @@ class SlotVerifier:
         *,
         files: SlotFiles,
         divergence: DivergenceMonitor,
+        equality: EqualityMonitor,
         counters: Counters,
         spans: Spans,
     ) -> None:
@@ -47,6 +49,7 @@ class SlotVerifier:
         self._apply = apply
         self._files = files
         self._divergence = divergence
+        self._equality = equality
         self._counters = counters
         self._spans = spans
         self._log = context.log.bind(job=machine.job)
@@ -150,6 +153,8 @@ class SlotVerifier:
         try:
             with self._context.workers.progress.memory_pass(self._machine.job, command.shard.image_length):
                 shard = await digest()
+                if refusal := self._equality.refusal(slot, shard):
+                    raise VerificationFailed(refusal)
                 await self._divergence.screen(slot, shard)
         except Degraded:  # the step is aborted, or the daemon is stopping and its successor digests the slot
             self._log.debug("digest_canceled", rank=rank, step=command.shard.step)
@@ -162,5 +167,5 @@ class SlotVerifier:
             else:
                 self._apply(self._machine.digest_failed(rank, slot, generation, str(error)))
             return
-        self._apply(self._machine.digested(rank, slot, generation, shard))
+        self._apply(self._machine.digested(rank, slot, generation, self._equality.keyed(shard)))
         self.mark_verified(rank, slot, generation)

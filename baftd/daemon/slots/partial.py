@@ -15,9 +15,10 @@ import xxhash
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.recovery.salvage import SalvagePlan, boundary_chunks, boundary_digest, tensor_digests
+from baftd.checkpoint.serialization._fingerprints import sample_stored, tensor_id
 from baftd.checkpoint.serialization.header import ShardHeader
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, ShardChunk, root_digest
-from baftd.daemon.slots.verify import read_sealed, shard_metadata
+from baftd.daemon.slots.verify import read_fingerprints, read_sealed, shard_metadata
 from baftd.errors import VerificationFailed
 from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import SlotFile
@@ -54,6 +55,16 @@ class PartialSnapshot:
         for position, number in enumerate(numbers):
             digest = digests[DIGEST_BYTES * position : DIGEST_BYTES * (position + 1)]
             self.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] = digest
+
+    def check_samples(self) -> None:
+        """Raise `VerificationFailed` if another rank's tensors differ from the samples that the trainer has stored."""
+        own = read_fingerprints(self.slot, self.header)
+        if own is None:  # a trainer before 0.5.0
+            return
+        places = {tensor_id(place.entry): place for place in self.image.placements}
+        for (key, expected), itemsize in zip(own.samples_by_id.items(), own.itemsizes, strict=True):
+            if sample_stored(self.slot.pread, places[key].offset, places[key].nbytes, itemsize) != expected:
+                raise VerificationFailed(f"its {places[key].entry.name!r} differed from the other rank's replica.")
 
     def mark_verified(self) -> ShardMetadata:
         """Mark the slot VERIFIED. All digests must be set."""
@@ -106,6 +117,7 @@ def complete_from_slots(
             partial.slot.pwrite(part, source.target.offset + done)
         first = source.target.first_chunk
         partial.put_digests(tuple(range(first, first + source.target.chunk_count)), expected)
+    partial.check_samples()
     return partial.mark_verified()
 
 
@@ -113,4 +125,5 @@ def complete_after_fetch(partial: PartialSnapshot, digests: bytes) -> ShardMetad
     """Finish a snapshot whose stable tensors were fetched from a replica with the same layout and these `digests`."""
     rest = partial.missing
     partial.put_digests(rest, b"".join(digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] for number in rest))
+    partial.check_samples()
     return partial.mark_verified()

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
+from baftd.checkpoint.health._equality import is_optimizer_state
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.serialization._fingerprints import Fingerprints
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, TensorPlacement, root_digest
 from baftd.errors import Degraded, FormatError, VerificationFailed
@@ -25,15 +27,20 @@ if TYPE_CHECKING:
     from baftd.memory.slot_file import SlotFile
 
 __all__ = [
+    "GROUP_BYTES",
     "VerifiedSlot",
     "check_fetched_shard",
     "metadata_from_header",
+    "read_fingerprints",
     "read_image_header",
     "read_sealed",
     "replica_digests",
     "shard_metadata",
     "verify_slot",
 ]
+
+GROUP_BYTES = 8
+"""The part of a key in `ShardMetadata.replicas` that identifies the tensors. See `job._replica_digests`."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +58,11 @@ def read_image_header(slot: SlotFile) -> ShardHeader:
     if length > slot.capacity:
         raise FormatError(f"{slot.path}: the shard header claims {length} bytes, but the slot has {slot.capacity}.")
     return parse_shard_header(slot.pread(0, length))
+
+
+def read_fingerprints(slot: SlotFile, shard: ShardMetadata | SlotHeader) -> Fingerprints | None:
+    """Return the fingerprints that the trainer has stored with the slot's shard, if any."""
+    return Fingerprints.read(slot.pread, range(shard.image_length, slot.capacity), shard.token.incarnation, shard.step)
 
 
 def read_sealed(
@@ -141,12 +153,13 @@ class ReplicaGroup:
     """Stable tensor ranges that other ranks may also hold: their identity and their chunks."""
 
     key: bytes
+    """For optimizer state, only the first `GROUP_BYTES`."""
     chunks: tuple[tuple[int, int], ...]
     """(start, end) byte offsets of each entry's digests within the chunk digests."""
 
 
 def replica_groups(placements: tuple[TensorPlacement, ...]) -> tuple[ReplicaGroup, ...]:
-    """Split the stable ranges of a layout into two groups: full tensors and tensor shards.
+    """Split the stable ranges of a layout into full tensors and tensor shards, and each into weights and state.
 
     Two ranks with the same key hold the same ranges, so their digests must agree before the step commits. Full tensors
     form their own group because ranks often replicate those while sharding others, as sharded optimizers do.
@@ -163,13 +176,19 @@ def replica_groups(placements: tuple[TensorPlacement, ...]) -> tuple[ReplicaGrou
         if not group:
             continue
         key = xxhash.xxh3_128()
-        chunks: list[tuple[int, int]] = []
+        weights: list[tuple[int, int]] = []
+        state: list[tuple[int, int]] = []
         for placement in sorted(group, key=lambda p: (p.entry.name, p.entry.ranges)):
             entry = placement.entry
             key.update(repr((entry.name, entry.dtype, entry.global_shape, entry.ranges, entry.strides)).encode())
             first = DIGEST_BYTES * placement.first_chunk
+            chunks = state if is_optimizer_state(entry.name) else weights
             chunks.append((first, first + DIGEST_BYTES * placement.chunk_count))
-        found.append(ReplicaGroup(key.digest(), tuple(chunks)))
+        if state:
+            key.update(b"state")  # daemons before 0.5.0 digest both kinds together, under the plain key
+            found.append(ReplicaGroup(key.digest()[GROUP_BYTES:], tuple(state)))
+        if weights:
+            found.append(ReplicaGroup(key.digest(), tuple(weights)))
     return tuple(found)
 
 
@@ -178,16 +197,17 @@ _groups: dict[bytes, tuple[ReplicaGroup, ...]] = {}
 
 
 def replica_digests(image: ShardMap, tree: bytes, digests: bytes) -> tuple[tuple[bytes, bytes], ...]:
-    """Return (key, digest) for each group of stable ranges. `tree` is the digest of the layout."""
+    """Return (key, digest) for each group of stable ranges. `tree` is the digest of the layout.
+
+    The key of optimizer state is completed with its own digest, so that it conflicts with no other rank's yet.
+    """
     groups = _groups.get(tree)
     if groups is None:  # cached: computing the groups would dominate the cost of a seal
         if len(_groups) >= _MAX_CACHED_LAYOUTS:
             _groups.clear()
         groups = _groups[tree] = replica_groups(image.placements)
-    return tuple(
-        (group.key, xxhash.xxh3_128_digest(b"".join(digests[first:end] for first, end in group.chunks)))
-        for group in groups
-    )
+    found = (xxhash.xxh3_128_digest(b"".join(digests[first:end] for first, end in group.chunks)) for group in groups)
+    return tuple((group.key + value[len(group.key) :], value) for group, value in zip(groups, found, strict=True))
 
 
 def check_fetched_shard(slot: SlotFile, expected: ShardMetadata, digests: bytes) -> ShardHeader:

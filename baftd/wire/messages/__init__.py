@@ -16,6 +16,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from baftd.wire.messages._equality import Comparison, PerRankState
 from baftd.wire.messages._roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply, WarmImports
 from baftd.wire.messages.answers import (
     Ack,
@@ -250,6 +251,7 @@ Reply: TypeAlias = (
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
     | SnapshotRequest | SaveReply | FailuresReply | HeadReply | RosterSyncReply | RosterReply | WarmImports
+    | Comparison | PerRankState
 )  # fmt: skip
 """Messages that a daemon sends to clients."""
 

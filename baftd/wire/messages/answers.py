@@ -206,6 +206,8 @@ class Declared(Message, tag="declared"):
     plan: Annotated[bytes, Meta(max_length=16)] = b""
     """ID of the deduplication plan, under which the rank saves only `shares`. Empty without deduplication."""
     shares: list[Share] = []
+    compared: list[Count] = []
+    """Indices of the entries whose fingerprints every snapshot must have."""
 
 
 class Committed(Message, tag="committed"):

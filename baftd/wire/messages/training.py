@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from baftd.wire.messages._equality import DeclaredFingerprints
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
 from baftd.wire.messages.pipeline import ScheduleInfo
 
@@ -153,6 +154,7 @@ class Declare(Message, tag="declare"):
     """The trainer accesses a slot only once it is granted, and pins one only if it has memory and `uncut` is set. The
     daemon may then back slots in the background, so `Declared` may carry no grant, and release unpinned ones.
     """
+    fingerprints: DeclaredFingerprints | None = None
 
 
 class ReserveBuffers(Message, tag="reserve_buffers"):
@@ -248,6 +250,8 @@ class Finish(Message, tag="finish"):
     step: Count
     is_optional: bool = False
     """The step was left out on purpose, so the job may end with an earlier checkpoint."""
+    error: Text = ""
+    """Why the rank's work is not saved even if `step` is."""
 
 
 class TerminationNotice(Message, tag="told"):

@@ -57,6 +57,7 @@ from baftd.wire.messages import (
     Welcome,
     WireToken,
 )
+from baftd.wire.messages._equality import Comparison, PerRankState
 from baftd.wire.messages.training import Problem
 
 __all__ = ["Identity", "SessionState"]
@@ -112,6 +113,8 @@ class SessionState(ConnectionHandler):
         """Why this process was fenced and must not write, or an empty string."""
         self.rejection: BaftError | None = None
         """The error with which the daemon rejected the last handshake, if any."""
+        self.sampled_plan = b""
+        """The deduplication plan for whose replicas the daemon currently accepts samples."""
         self.must_register = False
         """Whether the layout must be registered again because the daemon does not have it."""
         self.no_grant_reason = ""
@@ -503,6 +506,8 @@ class SessionState(ConnectionHandler):
                 self._on_declared(reply)
             elif isinstance(reply, Cadence):
                 missed = self._apply_cadence(reply)
+            elif isinstance(reply, Comparison):
+                self.sampled_plan = b"" if reply.all_bytes else reply.plan
             elif isinstance(reply, CopyPlan):
                 if reply.rank == self.identity.rank and reply.generation > self._plan_generation:
                     self.plan, self._plan_generation = reply, reply.generation
@@ -515,6 +520,8 @@ class SessionState(ConnectionHandler):
         self._report_missed(missed)
         if isinstance(reply, Fence):
             self._fence(reply.reason)
+        elif isinstance(reply, PerRankState):
+            self._log.warning("per_rank_state", why=reply.message, note="it resumes exactly, but cannot be resharded")
         elif isinstance(reply, RankLost | SnapshotRequest):
             self._on_demand(reply)
         elif isinstance(reply, Grant):

@@ -13,6 +13,7 @@ from itertools import accumulate, chain
 from typing import NamedTuple, Protocol, TypeAlias
 
 from baft_client.device.library import Library
+from baftd.checkpoint.serialization._fingerprints import SAMPLE_WIDTH
 
 __all__ = [
     "COPY_KINDS", "SAMPLE_WIDTH", "SIZE", "SOURCE", "TARGET", "ComputeStream", "Copies", "Device", "DeviceRuntime",
@@ -23,9 +24,6 @@ Stream: TypeAlias = int
 Event: TypeAlias = int
 Copies: TypeAlias = "array[int]"
 """The target address, source address and size of each copy, from `pack`."""
-
-SAMPLE_WIDTH = 4
-"""Bytes per row of a `Sample`."""
 
 
 def pack(rows: Iterable[Iterable[int]]) -> array[int]:

@@ -11,17 +11,17 @@ from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+import xxhash
 
 from baft_client.device.interface import CopyOptions
 from baft_client.device.runtime import SAMPLE_WIDTH, Copies, Sample, Stream, pack
 from baft_client.device.selection import SPLIT_ALIGNMENT, Selection
 from baft_client.device.streams import DeviceStreams
 from baft_client.source import Source, SourceTable
+from baftd.checkpoint.serialization._fingerprints import SAMPLE_ROWS, sample_shape
 
 __all__ = ["DeviceTensors", "Staging"]
 
-SAMPLE_ROWS = 16
-"""Number of places per tensor that the mutation check samples."""
 RESAMPLE_BYTES = SAMPLE_ROWS * SAMPLE_WIDTH
 MAX_SPLITS = 4096
 """Most places at which the windows of one snapshot split tensors. Each needs space for two more samples."""
@@ -57,13 +57,14 @@ class DeviceTensors:
         """The addresses of all sources at the last `refresh`."""
         self._copies: dict[int, tuple[Copies, Selection]] = {}
         """The copies of all volatile and all stable bytes, for each target address."""
-        self._shapes = [_sample_shape(size) for size in sizes]
+        self._shapes = [sample_shape(size) for size in sizes]
         rows = [
             offsets[i] + pitch * np.arange(count) for i, (pitch, count) in zip(self._stable, self._shapes, strict=True)
         ]
         self._sample_offsets = (np.concatenate([np.arange(0), *rows])[:, None] + np.arange(SAMPLE_WIDTH)).ravel()
         self.sample_bytes = self._sample_offsets.size
         self._sample_starts = [0, *accumulate(SAMPLE_WIDTH * count for _, count in self._shapes)]
+        self._sample_slices = list(map(slice, self._sample_starts, self._sample_starts[1:]))
         splits = min(MAX_SPLITS, self.total // SPLIT_ALIGNMENT) + 3  # and for staging, the barrier and a failed window
         self.buffer_bytes = self.sample_bytes + 2 * splits * RESAMPLE_BYTES
         """Size of a snapshot's sample buffer: the samples of the step boundary, then those from `resample`."""
@@ -120,8 +121,25 @@ class DeviceTensors:
     def resample(self, source: int, buffer: int, number: int, stream: Stream) -> None:
         """Enqueue another sample of one tensor, as the `number`-th such sample in the sample buffer at `buffer`."""
         view = range(self.addresses[source], self.addresses[source] + len(self._extents[source]))
-        sample = Sample(view, *_sample_shape(len(view)))
+        sample = Sample(view, *sample_shape(len(view)))
         self.streams.runtime.resample(sample, buffer + self.sample_bytes + number * RESAMPLE_BYTES, stream)
+
+    def sample_each(self, sources: SourceTable, buffer: int, stream: Stream) -> None:
+        """Like `sample`, but on any stream and without launching a kernel."""
+        for i, (pitch, rows), start in zip(self._stable, self._shapes, self._sample_starts, strict=False):
+            if rows:
+                view = range(sources.addresses[i], sources.addresses[i] + len(self._extents[i]))
+                self.streams.runtime.resample(Sample(view, pitch, rows), buffer + start, stream)
+
+    @property
+    def stable(self) -> Sequence[int]:
+        """The indices of the stable sources, in the order of `fingerprints`."""
+        return self._stable
+
+    def fingerprints(self, buffer: int) -> bytes:
+        """Return 8 bytes for each stable tensor, from the samples that have arrived at `buffer`."""
+        samples = ctypes.string_at(buffer, self.sample_bytes)
+        return b"".join(map(xxhash.xxh3_64_digest, map(samples.__getitem__, self._sample_slices)))
 
     def find_changed(self, slot: int, buffer: int, resampled: Sequence[int]) -> str | None:
         """Return the name of a tensor whose copy, or a later sample of it, differs from its sample at the boundary.
@@ -168,14 +186,6 @@ class DeviceTensors:
         outward, padded = inward[:], (size + -size % STAGING_ALIGNMENT for size in inward[2:-1:3])
         inward[0::3] = outward[1::3] = array("Q", accumulate(padded, initial=self._staging_buffer.start))
         return Staging(start, inward, outward)
-
-
-def _sample_shape(nbytes: int) -> tuple[int, int]:
-    """Return the pitch and the number of rows that sample a tensor evenly, from its first to its last 128 bytes."""
-    words = nbytes // SAMPLE_WIDTH
-    # The stride is odd, so that both halves of 8-byte elements are sampled.
-    stride = max(0, (words - 1) // (SAMPLE_ROWS - 1) - 1) | 1
-    return stride * SAMPLE_WIDTH, min(SAMPLE_ROWS, -(-words // stride))
 
 
 def _host_bytes(address: int, nbytes: int) -> npt.NDArray[np.uint8]:

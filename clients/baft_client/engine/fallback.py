@@ -33,6 +33,7 @@ from baft_client.engine.base import (
     pack_segments,
 )
 from baft_client.engine.fallback_gate import BLOCK, BlockGrant, CopyGate, SpanLog
+from baftd.checkpoint.serialization._fingerprints import hash_elements, sample_indices
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage, Gate
@@ -42,7 +43,6 @@ __all__ = ["PythonEngine", "PythonTable", "digest_chunks"]
 
 _FLUSH_BLOCK = 1 << 20
 """Block size in `flush`, in bytes."""
-_SAMPLES = 16
 _CANARY_BYTES = 8
 _NO_DIGEST = bytes(DIGEST_BYTES)
 _SHORT_BLOCK = 64 << 10
@@ -80,7 +80,7 @@ class PythonTable:
         """All chunks in copy order, as (segment, offset in the segment, length)."""
         self.users = 0
         self._samples: list[npt.NDArray[np.uint8]] | None = None
-        self._picks = [_sample_indices(s.nbytes // s.itemsize) for s in segments]
+        self._picks = [np.array(sample_indices(s.nbytes // s.itemsize), np.intp) for s in segments]
 
     @property
     def chunks(self) -> int:
@@ -105,15 +105,7 @@ class PythonTable:
         if self._samples is None:
             self._samples = [self._elements(index, source) for index, source in enumerate(self.rows[:, 0].tolist())]
         elements = self._samples[segment] if copy is None else self._elements(segment, copy)
-        return xxhash.xxh3_64_digest(elements[self._picks[segment]].tobytes())
-
-
-def _sample_indices(elements: int) -> npt.NDArray[np.intp]:
-    """Return up to 16 evenly spaced element indices, including the first and last."""
-    m = min(elements, _SAMPLES)
-    if elements <= _SAMPLES:
-        return np.arange(m, dtype=np.intp)
-    return np.array([k * (elements - 1) // (_SAMPLES - 1) for k in range(_SAMPLES)], dtype=np.intp)
+        return hash_elements(elements[self._picks[segment]].tobytes(), elements.shape[1])
 
 
 def _as_python_table(table: SegmentTable) -> PythonTable:

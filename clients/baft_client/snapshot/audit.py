@@ -115,10 +115,10 @@ class AuditPolicy:
             self.on_verdict(passed)
 
 
-def digest_segments(engine: CopyEngine, segments: Sequence[Segment]) -> list[bytes]:
+def digest_segments(digest: Callable[[int, int], bytes], segments: Sequence[Segment]) -> list[bytes]:
     """Return the chunk digests of each segment's source. Training waits, so several threads share the work."""
     pieces = _split(segments)
-    found = map_parallel(lambda each: engine.digest(each[2].source, each[2].nbytes), pieces, _size(segments))
+    found = map_parallel(lambda each: digest(each[2].source, each[2].nbytes), pieces, _size(segments))
     digests: list[list[bytes]] = [[] for _ in segments]
     for (index, _, _), part in zip(pieces, found, strict=True):
         digests[index].append(part)

@@ -20,6 +20,7 @@ from baft_client.device.copier import StreamLayoutCopier
 from baft_client.device.copy import StreamCopy
 from baft_client.device.interface import CopyOptions, DeviceCopy
 from baft_client.device.timeline import DeviceTimeline
+from baft_client.snapshot._replica_checks import ReplicaChecks
 from baft_client.snapshot.audit import AuditPolicy
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.pending import PendingSnapshots, Result
@@ -119,6 +120,7 @@ class SnapshotController:
             wait_idle=lambda: layout.writer is None or self._pending.wait_idle(self._flush_timeout()),
             on_registered=self._on_registered,
         )  # fmt: skip
+        self._replicas = ReplicaChecks(layout, state, timings)
         self._timeline: DeviceTimeline | None = None
         self._unordered: DeviceCopy | None = None
         """A copy that `hurry` has sealed. The next update must still wait for the part of it that is stuck."""
@@ -257,6 +259,7 @@ class SnapshotController:
         pace = None if writer.has_device_tensors else self._outside_rate()
         if not writer.has_device_tensors:
             aux_state.complete(wait=True)
+        fingerprints = self._replicas.at_boundary(step, sources, grant.slot, self._flush_timeout(), force=force)
         self._armed = True
         with self._lock:
             snapshot = self.steps.snapshot = writer.begin(
@@ -275,6 +278,7 @@ class SnapshotController:
                 salvageable=self._audit.allows_salvage,
             )
             self._grant = None
+            writer.add_fingerprints(snapshot, fingerprints)
             if writer.has_device_tensors:
                 snapshot.deferred_aux = None if aux_state.deferred is None else aux_state
                 self._start_device_copy(snapshot, writer)
@@ -337,16 +341,16 @@ class SnapshotController:
         writer.start_copy(snapshot, salvageable=self._audit.allows_salvage)
         self._link.post(self._record_start(snapshot, aux_state))
         device, boundary = writer.device, standby.boundary
-        if device is None or boundary is None:
-            return
 
         def copy_now() -> Outcome:
-            copy = device.promote(snapshot, boundary)
-            self._pending.add(snapshot, writer)
-            copy.rescue(max(0.0, until - self._clock()))  # so that the mutation checks follow the copy
+            writer.add_fingerprints(snapshot, self._replicas.at_promotion(standby, max(0.0, until - self._clock())))
+            if device is not None and boundary is not None:
+                snapshot.deferred_aux = None if aux_state.deferred is None else aux_state
+                copy = device.promote(snapshot, boundary)
+                self._pending.add(snapshot, writer)
+                copy.rescue(max(0.0, until - self._clock()))  # so that the mutation checks follow the copy
             return Outcome(OutcomeKind.BEGAN, snapshot.step)
 
-        snapshot.deferred_aux = None if aux_state.deferred is None else aux_state
         self.guard(snapshot.step, copy_now)  # drops a failed copy before the barrier can take the lock and seal it
 
     def _start_device_copy(self, snapshot: Snapshot, writer: ShardWriter) -> None:

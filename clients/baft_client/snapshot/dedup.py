@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 from baft_client.source import Source, SourceTable, freeze_identities
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.slicing import slice_entry
-from baftd.errors import ProtocolError
+from baftd.errors import Degraded, ProtocolError
 from baftd.wire.messages import Share
 
 __all__ = ["DedupFilter", "Recheck"]
@@ -88,14 +88,24 @@ class DedupFilter:
         self._stable = [number[piece.index] for piece in self._pieces if piece.index in number]
         self._full: SourceTable | None = None
         self._saved = SourceTable()
+        self._recheck: Recheck | None = None
+        self._identities: Sequence[tuple[int, ...]] = ()
 
     def apply(self, sources: Sequence[Source]) -> SourceTable:
         """Return the sources to save, with their current addresses and identities."""
         sources = SourceTable.of(sources)
         if sources is not self._full:
             self._full, self._saved = sources, SourceTable(piece.of(sources[piece.index]) for piece in self._pieces)
-        self._saved.identities = self._select(sources.identities)
+        self._identities = freeze_identities(sources.identities)
+        self._saved.identities = self._select(self._identities)
         return self._saved
+
+    def unchanged_sources(self) -> SourceTable:
+        """Return all sources of the last step boundary. Raises `Degraded` if one was replaced or written since."""
+        assert self._full is not None
+        if self._recheck is not None and list(self._recheck()) != list(self._identities):
+            raise Degraded("a tensor has changed since the step boundary, so its replicas cannot be compared.")
+        return self._full
 
     def _select(self, identities: Iterable[tuple[int, ...]]) -> Sequence[tuple[int, ...]]:
         found = freeze_identities(identities)
@@ -103,4 +113,5 @@ class DedupFilter:
 
     def recheck(self, recheck: Recheck | None) -> Recheck | None:
         """Restrict a `Recheck` function to the sources that this rank saves."""
+        self._recheck = recheck
         return None if recheck is None else lambda: self._select(recheck())

@@ -14,6 +14,7 @@ import numpy as np
 from baft_client._parallel import map_parallel, split_range
 from baft_client.device.blocking import BlockingLayoutCopier, DeviceCopier
 from baft_client.device.copier import StreamCopier, StreamLayoutCopier
+from baft_client.device.copy import StreamCopy
 from baft_client.device.interface import CopyOptions, DeviceCopy, LayoutCopier, Piece, SlotMemory
 from baft_client.device.streams import Marker, poll_until
 from baft_client.engine.base import CopyEngine
@@ -191,6 +192,17 @@ class DeviceShard:
 
     def _digest_piece(self, slot: int, piece: Piece) -> bytes:
         return self._engine.digest(self._address(slot, piece), piece.stop - piece.start)
+
+    @property
+    def sampled(self) -> list[int]:
+        """The sources that `fingerprints` covers, in its order."""
+        tensors = self.copier.tensors if isinstance(self.copier, StreamLayoutCopier) else []
+        return [index for each in tensors for index in each.stable]
+
+    def fingerprints(self, snapshot: Snapshot) -> bytes:
+        """Return the fingerprints of the samples from the step boundary, which must have arrived."""
+        transfers = snapshot.device.transfers if isinstance(snapshot.device, StreamCopy) else ()
+        return b"".join(transfer.tensors.fingerprints(transfer.sample) for transfer in transfers)
 
     def digest_volatile(self, snapshot: Snapshot) -> None:
         """Add the digests of the volatile tensors, which must have arrived, to the snapshot."""

@@ -12,6 +12,7 @@ from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.frozen import SkipPlan
 from baft_client.snapshot.standby_budget import Stopwatch
 from baft_client.source import Outcome, Source
+from baftd.checkpoint.serialization._fingerprints import Fingerprints
 from baftd.memory.header import SlotHeader
 
 __all__ = ["Capture", "Sealed", "Snapshot", "Torn"]
@@ -67,6 +68,8 @@ class Snapshot:
     """Whether an audit left them all for the staging barrier, to catch a write at any time before it."""
     deferred_aux: AuxState | None = None
     """The auxiliary state, while the slot has placeholders for its values on the device."""
+    fingerprints: Callable[[], Fingerprints] | None = None
+    """Returns the fingerprints that are not in the slot yet, once the device has reached the step boundary."""
     salvageable: bool = True
     """Whether all data that is unique to this rank is in the slot."""
     header_lock: threading.Lock = field(default_factory=threading.Lock)

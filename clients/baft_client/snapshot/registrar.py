@@ -3,29 +3,38 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
+
+from msgspec.structs import replace
 
 from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import SessionState
 from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
+from baft_client.snapshot._replicas import Peek, ReplicaReader
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.spare_slots import SpareSlots
-from baft_client.source import Source
+from baft_client.source import Source, SourceTable
+from baftd.checkpoint.health._equality import is_optimizer_state
+from baftd.checkpoint.planning.node_dedup import can_deduplicate
 from baftd.errors import BaftError, Degraded, StateTreeError, TryAgain, Unreachable
 from baftd.settings import Settings
 from baftd.settings._explicit import is_explicit
 from baftd.telemetry import get_logger
-from baftd.wire.messages import Declared, ReserveBuffers, ScheduleInfo, WireToken
+from baftd.wire.messages import Declare, Declared, ReserveBuffers, ScheduleInfo, WireToken
+from baftd.wire.messages._equality import DeclaredFingerprints, DigestsNeeded
 
 __all__ = ["LayoutRegistrar", "RankDescription"]
 
 REGISTER_RETRY_DELAY = 30.0
 """Seconds before a layout registration that the daemon rejected is retried."""
+DEVICE_TIMEOUT = 600.0
+"""Seconds that a registration waits for the device before it hashes the optimizer state. Steps may be queued first."""
 
 
 @dataclass(eq=False)
@@ -39,6 +48,7 @@ class RankDescription:
     updates: Callable[[], int] | None = None
     collectives_ok: Callable[[], bool] | None = None
     fetch: Callable[[Sequence[Source]], None] | None = None
+    peek: Peek | None = None
     caller_copies: bool = False
     """Whether the caller fills the slots itself (`baft_client.explicit`)."""
     run_specific: list[str] = field(default_factory=lambda: ["extra.baftd.training.record"])  # has the ID of the run
@@ -124,8 +134,7 @@ class LayoutRegistrar:
         if self._layout.writer is not None and small_bytes > self._layout.aux_capacity:
             note = "the slots are being reallocated"
             self._log.warning("small_state_grew", bytes=small_bytes, had=self._layout.aux_capacity, note=note)
-        fixed = is_explicit(self._settings, "declare_timeout")
-        timeout, rank_info = self._settings.declare_timeout, self._rank_info
+        rank_info = self._rank_info
         if not self._wait_idle():
             self._error = Degraded("the slots cannot be replaced while the device is copying into them.")
             self.retry_at = self._clock() + REGISTER_RETRY_DELAY
@@ -136,7 +145,7 @@ class LayoutRegistrar:
                 token,
                 sources,
                 small_bytes,
-                ask=lambda message: request_reply(self._link, message, timeout, Declared, log=self._log, fixed=fixed),
+                ask=partial(self._declare, SourceTable.of(sources)),
                 device=rank_info.device,
                 staging_bytes=self._settings.device_staging,
                 skip_frozen=self._settings.device_skip_frozen,
@@ -145,6 +154,7 @@ class LayoutRegistrar:
                 coordinates=rank_info.coordinates,
                 schedule=rank_info.schedule,
                 caller_copies=rank_info.caller_copies,
+                peek=rank_info.peek,
             )
         except BaftError as error:
             if not isinstance(error, TryAgain):
@@ -163,6 +173,28 @@ class LayoutRegistrar:
             report()
             pinner.start(report, self._reserve_buffers)
         return None
+
+    def _declare(self, sources: SourceTable, message: Declare) -> Declared:
+        """Send the registration, and again with the digests of the optimizer state if the daemon asks for them."""
+        rank_info, fixed = self._rank_info, is_explicit(self._settings, "declare_timeout")
+
+        def ask(fingerprints: DeclaredFingerprints | None) -> Declared:
+            request, timeout = replace(message, fingerprints=fingerprints), self._settings.declare_timeout
+            return request_reply(self._link, request, timeout, Declared, log=self._log, fixed=fixed)
+
+        if any(sources.on_device) and not isinstance(rank_info.device, StreamCopier):
+            return ask(None)  # a `DeviceCopier` can only fill slots
+        declared = DeclaredFingerprints(self._state.identity.framework, max(0, self._state.steps.current))
+        try:
+            return ask(declared)
+        except DigestsNeeded:
+            if rank_info.fetch is not None and rank_info.peek is None:  # the sources have no addresses yet
+                return ask(replace(declared, digests=b""))
+        indices = [i for i, one in enumerate(sources.entries) if is_optimizer_state(one.name) and can_deduplicate(one)]
+        with closing(ReplicaReader(sources, indices, rank_info.device, rank_info.peek)) as reader:
+            reader.wait_for_step(DEVICE_TIMEOUT)
+            declared = replace(declared, ids=reader.ids, digests=reader.digests(sources, DEVICE_TIMEOUT))
+        return ask(declared)
 
     def _reserve_buffers(self, allocated: int, requested: int) -> bool:
         """See `HostMemory.reserve`. Only a request waits, and raises `Degraded` if it is refused. Any thread."""

@@ -13,10 +13,12 @@ from baft_client.device.interface import LayoutCopier
 from baft_client.engine.base import CopyEngine, EngineHooks
 from baft_client.engine.factory import load_engine
 from baft_client.snapshot._pinner import SlotPinner
+from baft_client.snapshot._replicas import Peek, ReplicaReader
 from baft_client.snapshot.dedup import DedupFilter, Recheck
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.source import Source, SourceTable
 from baft_client.windows.step_timings import CopyStats
+from baftd.checkpoint.serialization._fingerprints import max_record_bytes
 from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.memory.control import ControlPage
@@ -43,6 +45,8 @@ class RegisteredLayout:
         self.aux_capacity = 0
         self.dedup: DedupFilter | None = None
         """Selects the ranges that this rank saves, if the checkpoint is deduplicated."""
+        self.replicas: ReplicaReader | None = None
+        """Reads the tensors whose equality the deduplication relies on."""
         self._identity = identity
         self._prefer = prefer
         self._witnesses = witnesses
@@ -87,8 +91,9 @@ class RegisteredLayout:
         return self.dedup.apply(sources), self.dedup.recheck(recheck)
 
     def fetch_saved(self, sources: SourceTable, fetch: Callable[[Sequence[Source]], None]) -> SourceTable:
-        """Call `Session.fetch` with the sources that this rank saves, and return all with their addresses."""
-        fetch(sources if self.dedup is None else [sources[index] for index in self.dedup.indices])
+        """Call `Session.fetch` with the sources that this rank reads, and return all with their addresses."""
+        compared = self.replicas.needs_addresses if self.replicas is not None else ()
+        fetch(sources if self.dedup is None else [sources[index] for index in sorted({*self.dedup.indices, *compared})])
         fetched = SourceTable(sources)
         fetched.identities = sources.identities
         return fetched
@@ -108,6 +113,7 @@ class RegisteredLayout:
         coordinates: Mapping[str, int] | None = None,
         schedule: ScheduleInfo | None = None,
         caller_copies: bool = False,
+        peek: Peek | None = None,
     ) -> Declared:
         """Register the layout and map its slots, replacing any previous mapping. No device copy may be in flight.
 
@@ -122,11 +128,13 @@ class RegisteredLayout:
         """
         info, device_node = device.describe(sources, staging_bytes) if isinstance(device, StreamCopier) else (None, -1)
         always_pins = device.always_pins if isinstance(device, StreamCopier) else device is not None
+        has_replicas = self._identity.world > 1 and any(source.entry.ranges is not None for source in sources)
+        reserved = max_record_bytes(len(sources)) if has_replicas else 0  # taken from the auxiliary state's space
         message = Declare(
             token=token,
             rank=self._identity.rank,
             entries=[wire_entry(source.entry) for source in sources],
-            small_bytes=small_bytes,
+            small_bytes=small_bytes + reserved,
             numa_node=device_node if device_node >= 0 else bound_node(),
             stages=list(stages),
             coordinates=dict(coordinates or {}),
@@ -139,8 +147,7 @@ class RegisteredLayout:
             sparse_slots=not always_pins or any(source.device for source in sources),
         )
         if self.writer is not None and not any(file.is_linked() for file in self._files):
-            self.writer.close()  # the slots were deleted, and their memory is needed for the new ones
-            self.writer = None
+            self._close_writer()  # the slots were deleted, and their memory is needed for the new ones
         reply = ask(message)
         identity = self._identity
         entries = [source.entry for source in sources]
@@ -150,25 +157,25 @@ class RegisteredLayout:
             [source.entry for source in saved], reply.small_room, job=identity.job, rank=identity.rank,
             world=identity.world, plan=reply.plan, held=entries,
         )  # fmt: skip
-        if self.writer is not None:
-            self.writer.close()
-            self.writer = None
+        self._close_writer()
         self.dedup = dedup
         engine = self._open_control(Path(reply.control_path), token)
         files: dict[int, SlotFile] = {}
         try:
             for slot in reply.slots:
                 files[slot.slot] = SlotFile.open_rw(slot.path)
+            if reply.compared:
+                self.replicas = ReplicaReader(SourceTable.of(sources), reply.compared, device, peek, engine, [*files])
             self.writer = ShardWriter(
                 layout, saved, engine, files, device=device, staging_bytes=staging_bytes, skip_frozen=skip_frozen,
-                witnesses=self._witnesses, caller_copies=caller_copies,
+                witnesses=self._witnesses, caller_copies=caller_copies, has_replicas=has_replicas,
             )  # fmt: skip
         except BaseException:
             for file in files.values():
                 file.close()
             raise
         self._files = list(files.values())
-        self.aux_capacity = reply.small_room
+        self.aux_capacity = reply.small_room - reserved
         self._entries, self._on_device = entries, [source.device for source in sources]
         for grant in reply.grants:
             self.prefault(grant)
@@ -213,6 +220,14 @@ class RegisteredLayout:
         if engine is not None:
             engine.cancel()
 
+    def _close_writer(self) -> None:
+        if self.replicas is not None:
+            self.replicas.close()
+            self.replicas = None
+        if self.writer is not None:
+            self.writer.close()
+            self.writer = None
+
     def _drop_engine(self) -> None:
         if self._engine is not None:
             self._engine.stop()
@@ -223,9 +238,7 @@ class RegisteredLayout:
 
     def close(self) -> None:
         """Unmap the slots and join the engine thread. Safe to call twice."""
-        if self.writer is not None:
-            self.writer.close()
-            self.writer = None
+        self._close_writer()
         self._drop_engine()
 
     def abandon_in_child(self) -> None:
@@ -233,7 +246,7 @@ class RegisteredLayout:
         if self.writer is not None:
             self.writer.abandon_in_child()
             self.writer = None
-        self._engine = None
+        self._engine = self.replicas = None
         if self._control is not None:
             self._control.close()
             self._control = None

@@ -29,6 +29,7 @@ from baft_client.windows.step_timings import CopyStats
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.recovery.salvage import boundary_digest
+from baftd.checkpoint.serialization._fingerprints import ON_DEVICE, Fingerprints, tensor_id
 from baftd.checkpoint.serialization.header import ShardLayout
 from baftd.checkpoint.serialization.shard import (
     CHUNK,
@@ -62,8 +63,11 @@ class ShardWriter:
         skip_frozen: bool = True,
         witnesses: frozenset[str] = ALL_MUTATION_CHECKS,
         caller_copies: bool = False,
+        has_replicas: bool = False,
     ) -> None:
         """Map the slots and prepare the engine. With `caller_copies`, use `open_slot` instead of `begin`.
+
+        With `has_replicas`, a full copy stores its samples, so that it is salvaged only from ranks that match them.
 
         Raises:
             UsageError: A source cannot be copied, or a slot is too small for the layout.
@@ -100,6 +104,12 @@ class ShardWriter:
         self.device: DeviceShard | None = None
         if device is not None:
             self.device = DeviceShard(device, layout, sources, slots, engine, staging_bytes, skip_frozen=skip_frozen)
+        self._sampled: tuple[bytes, bytes] | None = None
+        """The `ids` and `itemsizes` of the samples that a full copy stores."""
+        if has_replicas and not layout.plan and "canary" in witnesses:
+            sampled = [sources[i] for i in (*self._stable, *(self.device.sampled if self.device else ()))]
+            itemsizes = bytes(ON_DEVICE if one.device else min(255, max(1, one.itemsize)) for one in sampled)
+            self._sampled = b"".join(tensor_id(one.entry) for one in sampled), itemsizes
 
     @property
     def nbytes(self) -> int:
@@ -211,8 +221,29 @@ class ShardWriter:
         self._write_header_and_aux(target, header, snapshot.digests, small)
         for i in self._volatile:
             self._copy_volatile(snapshot, i, snapshot.sources[i])
+        if self._sampled is not None and not self.has_device_tensors:
+            self._store_samples(snapshot, b"")
         self._mark_boundary(target, snapshot)
         return snapshot
+
+    def _store_samples(self, snapshot: Snapshot, from_device: bytes) -> None:
+        assert self._sampled is not None
+        attempt = snapshot.header.token.incarnation
+        self._store(snapshot, Fingerprints(attempt, snapshot.step, *self._sampled, snapshot.canary + from_device))
+
+    def _store(self, snapshot: Snapshot, fingerprints: Fingerprints) -> None:
+        record, target = fingerprints.encode(), self._slots[snapshot.slot]
+        target.memory[target.file.capacity - len(record) : target.file.capacity] = record
+
+    def add_fingerprints(self, snapshot: Snapshot, read: Callable[[], Fingerprints] | None) -> None:
+        """Store the fingerprints of a deduplicated snapshot: now, or when its device has reached the step boundary."""
+        snapshot.fingerprints = read
+        if not self.has_device_tensors:
+            self._complete_fingerprints(snapshot)
+
+    def _complete_fingerprints(self, snapshot: Snapshot) -> None:
+        if snapshot.fingerprints is not None:
+            self._store(snapshot, snapshot.fingerprints())
 
     def sample(self, sources: Sequence[Source]) -> bytes:
         """Point the engine at the stable tensors and return their canary. No copy may be in progress."""
@@ -235,7 +266,7 @@ class ShardWriter:
 
     def digest_stable(self) -> list[bytes]:
         """Hash every byte of the stable tensors that were sampled last."""
-        return digest_segments(self._engine, self._stable_segments())
+        return digest_segments(self._engine.digest, self._stable_segments())
 
     def _stable_segments(self) -> list[Segment]:
         placements = self.layout.by_index
@@ -357,6 +388,8 @@ class ShardWriter:
         assert self.device is not None
         self._complete_aux_state(snapshot)
         self.device.digest_volatile(snapshot)
+        if self._sampled is not None:
+            self._store_samples(snapshot, self.device.fingerprints(snapshot))
         snapshot.salvageable = True
         self._mark_boundary(self._slots[snapshot.slot], snapshot)
 
@@ -426,6 +459,7 @@ class ShardWriter:
         """Check the device tensors of a snapshot that has passed `check`, and mark the slot SEALED. Any thread."""
         assert self.device is not None
         self._complete_aux_state(snapshot)
+        self._complete_fingerprints(snapshot)
         return self.device.check(snapshot, sample="canary" in self._checks) or self._write_seal(snapshot)
 
     def _write_seal(self, snapshot: Snapshot) -> Sealed:
@@ -523,7 +557,7 @@ class ShardWriter:
         """
         slot = self._slots[snapshot.slot].address
         copies = [Segment(slot + each.offset, each.offset, each.nbytes, 1) for each in self._stable_segments()]
-        pairs = zip(digest_segments(self._engine, copies), snapshot.audited or (), strict=True)
+        pairs = zip(digest_segments(self._engine.digest, copies), snapshot.audited or (), strict=True)
         return next((index for index, (found, before) in enumerate(pairs) if found != before), None)
 
     def _compare_identities(self, snapshot: Snapshot) -> Torn | None:

@@ -23,9 +23,9 @@ import baft_torch
 from baft_client.device.copier import StreamLayoutCopier
 from baft_client.device.copy import StreamCopy
 from baft_client.device.runtime import SAMPLE_WIDTH, Direction, Sample, pack
-from baft_client.device.tensors import SAMPLE_ROWS
 from baft_client.device.timeline import DeviceTimeline
 from baft_torch._device.devices import open_device
+from baftd.checkpoint.serialization._fingerprints import SAMPLE_ROWS
 from baftd.pipeline.operations import StageTimes, Times
 from baftd.pipeline.schedules import build
 from baftd.pipeline.simulate import simulate

@@ -60,7 +60,7 @@ def test_a_whole_tensor_write_gives_the_right_snapshot_or_none(new_job, seed):
 
 @pytest.mark.parametrize("nbytes", [4, 64, 68, 180, 184, 4096, 40_000, 1 << 30])
 def test_the_samples_reach_the_end_of_a_tensor(nbytes):
-    pitch, rows = tensors._sample_shape(nbytes)
+    pitch, rows = tensors.sample_shape(nbytes)
     assert 4 <= nbytes - pitch * (rows - 1) <= 128
 
 
