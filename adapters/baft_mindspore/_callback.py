@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from baft_mindspore._model_checkpoints import find_additions
 from baft_mindspore._model_patch import launches_whole_sinks, patch_model, start_inside_sink, suggest_sink_size
 from baft_mindspore._rollback import check_step_number, refuse_in_process_recovery
 from baft_mindspore._state import compile_cache, seeds
+from baft_mindspore._state._stop import describe_stop, is_binding
 from baft_mindspore._state.hyperparameters import parse_keep
 from baft_mindspore._train_calls import ScriptState, TrainCalls
 from baft_mindspore._util.framework import OPTIMIZERS, is_warmed_up
@@ -116,6 +118,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
         self._calls: TrainCalls | None = None
         self._final_step_num: int | None = None
         """`cur_step_num` at the planned end of the current call, if it is known."""
+        self._call_begin = 0
+        """The job's batch count at the start of the current call."""
         self._epoch_offset = 0
         """Batches of the call's first epoch that the script skipped with `set_init_step`."""
         self._last_step_num = 0
@@ -125,7 +129,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
         skip.
         """
         self._revert_callbacks: Callable[[], None] = lambda: None
-        self._on_first_batch: list[Callable[[], None]] = []
+        self._on_first_batch: ExitStack | None = None
+        self._shorten_sink: Callable[[], None] | None = None
         self._network: Any = None
         self._log = get_logger("mindspore").bind(job=job)
         self._has_model = False
@@ -143,7 +148,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """Attach to the daemon, unless the patched `model` has already done so."""
         params = run_context.original_args()
         if self._has_model:
-            if not self._on_first_batch:
+            if self._on_first_batch is None:
                 raise UsageError(
                     f"the BaftCallback of job {self.job} was created for another Model and cannot save this one.",
                     hint="Pass the Model that calls train() as model=. Give each Model its own callback and job name.",
@@ -152,6 +157,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
             self._restore_callbacks(run_context)
             if self._undo_begin_hooks is not None and self.ckpt is not None:
                 self._revert_callbacks = self.ckpt.callbacks.remember()
+            if self.ckpt is not None and self.ckpt.data.stop:  # only the rest of a sink is left
+                run_context.request_stop()
             return
         first_call = self.ckpt is None
         self.begin_run(params)
@@ -180,8 +187,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
     def on_train_step_begin(self, run_context: Any) -> None:
         """Record that the step is being launched."""
         check_step_number(self._last_step_num, int(run_context.original_args().cur_step_num))
-        while self._on_first_batch:
-            self._on_first_batch.pop()()
+        if self._shorten_sink is not None:
+            self._shorten_sink()
+        self._end_seek()
         if self.ckpt is not None:
             self.ckpt.launch()
 
@@ -192,19 +200,35 @@ class BaftCallback(Callback):  # type: ignore[misc]
         that dies in between does not resume without it.
         """
         params = run_context.original_args()
+        if run_context.get_stop_requested():
+            if not params.dataset_sink_mode:
+                return
+            self._record_stop(params, -int(params.cur_step_num) % int(params.batch_num))  # a sink runs to its end
         if not self._between_epochs(params):
             self._step_boundary(params)
 
     def on_train_epoch_end(self, run_context: Any) -> None:
         """Mark the step boundary of the epoch's last step, unless it is the last step of the call."""
         params = run_context.original_args()
-        if not self._is_final_step(params):
+        if not (self._is_final_step(params) or run_context.get_stop_requested()):
             self._step_boundary(params)
 
     def _is_final_step(self, params: Any) -> bool:
-        return int(params.cur_step_num) == self._final_step_num
+        if self.ckpt is None or not self._between_epochs(params):
+            return False
+        now = int(params.cur_step_num)
+        return now - self.ckpt.data.drift(self._call_begin, now - self._last_step_num) == self._final_step_num
+
+    def _record_stop(self, params: Any, remaining: int = 0) -> None:
+        if self.ckpt is not None and self._has_model:
+            end = self._call_begin + int(params.cur_step_num) + remaining
+            if not (data := self.ckpt.data).stop:
+                data.stop_record = describe_stop(params.list_callback)
+            data.stop = {"begin": self._call_begin, "end": end}
 
     def _between_epochs(self, params: Any) -> bool:
+        if self.ckpt is not None and (ends_epoch := self.ckpt.data.ends_epoch()) is not None:
+            return ends_epoch
         # batch_num is the requested sink size, even where data sinking is unavailable (CPU).
         steps = 0 if self.ckpt is None else self.ckpt.epoch_steps
         return (self._epoch_offset + int(params.cur_step_num)) % (steps or int(params.batch_num)) == 0
@@ -222,14 +246,20 @@ class BaftCallback(Callback):  # type: ignore[misc]
         The boundary is deferred until now so that a run that dies while another callback exports the final model still
         has a step to train, and exports it again.
         """
+        if run_context.get_stop_requested():
+            self._record_stop(run_context.original_args())
         self._step_boundary(run_context.original_args())
         if self._auto_finish:
             self.finish()
         elif self.ckpt is not None:
+            self.ckpt.data.release()
             self.ckpt.callbacks.state()  # notice this call's changes before the next one takes a new baseline
+            if self.ckpt.data.stop:  # from an earlier step, a callback that watches the clock would not stop again
+                self.ckpt._force_snapshot(None)
 
     def __exit__(self, *error: Any) -> None:
         kind: type[BaseException] | None = error[0] if error else None
+        self._end_seek()
         if kind is not None:
             self._end(*error)
 
@@ -256,6 +286,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             self._network = None
         if ckpt is not None:
             self._finished = True
+            ckpt.data.release()
             try:
                 ckpt.__exit__(kind, value, trace)
             finally:
@@ -329,7 +360,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """Handle a `train()` call whose epochs were all trained by earlier runs."""
         step = 0 if self.ckpt is None else self.ckpt.steps
         note = "all epochs are trained"
-        if self._auto_finish:
+        if self.ckpt is not None and self.ckpt.data.stop:
+            note = "a callback ended this training before the restart. To train on, launch the job again"
+        elif self._auto_finish:
             note += ". If the script calls train() several times, share one BaftCallback(..., finish=False)"
         self._log.warning("nothing_left", step=step, note=note)
         if self._auto_finish:
@@ -361,25 +394,35 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """
         assert self.ckpt is not None
         assert self._calls is not None
-        start, loops = int(dataset.get_init_step()), sinks and launches_whole_sinks()
-        position = self._calls.place(epochs, initial_epoch, start, steps, sinks=sinks, loops=loops)
-        done, self._epoch_offset, self._final_step_num = position.done, position.offset, position.length
-        if done >= position.length:
+        loops = sinks and launches_whole_sinks()
+        position = self._calls.place(epochs, initial_epoch, dataset, steps, sinks=sinks, loops=loops)
+        done, self._epoch_offset = position.done, position.offset
+        self._final_step_num = position.length - position.drift
+        if done >= position.length or self._stays_stopped(done):
             self._undo_startup_changes()
-            if done == position.length:  # the script may read its callbacks' results
+            if done <= position.length:  # the script may read its callbacks' results
                 self._restore_callbacks(RunContext(params))
             return epochs
-        self._seek(dataset, position.start, done, steps)
+        self._seek(dataset, position.start, done, steps, sinks=sinks)
         if sinks and done % steps:
-            self._on_first_batch.append(start_inside_sink(dataset, params, done % steps))
+            self._shorten_sink = start_inside_sink(dataset, params, done % steps)
         if not done:
             self._undo_begin_hooks = None
             self.ckpt.callbacks.load(None)
         self._last_step_num = params.cur_step_num = done
         params.epoch_num = epochs - position.initial_epoch
-        return position.initial_epoch + (position.offset + done) // steps
+        return position.initial_epoch + (position.offset + done - position.drift) // steps
 
-    def _seek(self, dataset: Any, start: int, done: int, steps: int) -> None:
+    def _stays_stopped(self, done: int) -> bool:
+        """Return True if a callback has ended this call after `done` steps. Forget a stop that no longer holds."""
+        assert self.ckpt is not None
+        data = self.ckpt.data
+        is_this_call = data.stop.get("begin") == data.trained - done and data.trained <= data.stop["end"]
+        if not (is_this_call and is_binding(data.stop_record)):
+            data.stop, data.stop_record = {}, {}
+        return data.stop.get("end") == data.trained
+
+    def _seek(self, dataset: Any, start: int, done: int, steps: int, *, sinks: bool) -> None:
         """Make `dataset` begin `done` batches after batch `start`. Raise UsageError if it is already being read."""
         assert self.ckpt is not None
         if is_warmed_up(dataset):
@@ -388,7 +431,13 @@ class BaftCallback(Callback):  # type: ignore[misc]
             if start + done != int(dataset.get_init_step()):
                 raise UsageError(f"cannot resume the data at batch {start + done}: {reason}.", hint=hint)
             self._log.warning("dataset_started", note=f"a restart will fail because {reason}. {hint}")
-        self._on_first_batch = [self.ckpt.data.seek(dataset, start, done, steps)]
+        self._call_begin = self.ckpt.data.trained - done
+        self._on_first_batch = self.ckpt.data.seek(dataset, start, done, steps, sinks=sinks)
+
+    def _end_seek(self) -> None:
+        pending, self._on_first_batch, self._shorten_sink = self._on_first_batch, None, None
+        if pending is not None:
+            pending.close()
 
     def _undo_startup_changes(self) -> None:
         if self._undo_begin_hooks is not None and (names := self._undo_begin_hooks()):

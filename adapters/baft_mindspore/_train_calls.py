@@ -46,6 +46,8 @@ class Position:
     """Steps of that epoch that `start` skips."""
     length: int
     done: int
+    drift: int
+    """The part of `done` and `length` that is due to epochs whose length differed from the dataset's size."""
 
 
 class TrainCalls:
@@ -72,13 +74,13 @@ class TrainCalls:
         self._begin = self._end = 0
         """The job's batch count at the start and at the planned end of the current call."""
 
-    def place(self, epochs: int, initial_epoch: int, start: int, steps: int, *, sinks: bool, loops: bool) -> Position:
+    def place(self, epochs: int, initial_epoch: int, dataset: Any, steps: int, *, sinks: bool, loops: bool) -> Position:
         """Return the position of the next call.
 
         Args:
             epochs: The `epoch` argument.
             initial_epoch: The `initial_epoch` argument.
-            start: The dataset's `init_step`.
+            dataset: The call's dataset.
             steps: Steps per epoch, which is `sink_size` in sink mode.
             sinks: True in sink mode.
             loops: True if one launch runs a whole sink.
@@ -86,19 +88,23 @@ class TrainCalls:
         Raises:
             UsageError: The script resumed by itself and asks for the remaining epochs.
         """
-        data = self._data
+        data, start = self._data, int(dataset.get_init_step())
         if not self._count:
             data.resolve_import(steps)
             self._check_request(epochs, initial_epoch, start, steps)
             start = data.pin_origin("init_step", start)
             initial_epoch = data.pin_origin("initial_epoch", initial_epoch)
-        elif data.trained < self._end:
+        elif data.trained < self._end or data.drift(self._begin):
             data.stopped[str(self._count - 1)] = data.trained - self._begin
             self._end = data.trained
         if sinks:
             start -= start % steps  # as MindSpore does
         offset = start % steps
         length = data.stopped.get(str(self._count), max(0, (epochs - initial_epoch) * steps - offset))
+        drift = 0
+        if not sinks and str(self._count) not in data.stopped:
+            data.locate(dataset, start, self._end, epochs)
+            drift = data.drift(self._end)
         self._count += 1
         self._begin, self._end = self._end, self._end + length
         done = data.trained - self._begin
@@ -109,7 +115,7 @@ class TrainCalls:
             )
             self._log.warning("data_position", batch=data.trained - repeated, note=note)
             data.trained, done = data.trained - repeated, done - repeated
-        return Position(start, initial_epoch, offset, length, done)
+        return Position(start, initial_epoch, offset, length + drift, done, drift)
 
     def _check_request(self, epochs: int, initial_epoch: int, start: int, steps: int) -> None:
         """Raise UsageError if `epochs` may count from a file that the script loaded instead of from the job's start."""

@@ -258,6 +258,16 @@ def test_resumes_from_an_imported_iteration_checkpoint_in_sink_mode(launcher: La
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("settings", [{}, sink(2)], ids=["host", "sink"])
+def test_shuffled_files_and_a_stop_by_any_callback(launcher: Launcher, settings: dict[str, Any]) -> None:
+    options: dict[str, Any] = {"text_files": True, "set": settings}
+    expected = samples(launcher.finish(job="reference", **options))
+    runs = [launcher.kill(kill=8, **options), launcher.finish(stop=14, **options)]
+    assert launcher.finish(env={"BAFT_RESTART_COUNT": "1"}, **options)["steps"] == []
+    assert samples(*runs, launcher.finish(**options)) == expected
+
+
+@pytest.mark.full
 def test_a_stopped_job_stays_stopped_and_refuses_changes_to_its_data(launcher: Launcher) -> None:
     options: dict[str, Any] = {"mode": PYNATIVE, "callbacks": [{"type": "TrainCallBack", "stop_step": 3}]}
     assert launcher.finish(from_python=True, **options)["logged"] == [1, 2, 3]

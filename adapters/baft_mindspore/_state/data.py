@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing
+from itertools import chain
 from threading import get_ident
 from typing import Any
 
 from baft_client.adapter import rng
 from baft_mindspore._state import seeds
+from baft_mindspore._state._pipeline import Pipeline
+from baft_mindspore._state._reader import Cursor, Reader, report_reread
 from baftd.telemetry import Logger
 
 __all__ = ["DataPosition"]
+
+_CURSOR_VERSION = 1
+"""Version of the cursor and its digests. A job resumes without a cursor that has another version."""
 
 
 class DataPosition:
@@ -22,7 +30,10 @@ class DataPosition:
         self.origin: dict[str, int] = {}
         """The `init_step` and `initial_epoch` of the job's first run."""
         self.stopped: dict[str, int] = {}
-        """Batches trained by each `Model.train` call that was stopped early, by the index of the call."""
+        """Batches trained by each `Model.train` call that did not have its planned length, by the call's index."""
+        self.stop: dict[str, int] = {}
+        """The batch counts at the `begin` and `end` of the latest call, if a callback has ended it."""
+        self.stop_record: dict[str, Any] = {}
         self.first_call: dict[str, int] = {}
         """What the job's first `Model.train` call started from and asked for. It may differ between ranks."""
         self.epoch_steps = 0
@@ -31,6 +42,13 @@ class DataPosition:
         self._log = log
         self._imported: tuple[int, int] | None = None
         self._resuming = False
+        self._pipeline: Pipeline | None = None
+        self._cursors: dict[int, Cursor] = {}
+        """The places after the last trained batch and those drawn since, by the job's batch count."""
+        self._model_reader: Reader | None = None
+        self._is_unrecorded = False
+        """Whether the checkpoint is from baftd 0.4 or older, which trusted `set_init_step`."""
+        self._may_loop_over_epochs = False
         self._prefetch: bool | None = None
         """Whether the loop reads ahead of what it trains; None until that is known."""
         self._surplus = 0
@@ -52,7 +70,13 @@ class DataPosition:
             "stopped": dict(self.stopped),
             "prefetch": self._prefetch,
             "surplus": self._surplus,
+            **({"stop": dict(self.stop)} if self.stop else {}),
         }
+
+    def rank_state(self) -> dict[str, object]:
+        """Return the part of the position that differs between ranks and runs."""
+        cursor = self._cursors.get(self.trained)
+        return {"version": _CURSOR_VERSION, "cursor": cursor and cursor._asdict(), "stop": self.stop_record}
 
     def load(self, aux_state: Mapping[str, Any], step: int) -> None:
         """Load the position from a checkpoint's auxiliary state. Without a saved position, each step was one batch."""
@@ -61,6 +85,12 @@ class DataPosition:
         self.trained = int(saved.get("trained", step))
         self.origin = dict(saved.get("origin", origin))
         self.stopped = dict(saved.get("stopped", {}))
+        own = aux_state.get("reader", {})
+        self.stop, self.stop_record = dict(saved.get("stop", {})), dict(own.get("stop", {}))
+        if own.get("version") == _CURSOR_VERSION and own["cursor"]:
+            self._record(Cursor(**own["cursor"]))
+        self._is_unrecorded = "reader" not in aux_state and not aux_state.get("imported")
+        self._may_loop_over_epochs = bool(aux_state.get("extra"))
         self.first_call = dict(aux_state.get("first_call", {}))
         self.epoch_steps = int(aux_state.get("epoch_steps", 0))
         self.initial_rng = dict(aux_state.get("data_random", {}))
@@ -105,27 +135,108 @@ class DataPosition:
             f"{self.trained}. If that is wrong, import it under a new job name with --step",
         )  # fmt: skip
 
-    def seek(self, dataset: Any, start: int, done: int, epoch_steps: int) -> Callable[[], None]:
-        """Make the next iterator of `dataset` begin `done` batches after batch `start`.
+    def _record(self, cursor: Cursor) -> None:
+        self._cursors[cursor.trained] = cursor
 
-        Call the returned function when the first batch has arrived; later iterators then begin at `start`.
+    def _inspect(self, dataset: Any) -> Pipeline:
+        if self._pipeline is None or self._pipeline.dataset is not dataset:
+            self._pipeline = Pipeline(dataset)
+        return self._pipeline
+
+    def drift(self, begin: int, ahead: int = 0) -> int:
+        """Return how many batches more than the dataset's size implies the call that began at `begin` has trained.
+
+        `ahead` includes that many batches that were drawn since the last step.
         """
+        cursor = self._cursors.get(self.trained + ahead)
+        return cursor.drift if cursor is not None and cursor.begin == begin else 0
+
+    def locate(self, dataset: Any, start: int, begin: int, epochs: int) -> None:
+        """Drop a cursor that belongs to other data. Without one, count epochs of uneven length by reading them."""
+        pipeline, done = self._inspect(dataset), self.trained - begin
+        if (saved := self._cursors.get(self.trained)) is not None:
+            if saved.begin != begin or (saved.size, saved.position) == (pipeline.size, start + done):
+                return
+            self._cursors.clear()
+        if done <= 0 or start >= epochs * pipeline.size or pipeline.is_countable(start + done):
+            return
+        report_reread(pipeline, start + done, self._log)
+        first, latest = Cursor(begin, begin, start, pipeline.size, *divmod(start, pipeline.size)), deque[Cursor]([], 1)
+        with closing(Reader(pipeline, first, {"num_epochs": epochs}, {}, latest.append, self._log)) as reader:
+            for _ in chain.from_iterable([reader] * (epochs - first.epoch)):
+                if latest[0].trained == self.trained:
+                    reader.ends_epoch()
+                    self._record(latest[0])
+                    return
+
+    def seek(self, dataset: Any, start: int, done: int, epoch_steps: int, *, sinks: bool) -> ExitStack:
+        """Make `Model.train` read `dataset` from `done` batches after batch `start`.
+
+        Close the result when the first batch has arrived; later iterators then begin at `start`.
+        """
+        self.release()
+        pipeline, undo = self._inspect(dataset), ExitStack()
+        cursor = self._prepare(pipeline, start, self.trained - done, done, epoch_steps, undo)
+        if sinks:  # the batches bypass Python, so there are none to compare
+            position, self._cursors = cursor.position, {}
+            epoch, batch = divmod(position, pipeline.size)
+            stride = pipeline.stride(epoch) if pipeline.is_countable(position) else 0
+            if not stride:
+                report_reread(pipeline, position, self._log)
+            dataset.set_init_step(position)
+            undo.callback(dataset.set_init_step, start)
+            if stride != pipeline.size:
+                undo.enter_context(pipeline.sending_from(epoch * stride + batch if stride else position, stride))
+            return undo
+
+        def create_once(**options: Any) -> Reader:
+            del dataset.create_tuple_iterator
+            self._model_reader = self._read(pipeline, cursor, options)
+            return self._model_reader
+
+        dataset.create_tuple_iterator = create_once
+        undo.callback(vars(dataset).pop, "create_tuple_iterator", None)
+        return undo
+
+    def ends_epoch(self) -> bool | None:
+        """Return True if `Model.train` has no batch left in its epoch, or None if baftd does not see its batches."""
+        return None if self._model_reader is None else self._model_reader.ends_epoch()
+
+    def release(self) -> None:
+        """Let go of the iterator of a `Model.train` call that is over."""
+        self._model_reader = None
+
+    def _prepare(self, pipeline: Pipeline, start: int, begin: int, done: int, steps: int, undo: ExitStack) -> Cursor:
+        """Return the place `done` batches after batch `start`. `undo` gets the work for the first batch's arrival."""
+        size, cursor = pipeline.size, self._cursors.get(begin + done)
+        if cursor is None or not done:
+            epoch, batch = divmod(start + done, size)
+            cursor = Cursor(begin, begin + done, start + done, size, epoch, batch, until=0 if done else epoch)
         if self._resuming and done:
-            self._warn_if_inexact(dataset, done, epoch_steps)
-        self._resuming, self.epoch_steps = False, epoch_steps
-        replay = None
+            self._warn_if_inexact(pipeline.dataset, done, steps)
+            if self._is_unrecorded and cursor.batch and not pipeline.always_rereads:
+                self._warn_if_corrected(pipeline, cursor)
+        else:
+            cursor = cursor._replace(digests=())
+        self._resuming, self._is_unrecorded, self.epoch_steps = False, False, steps
         if not done:
             self.initial_rng = rng.capture()
         elif self.initial_rng and seeds.rereads_data():
-            replay = seeds.RngReplay(self.initial_rng)
-        dataset.set_init_step(start + done)
+            undo.callback(seeds.RngReplay(self.initial_rng).on_first_batch)
+        pipeline.dataset.set_init_step(start)
+        return cursor
 
-        def arrived() -> None:
-            dataset.set_init_step(start)
-            if replay is not None:
-                replay.on_first_batch()
+    def _read(self, pipeline: Pipeline, cursor: Cursor, options: Mapping[str, Any]) -> Reader:
+        needs_no_rewind = seeds.is_reproducible(pipeline.dataset) or cursor.trained == cursor.begin
+        return Reader(pipeline, cursor, options, {} if needs_no_rewind else self.initial_rng, self._record, self._log)
 
-        return arrived
+    def _warn_if_corrected(self, pipeline: Pipeline, cursor: Cursor) -> None:
+        if pipeline.stride(cursor.epoch) != pipeline.size:
+            note = (
+                "the checkpoint has no record of its batches, and the release that saved it shuffled these files "
+                "differently after a restart. This epoch may repeat or omit samples; later ones are not affected"
+            )
+            self._log.warning("data_position", batch=cursor.position, note=note)
 
     def _warn_if_inexact(self, dataset: Any, done: int, epoch_steps: int) -> None:
         if self.epoch_steps not in (0, epoch_steps):
@@ -161,12 +272,13 @@ class DataPosition:
     @property
     def complete_epochs(self) -> int | None:
         """Return the number of trained epochs if the last trained batch ended one, else None."""
-        position = self.origin.get("init_step", 0) + self.trained
+        position = self.origin.get("init_step", 0) + self.trained - self.drift(0)
         return position // self.epoch_steps if self.epoch_steps and not position % self.epoch_steps else None
 
     def is_past(self, dataset: Any, epochs: int) -> bool:
         """Return True if the job has trained a batch beyond the first `epochs` epochs."""
-        return self.origin.get("init_step", 0) + self.trained > epochs * int(dataset.get_dataset_size())
+        position = self.origin.get("init_step", 0) + self.trained - self.drift(0)
+        return position > epochs * int(dataset.get_dataset_size())
 
     def batches(self, dataset: Any, epochs: int, prefetch: bool | None) -> Iterator[Any]:
         """Yield the untrained batches of the first `epochs` epochs. See `Checkpointer.batches`."""
@@ -178,11 +290,14 @@ class DataPosition:
         if 0 < skipped <= init_step:  # the script has moved the dataset past its checkpoint itself
             self.trained, init_step = self.trained + init_step - skipped, 0
         start = self.pin_origin("init_step", init_step)
-        end = epochs * size - start
+        # A script that counts epochs keeps their number in `extra`, or has skipped the earlier ones.
+        was_uncorrected, self._may_loop_over_epochs = self._is_unrecorded and self._may_loop_over_epochs, True
+        self.locate(dataset, start, 0, epochs)
+        end = epochs * size - start + self.drift(0, self._drawn)
         # Batches drawn since the last step count only if a gradient accumulation continues into this call's epochs.
         if self._prefetch or self._drawn >= size or not self.trained + self._drawn == self._exhausted_at < end:
             self._drawn = 0
-        done = self.trained + self._drawn
+        done, end = self.trained + self._drawn, epochs * size - start + self.drift(0, self._drawn)
         if done and self._exhausted_at and (size != self.epoch_steps or done >= end):
             self._log.warning(
                 "batches_skipped", batches=min(done, end),
@@ -192,24 +307,29 @@ class DataPosition:
         if done >= end:
             self.epoch_started &= done > end
             return
-        arrived: Callable[[], None] | None = self.seek(dataset, start, done, size)
-        iterator = dataset.create_tuple_iterator(num_epochs=epochs)
-        for _ in range((start + done) // size, epochs):
-            for batch in iterator:
-                if arrived is not None:
-                    arrived()
-                    arrived = None
-                self._drawn += 1
-                self._reader, self.epoch_started = get_ident(), True
-                yield batch
-        self._exhausted_at, self.epoch_started = end, False
+        with ExitStack() as arrival:
+            pipeline = self._inspect(dataset)
+            cursor = self._prepare(pipeline, start, 0, done, size, arrival)
+            if was_uncorrected and cursor.batch and not cursor.is_last and cursor.epoch == epochs - 1:
+                cursor = cursor._replace(is_uncorrected=True, digests=())
+            reader = self._read(pipeline, cursor, {"num_epochs": epochs})
+            for _ in range(cursor.epoch + cursor.is_last, epochs):
+                for batch in reader:
+                    arrival.close()
+                    done += 1
+                    self._drawn += 1
+                    self._reader, self.epoch_started = get_ident(), True
+                    yield batch
+        self._exhausted_at, self.epoch_started = done, False
 
     def step(self, count: int) -> None:
         """Advance past the batches of `count` completed steps."""
-        drawn, self._drawn = self._drawn, 0
+        drawn, self._drawn, before = self._drawn, 0, self.trained - self._surplus
         if self._reader is not None and self._prefetch is None:
             self._detect_prefetch(drawn, count)
         self.trained += count if self._reader is None or self._prefetch else drawn
+        for passed in range(before, self.trained - self._surplus):
+            self._cursors.pop(passed, None)
 
     def _detect_prefetch(self, drawn: int, count: int) -> None:
         """Tell gradient accumulation, which draws several batches in every step, from filling a queue in the first."""

@@ -219,6 +219,12 @@ def is_terminating() -> bool:
     return _process is not None and _process.terminating
 
 
+def _was_received() -> bool:
+    """Return whether SIGTERM has arrived, even if the program's own handler took it."""
+    handle_wakeup()
+    return _process is not None and _process.done is not None
+
+
 def wait_if_signaled(session: Terminable) -> None:
     """Wait for a shutdown in progress, for a process that exits from its own SIGTERM handler.
 

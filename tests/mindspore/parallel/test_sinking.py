@@ -62,6 +62,17 @@ def test_resumes_sharded_data(sharded: GraphJobs, options: dict[str, Any]) -> No
     assert_resumes(sharded, world=2, kill=10, **options)
 
 
+def test_resumes_shuffled_files_in_a_later_epoch(sharded: GraphJobs) -> None:
+    assert_resumes(sharded, world=2, kill=10, sink_size=2, files=True)
+
+
+def test_all_ranks_stay_stopped(sharded: GraphJobs) -> None:
+    options: dict[str, Any] = {"job": "job", "world": 2, "sink_size": 2, "stop": 4}
+    assert list(steps_of(sharded.run(**options).check())) == [2, 4]
+    restart = sharded.run(env={"BAFT_RESTART_COUNT": "1"}, **options).check()
+    assert restart.output.count("a callback ended this training") == 2
+
+
 def test_resumes_under_auto_attach(sharded: GraphJobs) -> None:
     """The reference omits `Model.build`, after whose warm-up MindSpore sends no data to a second call."""
     options: dict[str, Any] = {"world": 2, "sink_size": 2, "calls": 2}

@@ -116,6 +116,8 @@ class Recorder(RunProbe):
         params = run_context.original_args()
         batches = [*self.batches] if params.dataset_sink_mode else [params.train_dataset_element]
         self.batches.clear()
+        if params.cur_step_num == self.given.get("stop"):
+            run_context.request_stop()
         loss, overflow, scale, rate = (float(value) for value in params.net_outputs[:4])
         samples = [int(sample) for batch in batches for sample in batch[0].asnumpy()[:, 0]]
         self.steps.append({"samples": samples, "loss": loss, "overflow": overflow, "scale": scale, "rate": rate})
@@ -260,6 +262,12 @@ def main() -> None:
     if given.get("streaming"):  # only the setting matters, so the data comes from elsewhere
         config.train_dataset.data_loader.streaming = True
         dataset = ms.dataset.MindDataset("tokens.mindrecord").batch(4)
+    if given.get("text_files"):
+        for name, rows in (("a.txt", range(5)), ("b.txt", range(5, SAMPLES))):
+            Path(name).write_text("".join(f"{row}\n" for row in rows))
+        lines = ms.dataset.TextFileDataset(["a.txt", "b.txt"])
+        dataset = lines.map(lambda line: np.full(9, int(line), np.int32), ["text"], ["input_ids"]).batch(4)
+        ms.dataset.config.set_seed(1)
     try:
         Trainer(config, train_dataset=dataset, callbacks=callbacks).train()
     finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import mindspore as ms
@@ -29,17 +30,23 @@ class Options(graph_job.Options):
     """Evaluate after each sink, through a second queue."""
     calls: int = 1
     """Divide the steps among this many calls of `Model.train`."""
+    files: bool = False
+    """Take the order of the samples from shuffled files."""
+    stop: int = 0
+    """Request a stop after this step."""
 
 
 class Report(graph_job.Report):
     """Also finds a callback that was attached automatically, and counts steps across calls."""
 
-    offset = 0
+    offset = stop = 0
 
     def on_train_step_end(self, run_context: Any) -> None:
         args = run_context.original_args()
         ckpt = next((one.ckpt for one in args.list_callback if isinstance(one, BaftCallback)), None)
         self.record(self.offset + args.cur_step_num, args.net_outputs, [args.train_network], ckpt)
+        if args.cur_step_num == self.stop:
+            run_context.request_stop()
 
 
 class Evaluation(nn.Cell):
@@ -54,13 +61,19 @@ class Evaluation(nn.Cell):
         return loss, loss, loss
 
 
-def dataset() -> Any:
+def dataset(*, files: bool = False) -> Any:
     random, count = np.random.default_rng(0), graph_job.EPOCH_STEPS * graph_job.BATCH
     columns = {
         "tokens": random.integers(0, graph_job.VOCABULARY, count, np.int32),
         "target": random.random((count, graph_job.VOCABULARY), np.float32),
     }
     samples = ms.dataset.NumpySlicesDataset(columns, shuffle=True, num_shards=get_group_size(), shard_id=get_rank())
+    if files:
+        names = [f"rank{get_rank()}-{part}.csv" for part in range(3)]
+        for name, rows in zip(names, np.split(np.arange(count), [2, 9]), strict=True):
+            Path(name).write_text("".join(f"{row}\n" for row in rows))
+        order = ms.dataset.CSVDataset(names, ",", [0], ["row"], num_shards=get_group_size(), shard_id=get_rank())
+        samples = order.map(lambda row: tuple(each[row] for each in columns.values()), ["row"], list(columns))
     return samples.batch(graph_job.BATCH // get_group_size())
 
 
@@ -82,7 +95,8 @@ def main() -> None:
     optimizer = nn.AdamWeightDecay(network.trainable_params(), 1e-2)
     model = Model(network, optimizer=optimizer, eval_network=evaluation, eval_indexes=[0, 1, 2], metrics={"loss"})
     baft = [BaftCallback(options.job, model, finish=False)] if options.job else []
-    data, report, sinks = dataset(), Report(options), STEPS // options.calls // options.sink_size
+    data, report, sinks = dataset(files=options.files), Report(options), STEPS // options.calls // options.sink_size
+    report.stop = options.stop
     if options.build:
         model.build(data, sink_size=options.sink_size, epoch=sinks)
     arguments = {"callbacks": [report, *baft], "dataset_sink_mode": True, "sink_size": options.sink_size}
@@ -92,4 +106,7 @@ def main() -> None:
         else:
             model.train(sinks, data, **arguments)
     for callback in baft:
+        if options.stop:  # finishing would free the snapshots
+            callback.ckpt.save(durable=False)
+            return
         callback.finish()

@@ -173,7 +173,7 @@ def check_what_other_callbacks_do_is_neither_lost_nor_done_twice() -> None:
 def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -> None:
     """Reproduce Python's and MindSpore's random draws in the data pipeline when the data is read again.
 
-    With fast recovery, MindSpore skips the data instead, the draws differ, and a warning says so.
+    With fast recovery, MindSpore skips the data instead, a transform's draws differ, and a warning says so.
     """
 
     def noise(x: Any) -> Any:
@@ -214,7 +214,7 @@ def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -
         dataset.config.set_fast_recovery(True)
         with Logged() as said:
             start(f"{name}-fast", EPOCH + 3, operations=operations)
-            assert start(f"{name}-fast", operations=operations) != whole[EPOCH + 2 :]
+            assert (start(f"{name}-fast", operations=operations) != whole[EPOCH + 2 :]) == operations
         assert "other_draws" in said.text
     images = dataset.NumpySlicesDataset(np.ones((2, 4, 4, 1), np.float32))
     assert is_reproducible(images.map([dataset.vision.Rescale(0.5, 0), dataset.vision.HWC2CHW()]))

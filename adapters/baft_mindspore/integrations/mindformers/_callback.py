@@ -108,16 +108,6 @@ class BaftCheckpoint(BaftCallback):
             )
         super().on_train_begin(run_context)
 
-    def on_train_step_end(self, run_context: Any) -> None:
-        """Mark a step boundary, unless training ends here."""
-        if not run_context.get_stop_requested():
-            super().on_train_step_end(run_context)
-
-    def on_train_epoch_end(self, run_context: Any) -> None:
-        """Mark the step boundary of the epoch's last step, unless training ends here."""
-        if not run_context.get_stop_requested():
-            super().on_train_epoch_end(run_context)
-
     def _sink_hint(self, size: int, sinks: int) -> str:
         return f"For more, set runner_config.sink_size: {size}"
 
@@ -159,9 +149,11 @@ class BaftCheckpoint(BaftCallback):
         self._intervals_are_saved = is_same_origin and self.ckpt.checkpoint_step == self.ckpt.steps
         data.origin = origin.state_dict()
         done = data.trained - origin.initial_step
-        epoch = (origin.loop_step + done) // steps
+        if not sinks:
+            data.locate(dataset, origin.init_step, origin.initial_step, epochs)
+        epoch = (origin.loop_step + done - (0 if sinks else data.drift(origin.initial_step))) // steps
         stop_steps = [one.stop_step for one in callbacks if isinstance(one, TrainCallBack) and one.stop_step]
-        if epoch >= epochs or any(done >= stop_step for stop_step in stop_steps):
+        if epoch >= epochs or any(done >= stop_step for stop_step in stop_steps) or self._stays_stopped(done):
             return epochs
         if sinks and ((origin.loop_step + done) % steps or (origin.init_step + done) % steps):
             raise UsageError(
@@ -178,13 +170,14 @@ class BaftCheckpoint(BaftCallback):
         self._undo_begin_hooks = self.ckpt.remember() if done else None
         if sinks:
             data.epoch_steps = steps  # a new sink_size does not mean that the dataset changed
-        self._seek(dataset, origin.init_step, done, steps)
+        self._seek(dataset, origin.init_step, done, steps, sinks=sinks)
         return epoch
 
     def nothing_left(self) -> None:
         """Finish a job whose steps were all trained by earlier runs."""
         assert self.ckpt is not None
-        self._log.warning("nothing_left", step=self.ckpt.steps, note="all steps are trained")
+        note = "a callback has ended this training" if self.ckpt.data.stop else "all steps are trained"
+        self._log.warning("nothing_left", step=self.ckpt.steps, note=note)
         self.finish()
 
 

@@ -1,0 +1,165 @@
+"""Work out from a dataset's operations how MindSpore can start it at a given batch.
+
+After `set_init_step`, MindSpore divides the step by the dataset's size, advances each operation by that many epochs,
+and skips the remainder. That is the wrong batch in two cases:
+
+- The shuffle buffer of a text, CSV or TFRecord source draws one number per row, but is advanced by one per *batch* of
+  the earlier epochs. Reporting the number of rows as the dataset's size corrects this without reading anything.
+- TFRecord files that are sharded by file go to other ranks in each epoch, so epochs differ in length if the files do.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
+from typing import Any
+
+from mindspore import dataset as ds
+from mindspore.dataset.engine import datasets as nodes
+from mindspore.train import dataset_helper
+
+from baft_client.adapter import rng
+from baft_mindspore._state import seeds
+
+__all__ = ["Pipeline"]
+
+_GLOBAL_SHUFFLE = 2
+_PASS_SKIPS_ON = (nodes.BatchDataset, nodes.MapDataset, nodes.ProjectDataset, nodes.RenameDataset)
+
+
+class Pipeline:
+    """A dataset, and what its operations imply for a resume.
+
+    A *stride* is the epoch length that MindSpore is told. With a stride of 0, it reads the data from the beginning.
+    """
+
+    def __init__(self, dataset: Any) -> None:
+        self.dataset = dataset
+        self.size = int(dataset.get_dataset_size())
+        self._nodes = [node for node, _ in _walk(dataset)]
+        self._files = [
+            (node, repeats)
+            for node, repeats in _walk(dataset)
+            if isinstance(node, nodes.SourceDataset) and not isinstance(node, nodes.MappableDataset)
+        ]
+        sources = [node.source for node in self._nodes if isinstance(node, ds.GeneratorDataset)]
+        self._streams = [source for source in sources if not hasattr(source, "__getitem__")]
+        self.always_rereads = seeds.rereads_data() or self._has(nodes.ShuffleDataset)
+        self.is_indexed = not (self._streams or self.always_rereads) and all(
+            isinstance(node, (nodes.MappableDataset, *_PASS_SKIPS_ON)) for node in self._nodes
+        )
+        """Whether skipped batches are not read."""
+        self.has_own_order = bool(self._streams) or any(
+            isinstance(getattr(node, "sampler", None), ds.Sampler) for node in self._nodes
+        )
+        """Whether the script's code decides the order of the samples."""
+
+    def _has(self, *kinds: type) -> bool:
+        return any(isinstance(node, kinds) for node in self._nodes)
+
+    @cached_property
+    def _reassigned(self) -> list[Any]:
+        """Return the sources whose files go to other ranks in each epoch."""
+        sources = [node for node, _ in self._files if isinstance(node, ds.TFRecordDataset)]
+        return [node for node in sources if node.is_sharded() and node.is_shuffled() and not node.shard_equal_rows]
+
+    @cached_property
+    def may_vary(self) -> bool:
+        """Return True if only reading on shows whether a batch is the last of its epoch."""
+        selects = self._has(nodes.FilterDataset, nodes.BucketBatchByLengthDataset)
+        return bool(self._reassigned or self._streams or selects) and not self._has(nodes.SyncWaitDataset)
+
+    @cached_property
+    def _evenness(self) -> float:
+        return min(map(_estimate_evenness, self._reassigned), default=1.0)
+
+    def is_countable(self, position: int) -> bool:
+        """Return True if dividing `position` by the size gives its epoch, as far as the files show."""
+        if not position or self._has(nodes.TakeDataset):
+            return True
+        return self._evenness == 1 or position < int(self._evenness * self.size)
+
+    def stride(self, epoch: int) -> int:
+        """Return the stride with which `epoch` has the order of an uninterrupted run."""
+        if self.always_rereads:
+            return 0
+        shuffled = [(node, repeats) for node, repeats in self._files if node.shuffle_flag == _GLOBAL_SHUFFLE]
+        if not epoch or not shuffled:
+            return self.size
+        if self._evenness < 1:
+            return 0
+        rows = {int(node.get_dataset_size()) * repeats for node, repeats in shuffled}
+        return min(rows) if len(rows) == 1 and min(rows) >= self.size else 0
+
+    @contextmanager
+    def starting_at(self, step: int, stride: int) -> Iterator[None]:
+        """Make an iterator or device queue that starts in this block begin at `step`, counted in `stride`."""
+        dataset = self.dataset
+        with ExitStack() as undo:
+            # MindSpore itself turns this off, for the whole process, when it finds a shuffle operation.
+            undo.callback(ds.config.set_fast_recovery, ds.config.get_fast_recovery())
+            ds.config.set_fast_recovery(bool(stride))
+            undo.callback(dataset.set_init_step, dataset.get_init_step())
+            dataset.set_init_step(step)
+            for node in (dataset, getattr(dataset, "__transfer_dataset__", None)):
+                if step and isinstance(node, nodes.Dataset):
+                    undo.callback(setattr, node, "dataset_size", node.dataset_size)
+                    # MindSpore rejects a step beyond size * epochs, which longer epochs can reach.
+                    node.dataset_size = stride or (step + 1 if self.may_vary else self.size)
+            yield
+
+    @contextmanager
+    def sending_from(self, step: int, stride: int) -> Iterator[None]:
+        """Apply `starting_at` only while sink mode starts the device queue, since the loop needs the true size."""
+
+        def wrap(original: Callable[[Any, int], None]) -> Callable[[Any, int], None]:
+            def send(dataset: Any, epoch_num: int) -> None:
+                with self.starting_at(step, stride) if dataset is self.dataset else ExitStack():
+                    original(dataset, epoch_num)
+
+            return send
+
+        with ExitStack() as undo:
+            for name in ("_send_data", "_send_data_no_flag"):
+                undo.callback(setattr, dataset_helper, name, original := getattr(dataset_helper, name))
+                setattr(dataset_helper, name, wrap(original))
+            yield
+
+    def remember_sources(self) -> Callable[[], None] | None:
+        """Return a function that resets the counters and RNGs of iterable sources, or None if reading consumes one."""
+        saved = [(vars(source), dict(vars(source))) for source in self._streams if hasattr(source, "__dict__")]
+        values = [value for _, attributes in saved for value in attributes.values()]
+        if any(isinstance(value, Iterator) for value in values):
+            return None
+        generators = [(value, rng.state_of(value)) for value in values if rng.is_generator(value)]
+
+        def reset() -> None:
+            for live, attributes in saved:
+                live.clear()
+                live.update(attributes)
+            for generator, state in generators:
+                rng.set_state(generator, state)
+
+        return reset
+
+
+def _walk(node: Any, repeats: int = 1) -> Iterator[tuple[Any, int]]:
+    """Yield each operation, and how often it runs per epoch."""
+    yield node, repeats
+    for child in node.children:
+        yield from _walk(child, repeats * (node.count if isinstance(node, nodes.RepeatDataset) else 1))
+
+
+def _estimate_evenness(source: Any) -> float:
+    """Return the rows of the shortest file relative to the longest. Counting reads a file, so only four are counted."""
+    files, options = source.dataset_files, {"shuffle": False, "compression_type": source.compression_type}
+    by_size = sorted(files, key=os.path.getsize)
+    rows = [
+        os.path.getsize(name) and int(ds.TFRecordDataset(glob.escape(name), **options).get_dataset_size())
+        for name in {files[0], files[-1], by_size[0], by_size[-1]}
+    ]
+    is_capped = 0 < source.num_samples <= min(rows) * (len(files) // source.num_shards)
+    return 1.0 if is_capped else min(rows) / max(1, *rows)
