@@ -91,8 +91,7 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
     # SIGTERM also kills a rank, but only after it has saved.
     if dead := [str(client.rank) for client in job.clients if client.state == "dead" and job.outcome != "stopped"]:
         yield Issue("warning", f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
-    stall = job.incomplete
-    if stall is not None and not any(stall.why.rpartition(": ")[2] in text for text in job.problems):
+    if (stall := job.incomplete) is not None:
         yield Issue(
             "degraded" if stall.late else "warning",
             f"no snapshot has completed for {format_age(stall.seconds)} ({stall.steps} in a row); latest failure: "

@@ -59,7 +59,9 @@ class Shutdown:
             runner.close_step()
             if state.phase == "training":
                 runner.seal(None)
-            saved = self.saver.finish(state.steps.current, timeout, is_optional=self._is_optional())
+            saved = self.saver.finish(
+                state.steps.current, timeout, is_optional=self._is_optional(), error=self.uncounted
+            )
         except BaftError as error:
             self.log.error("finish_failed", step=state.steps.current, why=str(error))
             self._report_result(str(error))

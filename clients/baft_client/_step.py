@@ -161,12 +161,12 @@ class StepRunner:
 
     def _start(self, decision: Capture | Omit, began: float, force: bool) -> Outcome:
         """Start the snapshot that is due, or report why there is none."""
-        if isinstance(decision, Omit):
-            return self.skips.skip(decision.step, decision.kind, decision.reason, expected=decision.expected)
         if self.state.fenced:
             return self.skips.skip(decision.step, "fenced", self.state.fenced, Fenced)
         if self.state.pause_depth:
             return self.skips.skip(decision.step, "paused", "training is paused", expected=True)
+        if isinstance(decision, Omit):
+            return self.skips.skip(decision.step, decision.kind, decision.reason, expected=decision.expected)
         outcome = self.snapshots.begin(decision, began=began, force=force)
         if outcome.code == "no_slot" and not force:
             self._stage(decision, began)

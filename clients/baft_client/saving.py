@@ -132,9 +132,9 @@ class StepSaver:
                 raise Degraded(f"{self._name}: step {step} was not saved: {reason.rstrip('.')}.")
         self.settle(min(FORCE_WAIT, deadline - self._clock()))  # so that the next step finds a slot
 
-    def finish(self, step: int, timeout: float | None, *, is_optional: bool) -> Saved:
+    def finish(self, step: int, timeout: float | None, *, is_optional: bool, error: str) -> Saved:
         """Report that this rank has finished at `step`, and return the job's final checkpoint."""
         self._require_copies(step, timeout)
-        message = Finish(self.require_token(timeout), self._state.identity.rank, step, is_optional)
+        message = Finish(self.require_token(timeout), self._state.identity.rank, step, is_optional, error)
         limit = SAVE_TIMEOUT if timeout is None else timeout
         return request_reply(self._link, message, limit, Saved, log=self._log, fixed=self.fixed_timeouts)

@@ -86,11 +86,14 @@ class CommitStallTracker:
     def current(self, epoch: int) -> CommitStall | None:
         """Return the stall of `epoch`, if enough steps were aborted. Before its first commit, one fault is enough.
 
-        The duration ends at the last aborted step, because the attempt may have ended since.
+        The duration ends at the last aborted step, because the attempt may have ended since. A refused step is no
+        stall, but a problem of its own.
         """
         fault = self._fault if self._fault is not None and self._fault.step > self._committed else None
         enough = 1 if fault and not self._committed else MIN_STALLED_STEPS
         if epoch != self._epoch or self._steps < enough or (cause := fault or self._aborted) is None:
+            return None
+        if cause == self._refused:
             return None
         seconds = self._until - self._since
         return CommitStall(self._steps, seconds, f"step {cause.step}, {cause.reason}", seconds >= ALERT_SECONDS)

@@ -40,8 +40,8 @@ def host_problems(faults: FaultTable) -> list[Problem]:
 
 def final_problem(job: LocalJob, request: Finish, saved: Saved) -> str:
     """Return why a job that has finished with `saved` lacks its last step, or "" if it does not."""
-    if divergence := job.divergence.problem:
-        return divergence[:4000]
+    if problem := job.divergence.problem or request.error:
+        return problem[:4000]
     refusal = _refusal(job)
     if saved.step >= request.step or (request.is_optional and not refusal):
         return ""

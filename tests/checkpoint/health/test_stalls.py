@@ -23,10 +23,11 @@ def test_steps_in_a_row_are_counted_until_one_is_complete() -> None:
 def test_a_fault_before_the_first_commit_shows_at_once_and_outranks_its_consequences() -> None:
     steps = CommitStallTracker()
     for _ in range(MIN_STALLED_STEPS):
-        steps.on_refused(CheckpointId(1, 4), "replicas differ", 0.0)
-    assert steps.current(1) == CommitStall(1, 0.0, "step 4, replicas differ", False)
+        steps.on_aborted(CheckpointId(1, 4), "torn", 0.0, is_fault=True)
+    assert steps.current(1) == CommitStall(1, 0.0, "step 4, torn", False)
     steps.on_aborted(CheckpointId(1, 5), "no slot", 1.0)
-    assert steps.current(1) == CommitStall(2, 1.0, "step 4, replicas differ", False)
+    assert steps.current(1) == CommitStall(2, 1.0, "step 4, torn", False)
+    steps.on_refused(CheckpointId(1, 4), "replicas differ", 2.0)
     steps.on_committed(CheckpointId(1, 6))
     assert (steps.current(1), steps.newest(1)) == (None, ((5, "no slot"), (4, "replicas differ")))
 

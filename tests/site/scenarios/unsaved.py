@@ -73,6 +73,7 @@ def fenced_job_trains_to_its_end(site):
     site.boot()
     assert statuses(site) == [5, 5, 5]
     assert all(printed(site, node, "its trainers were fenced") for node in site.nodes)
+    assert not site.log.find("skipped", kind="cadence", step=10)
 
 
 @scenario(nnodes=(2, 2), **SHORT, finishes=False, full=True)
