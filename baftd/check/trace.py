@@ -28,7 +28,7 @@ class Trace:
     """What the ranks of one run have reported. Only the checked job reports states."""
 
     job: str = ""
-    """The checked job, once it has sealed a snapshot."""
+    """The checked job, once it has sealed a snapshot or finished."""
     attached: dict[str, dict[int, Attached]] = field(default_factory=dict)
     """The sessions of all jobs, by job and rank."""
     states: dict[int, dict[int, State]] = field(default_factory=dict)
@@ -62,6 +62,7 @@ class Trace:
             case EpochLoop():
                 self.epoch_loops.add(record.job)
             case Finished():
+                self.job = record.job
                 self._finished.add(record.rank)
             case Logged(event="not_checked"):
                 self._failures.setdefault((record.job, int(record.fields["step"])), record)

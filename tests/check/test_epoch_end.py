@@ -18,8 +18,8 @@ SETUP = {
 import torch, baft_torch
 torch.manual_seed(0)
 model, data, progress = torch.nn.Linear(1, 1), range({length}), dict()
-optimizer = torch.optim.SGD(model.parameters())
-ckpt, update = baft_torch.attach(model, optimizer, job="summary"), optimizer.step
+ckpt = baft_torch.attach(model, [], job="summary")  # an optimizer would double the import time
+update = ckpt.fence
 ckpt.resume()
 progress["epoch"] = ckpt.epoch
 """,
