@@ -194,19 +194,18 @@ def _judge(
 ) -> tuple[str, bool]:
     """Add to `text` what a job has lost if its newest step is `saved`, and return whether the run has succeeded."""
     if divergence := expected.divergence if divergence is None else divergence:
-        hint = f"`baftd list --job {job}` shows the finite checkpoints."
-        return f"{text} The state is not finite: {divergence.rstrip('.')}. {hint}", False
-    if not expected.is_known:
+        text += f" A restart would skip it: {divergence.rstrip('.')}. `baftd list` shows the other checkpoints."
+    elif not expected.is_known:
         status = try_request(settings, StatusRequest(job=job))
         unsaved = status.unsaved.get(job) if isinstance(status, StatusReply) else None
         return (f"{text} Its daemon reports: {unsaved.rstrip('.')}.", False) if unsaved else (text, True)
     is_met = expected.is_met_by(saved)
     if is_met and (saved >= expected.step or not expected.reason):
-        return text, True
+        return text, not divergence
     reason = f"its trainers were fenced: {expected.fenced}" if expected.fenced else expected.reason
     reason = reason or _ask_why_unsaved(settings, job) or "not all ranks have a snapshot of it"
     what = f"Training had reached step {expected.step}, which" if expected.step else "The training"
-    return f"{text} {what} was not saved: {reason.rstrip('.')}.", is_met
+    return f"{text} {what} was not saved: {reason.rstrip('.')}.", is_met and not divergence
 
 
 def _ask_why_unsaved(settings: Settings, job: str) -> str:

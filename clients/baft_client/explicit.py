@@ -211,4 +211,5 @@ class ExplicitSession(Session):
         """Release the reserved slot and abort `step` on all ranks. Does nothing if this rank has sealed it."""
         grant, self._grant = self._grant, None
         if self._state.phase == "training" and self._snapshots.last_sealed != step:
+            self._state.steps.current = max(self._state.steps.current, step)  # it may have failed before `reserve`
             self._skips.skip(step, "aborted", reason, slot_owner=grant, expected=True, warn=False)

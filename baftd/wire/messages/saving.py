@@ -65,4 +65,4 @@ class SaveReply(Message, tag="save_reply"):
     note: Text = ""
     """Why less was done than requested."""
     divergence: Text | None = None
-    """Which tensor is not finite, or "" if none. None for a running job, and from daemons up to 0.4.0."""
+    """Why a restart would skip this step, or "". None for a running job, and from daemons up to 0.4.0."""
