@@ -163,6 +163,14 @@ def test_a_process_transfers_only_what_it_saves(run_dirs: RunDirs) -> None:
 
 
 @pytest.mark.full
+def test_replicas_that_differ_are_not_deduplicated(run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, deduplicate="always"):
+        assert (
+            launch([run_dirs] * 2, *CHECKS, "differing_replicas_are_refused", DISTRIBUTED="1").count("refused\n") == 4
+        )
+
+
+@pytest.mark.full
 def test_scanned_steps_are_saved_on_schedule_and_on_demand(run_dirs: RunDirs) -> None:
     """The boundaries are at 500 + 7n, so they pass 600 at 605."""
     every, two = {"interval": "100 steps", "durable_every": "100 steps"}, [run_dirs] * 2

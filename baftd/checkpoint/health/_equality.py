@@ -22,11 +22,12 @@ BUDGET_SHARE = 0.1
 """Part of `overhead_budget` that full comparisons may use, on average."""
 PASSES_PER_COMPARISON = 2
 """A rank may hash a second snapshot before it learns that the first was enough."""
+_OPTIMIZER_KEY = re.compile(r"(^|[._])opt(im|imizer)?s?(_state)?_?\d*\.")
 
 
 def is_optimizer_state(name: str) -> bool:
-    """Return whether a tensor belongs to an optimizer, by the name that the adapter gave it."""
-    return name.startswith("optim.")
+    """Return whether a dotted name leads through a key such as "optim", "optimizer_0" or "opt_state"."""
+    return _OPTIMIZER_KEY.search(name.partition("model.")[0]) is not None
 
 
 def state_pattern(name: str) -> str:
@@ -106,7 +107,7 @@ class EqualityState:
     difference_step: int = 0
     difference: str = ""
     """The newest difference, until a later step is equal in all bytes. Samples prove nothing until then."""
-    _compared_plan: bytes = b""
+    compared_plan: bytes = b""
     _due_at: float = 0.0
     _durable: set[int] = field(default_factory=set)
     """The steps that have become durable since the last full comparison."""
@@ -157,7 +158,7 @@ class EqualityState:
 
     def record_comparison(self, plan: bytes, now: float, cost: float, budget: float) -> None:
         """Schedule the next full comparison after one that has stalled training for `cost`."""
-        self._compared_plan, self._due_at = plan, now + PASSES_PER_COMPARISON * cost / (BUDGET_SHARE * budget)
+        self.compared_plan, self._due_at = plan, now + PASSES_PER_COMPARISON * cost / (BUDGET_SHARE * budget)
         self._durable.clear()
 
     def record_durable(self, step: int) -> None:
@@ -167,4 +168,4 @@ class EqualityState:
 
     def needs_all_bytes(self, plan: bytes, now: float, durable_keep: int) -> bool:
         """Return whether a full comparison is due: for a new plan, by time, or before retention leaves only doubt."""
-        return plan != self._compared_plan or now >= self._due_at or len(self._durable) >= max(1, durable_keep - 1)
+        return plan != self.compared_plan or now >= self._due_at or len(self._durable) >= max(1, durable_keep - 1)

@@ -242,6 +242,13 @@ class EqualityMonitor:
         ranks = [rank for rank, one in step.fingerprints.items() if bool(one.digests) != all_bytes]
         self._send(Comparison(wire_token(token), plan, all_bytes), ranks)
 
+    def _on_durable(self, token: FencingToken, step: int) -> None:
+        """Ask for all bytes at once if the next snapshot could displace the last checkpoint that is beyond doubt."""
+        state, context, plan = self.state, self._job.context, self.state.compared_plan
+        state.record_durable(step)
+        if plan and state.is_sampled and state.needs_all_bytes(plan, context.clock(), context.settings.durable_keep):
+            self._send(Comparison(wire_token(token), plan, all_bytes=True), self._records())
+
     # ------------------------------------------------------------------ full copies
 
     def keyed(self, shard: ShardMetadata) -> ShardMetadata:
@@ -258,7 +265,7 @@ class EqualityMonitor:
         if attempt.token is None or event.checkpoint.epoch != attempt.token.epoch:
             return
         if event.tier == "durable":
-            attempt.state.record_durable(step)
+            self._on_durable(attempt.token, step)
         elif event.tier == "memory":
             attempt.quarantine = None
             if attempt.digests.on_commit(step):

@@ -26,7 +26,7 @@ class DeclaredFingerprints(Struct, frozen=True):
 
 
 class Comparison(Message, tag="comparison"):
-    """Whether the next snapshots under a deduplication plan must hash all bytes of the replicas. At first they must."""
+    """All bytes of a plan's replicas were compared. Later snapshots may take samples, unless `all_bytes` is set."""
 
     token: WireToken
     plan: bytes

@@ -113,8 +113,7 @@ class SessionState(ConnectionHandler):
         """Why this process was fenced and must not write, or an empty string."""
         self.rejection: BaftError | None = None
         """The error with which the daemon rejected the last handshake, if any."""
-        self.sampled_plan = b""
-        """The deduplication plan for whose replicas the daemon currently accepts samples."""
+        self.comparison: Comparison | None = None
         self.must_register = False
         """Whether the layout must be registered again because the daemon does not have it."""
         self.no_grant_reason = ""
@@ -507,7 +506,7 @@ class SessionState(ConnectionHandler):
             elif isinstance(reply, Cadence):
                 missed = self._apply_cadence(reply)
             elif isinstance(reply, Comparison):
-                self.sampled_plan = b"" if reply.all_bytes else reply.plan
+                self.comparison = reply
             elif isinstance(reply, CopyPlan):
                 if reply.rank == self.identity.rank and reply.generation > self._plan_generation:
                     self.plan, self._plan_generation = reply, reply.generation

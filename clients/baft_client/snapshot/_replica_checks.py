@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from baft_client.connection.state import SessionState
+from baft_client.process.sigterm import is_terminating
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.standby import Standby
 from baft_client.source import SourceTable
@@ -24,10 +25,12 @@ class ReplicaChecks:
         self._passes = 0
         """The number of consecutive snapshots that have read all bytes."""
 
-    @property
-    def _needs_all_bytes(self) -> bool:
-        writer = self._layout.writer
-        return writer is None or writer.layout.plan != self._state.sampled_plan
+    def _needs_all_bytes(self, *, force: bool = False, hurried: bool) -> bool:
+        """A plan's first comparison is always complete. Later ones must not use up the time for a last snapshot."""
+        writer, comparison = self._layout.writer, self._state.comparison
+        if writer is None or comparison is None or comparison.plan != writer.layout.plan:
+            return True
+        return (force or comparison.all_bytes) and not hurried
 
     def _blank(self, step: int) -> Fingerprints:
         assert self._state.token is not None
@@ -39,7 +42,7 @@ class ReplicaChecks:
         """Sample the replicas. Hash all their bytes if that is due, or if the snapshot was requested."""
         if (reader := self._layout.replicas) is None:
             return None
-        if not (force or self._needs_all_bytes):
+        if not self._needs_all_bytes(force=force, hurried=is_terminating()):
             self._passes = 0
             return reader.start(self._blank(step), sources, slot, timeout)
         self._passes += 1
@@ -57,5 +60,5 @@ class ReplicaChecks:
         if reader.has_device_tensors and standby.boundary is None:
             raise Degraded("its replicas cannot be compared, because the device may not have finished the step.")
         sources = dedup.unchanged_sources()
-        found = reader.read(self._blank(standby.step), sources, timeout, all_bytes=self._needs_all_bytes)
+        found = reader.read(self._blank(standby.step), sources, timeout, all_bytes=self._needs_all_bytes(hurried=True))
         return lambda: found

@@ -3,6 +3,7 @@
 import signal
 
 from tests.site.registry import scenario
+from tests.site.scenarios.membership import printed
 
 JOB = {"shard_gb": 1, "data_parallel": True, "defect": "differ"}
 EVERY_STEP = {"interval": "1 step"}
@@ -79,7 +80,7 @@ def optimizer_state_begins_to_differ_after_a_daemon_restart(site):
     assert (site.committed["memory"], notices(site)) == (13, [])
 
 
-@scenario(**JOB, defect_at=14, steps=24, settings=DEDUPLICATED)
+@scenario(**JOB, defect_at=14, steps=32, settings=DEDUPLICATED)
 def samples_of_deduplicated_weights_differ(site):
     site.wait_until(lambda: site.committed["memory"] >= 5, "step 5")
     expect_report(site, "'w0'")
@@ -87,6 +88,7 @@ def samples_of_deduplicated_weights_differ(site):
     finish(site)
     assert site.committed["memory"] == 13
     assert site.log.find("steps_in_doubt", before=14)
+    assert all(printed(site, node, ADVICE) for node in site.nodes)
 
 
 @scenario(nodes=[1], **JOB, differing="word", steps=12, settings=DEDUPLICATED, full=True)
@@ -110,6 +112,16 @@ def samples_miss_a_difference(site):
     site.lose(site.nodes[0])  # with the job's history
     site.boot()
     assert 10 < site.wait_for_resume().step < doubt.fields["first"]
+    finish(site)
+
+
+@scenario(
+    nodes=[1], **JOB, differing="word", defect_at=21, steps=50, full=True,
+    settings=DEDUPLICATED | {"interval": "5 steps", "durable_every": "5 steps"},
+)  # fmt: skip
+def samples_miss_a_difference_while_every_snapshot_is_durable(site):
+    expect_report(site, "'w0'")
+    assert kill(site) == 20
     finish(site)
 
 

@@ -9,7 +9,7 @@ import signal
 import sys
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 from unittest import mock
 
@@ -448,7 +448,7 @@ def recorded_transfers() -> Iterator[list[int]]:
 
 
 def replicas_are_transferred_once() -> None:
-    """Two processes hold the same nine arrays. Each saves four and a half, and transfers five."""
+    """Two processes hold the same nine arrays. Each saves four and a half, and transfers five for that."""
     replicated = NamedSharding(Mesh(np.array(jax.devices()), "all"), P())
     values = np.arange(1 << 19, dtype=np.float32).reshape(64, -1)
     state = [jax.make_array_from_callback(values.shape, replicated, (values + n).__getitem__) for n in range(9)]
@@ -460,7 +460,21 @@ def replicas_are_transferred_once() -> None:
             transfers.clear()
             ckpt.step(state := increment(increment(state)), 2)
             ckpt.save(durable=False)
-        assert transfers == [values.nbytes] * 5
+        assert transfers == [values.nbytes] * 5 + [64] * 9  # and the samples of all
+
+
+def differing_replicas_are_refused() -> None:
+    """JAX does not check that the processes give a replicated array the same values."""
+    replicated = NamedSharding(Mesh(np.array(jax.devices()), "all"), P())
+    values = np.zeros(1000, jnp.bfloat16)
+    values[5] = jax.process_index()
+    state = {"w": jax.make_array_from_callback(values.shape, replicated, values.__getitem__)}
+    for job, context in (("on-cpu", nullcontext()), ("on-device", recorded_transfers())):
+        with baft_jax.attach(job=job) as ckpt, context:
+            ckpt.step(ckpt.resume(state))
+            with pytest.raises(Degraded, match="w' differ between ranks 0 and 1"):
+                ckpt.save(durable=False)
+            print("refused")
 
 
 if __name__ == "__main__":
