@@ -13,8 +13,6 @@ from _report import Report, interleave, median, ratio
 from _service import ROOT, Service
 from _training import Trainer
 
-from baft_client.loop import FENCE_CHECK_STEPS
-
 __all__ = ["compare_stall", "compare_standby"]
 
 
@@ -27,7 +25,7 @@ def compare_stall(report: Report, baseline: Path, *, nbytes: int, rounds: int, w
 def compare_standby(report: Report, baseline: Path, *, quick: bool, disk: Path) -> None:
     """Compare steps without a snapshot, for a model with many tensors."""
     trainer = partial(Trainer, script="ranks/many_tensors.py", paced=True)
-    rounds, warm_up = (3, 3) if quick else (200, FENCE_CHECK_STEPS + 1)
+    rounds, warm_up = (3, 3) if quick else (180, 12)
     series = _alternate(baseline, trainer, STANDBY_SETTINGS, disk, rounds=rounds, warm_up=warm_up)
     _add_figures(report, series, goal=1.1)
 

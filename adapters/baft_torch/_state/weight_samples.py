@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import ctypes
+from collections.abc import Callable, Sequence
 
+import numpy as np
 import torch
 
 from baft_client.saving import SAVE_TIMEOUT
@@ -17,20 +19,23 @@ __all__ = ["WeightSampler", "WeightSamples"]
 
 ELEMENTS = 8
 
+_Sample = torch.Tensor | tuple[bytearray, torch.dtype] | None
+_Reader = Callable[[], _Sample]
+
 
 class WeightSamples:
     """A few elements of some weights. They stay on their device, so the host waits only in `differ`."""
 
-    def __init__(self, weights: Sequence[torch.Tensor], views: Sequence[torch.Tensor | None] | None = None) -> None:
+    def __init__(self, weights: Sequence[torch.Tensor], readers: Sequence[_Reader] = ()) -> None:
         self._weights = weights
-        with PLAIN_READS():
-            self._samples = [None if view is None else view.clone() for view in views or map(_view, weights)]
+        self._samples = [read() for read in readers or map(_make_reader, weights)]
 
     @raises_degraded
     def differ(self, ulps: int, timeout: float | None) -> bool:
         """Return whether a weight has changed by more than `ulps`. Raise Degraded if its device does not answer."""
         wait = SAVE_TIMEOUT if timeout is None else timeout
-        for before, now in zip(self._samples, WeightSamples(self._weights)._samples, strict=True):
+        for pair in zip(self._samples, WeightSamples(self._weights)._samples, strict=True):
+            before, now = (torch.frombuffer(one[0], dtype=one[1]) if isinstance(one, tuple) else one for one in pair)
             if before is None or now is None:
                 continue
             if before.device.type in ASYNCHRONOUS_TYPES and not wait_for_stream(before.device, wait):
@@ -42,12 +47,12 @@ class WeightSamples:
 
 
 class WeightSampler:
-    """Samples the same weights at every step. It keeps their views, which cost more to create than to copy."""
+    """Samples the same weights at every step. It keeps their readers, which cost more to create than to call."""
 
     def __init__(self) -> None:
         self._watch = TensorWatch([])
         self._storages: list[torch.UntypedStorage] = []
-        self._views: list[torch.Tensor | None] = []
+        self._readers: list[_Reader] = []
         self._memory: object = None
 
     def take(self, weights: list[torch.Tensor]) -> WeightSamples:
@@ -55,19 +60,29 @@ class WeightSampler:
         if weights is not self._watch.tensors or self._memory != self._describe_memory():
             with PLAIN_READS():
                 self._watch, self._storages = TensorWatch(weights), [each.untyped_storage() for each in weights]
-                self._views, self._memory = list(map(_view, weights)), self._describe_memory()
-        return WeightSamples(weights, self._views)
+            self._readers, self._memory = list(map(_make_reader, weights)), self._describe_memory()
+        return WeightSamples(weights, self._readers)
 
     def release(self) -> None:
         """Let go of the memory, which the weights may leave before the next `take`."""
-        self._storages, self._views, self._memory = [], [], None
+        self._storages, self._readers, self._memory = [], [], None
 
     def _describe_memory(self) -> object:
         addresses, _, _, geometry = self._watch.read(len(self._storages))
         return addresses, geometry, [each.nbytes() for each in self._storages]
 
 
-def _view(weight: torch.Tensor) -> torch.Tensor | None:
-    if not weight.numel() or 0 in weight.stride() or is_freed(weight):
-        return None
-    return weight.detach().as_strided((ELEMENTS,), ((weight.numel() - 1) // (ELEMENTS - 1),))
+def _make_reader(weight: torch.Tensor) -> _Reader:
+    """Return a function that copies the sampled elements. It is valid while the weight keeps its memory."""
+    with PLAIN_READS():
+        if not weight.numel() or 0 in weight.stride() or is_freed(weight):
+            return lambda: None
+        stride = (weight.numel() - 1) // (ELEMENTS - 1)
+        view = weight.detach().as_strided((ELEMENTS,), (stride,))
+        if not view.is_cpu:
+            return view.clone
+        # With cold caches, a call into torch takes tens of microseconds. `numpy()` would forbid resizing the storage.
+        size, dtype = view.element_size(), view.dtype
+        memory = (ctypes.c_char * (size * ((ELEMENTS - 1) * stride + 1))).from_address(view.data_ptr())
+    elements = np.ndarray(ELEMENTS, f"u{size}", memoryview(memory), strides=(size * stride,)).data
+    return lambda: (bytearray(elements), dtype)

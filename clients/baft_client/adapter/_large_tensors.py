@@ -156,8 +156,10 @@ class LargeTensors:
         """Prepare for `rewind`. The tensors are copied if they are in host memory and small enough."""
         sources, self._copies = self.sources, None
         self._recorded = [(each.entry, each.identity) for each in sources]
-        if sum(each.entry.nbytes for each in sources) <= MAX_KEPT_BYTES and not any(each.device for each in sources):
-            self._copies = sources and SourceTable(sources).detach()
+        if not sources:
+            self._copies = ()
+        elif sum(each.entry.nbytes for each in sources) <= MAX_KEPT_BYTES and not any(each.device for each in sources):
+            self._copies = SourceTable(sources).detach()
 
     def can_rewind(self, iterators: Iterable[str]) -> bool:
         """Return whether `record` copied the tensors, or else they look unchanged and belong to no iterator."""

@@ -17,6 +17,7 @@ from step_floor import StepFloor
 from transformers import GPT2Config, GPT2LMHeadModel
 
 import baft_torch
+from baft_client import loop
 
 
 def timed(work: Callable[[], object], clock: Callable[[], float] = time.perf_counter) -> float:
@@ -32,6 +33,7 @@ def nothing() -> None:
 
 def serve_steps(ckpt: baft_torch.Checkpointer, backward: Callable[[], None], optimizer: torch.optim.Optimizer) -> None:
     """Report the CPU time of the training thread in `fence()` and `step()`. A step without a snapshot never waits."""
+    loop.FENCE_CHECK_STEPS = 0  # instead of warming up for that long
     for _ in sys.stdin:
         backward()
         stall = timed(ckpt.fence, time.thread_time)

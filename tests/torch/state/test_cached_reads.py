@@ -20,8 +20,9 @@ def test_the_native_flags_follow_torch() -> None:
 
 
 @pytest.mark.parametrize("change", ["replaced", "narrowed", "freed", "released"])
-def test_the_samples_follow_a_weight_to_other_memory(change: str) -> None:
-    weight, sampler = torch.nn.Parameter(torch.randn(64)), WeightSampler()
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_samples_follow_a_weight_to_other_memory(change: str, dtype: torch.dtype) -> None:
+    weight, sampler = torch.nn.Parameter(torch.randn(64, dtype=dtype)), WeightSampler()
     weights = [weight]
     sampler.take(weights)
     if change == "freed":
@@ -32,7 +33,7 @@ def test_the_samples_follow_a_weight_to_other_memory(change: str) -> None:
     elif change == "released":
         sampler.release()
     else:
-        weight.data = torch.randn(64) if change == "replaced" else weight.data[:16]
+        weight.data = torch.randn(64) if change == "replaced" else weight.data[:3]
     samples = sampler.take(weights)
     assert not samples.differ(0, None)
     weight.data.add_(1)
