@@ -18,6 +18,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.reporter import NodeReporter
 from baftd.checkpoint.node.slots import Disposition, Slot
 from baftd.checkpoint.node.state import NodeState
+from baftd.checkpoint.redundancy._replica_budget import ReplicaBudget
 from baftd.checkpoint.redundancy.parity import ParityBlock
 
 __all__ = ["Buffer", "LeftoverPolicy", "Loss", "Purpose"]
@@ -72,8 +73,14 @@ class LeftoverPolicy:
     def __init__(self, state: NodeState, reporter: NodeReporter) -> None:
         self._state = state
         self._reporter = reporter
-        self.optional_in = 0
-        """The last epoch in which the node took more than its balanced share of replicas or parity."""
+        self._budget = state.history.token, ReplicaBudget()
+
+    @property
+    def budget(self) -> ReplicaBudget:
+        """The claims of other nodes on this node's memory in the current attempt."""
+        if self._budget[0] != self._state.history.token:
+            self._budget = self._state.history.token, ReplicaBudget()
+        return self._budget[1]
 
     def mark_redundant(self, ranks: Iterable[int]) -> None:
         """Record the ranks whose shards of the resume checkpoint the restore has verified, and keeps, elsewhere."""
@@ -183,8 +190,8 @@ class LeftoverPolicy:
         if checkpoint is None or history.is_abandoned(checkpoint):
             return Loss.NOTHING
         if history.epoch in (checkpoint.epoch, buffer.attempt_epoch):
-            if checkpoint == view.peer and purpose is Purpose.SNAPSHOT and self.optional_in == history.epoch:
-                return Loss.REDUNDANCY  # The state has grown. It must not fail for memory that was lent.
+            if checkpoint == view.peer and purpose is Purpose.SNAPSHOT and self.budget.granted(view.peer):
+                return Loss.REDUNDANCY  # A state that grows takes back the memory of optional replicas.
             if checkpoint == view.peer and purpose is not Purpose.REBALANCE:
                 return None
         elif checkpoint == view.committed:  # An earlier attempt placed it here, and all shards are in slots again.

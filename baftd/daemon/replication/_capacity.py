@@ -31,13 +31,13 @@ async def measure_capacity(job: LocalJob, checkpoint: CheckpointId) -> tuple[int
     except OSError as error:
         job.log.debug("memory", why=str(error))
         available = 0
-    is_paused = context.clock() < job.replicas.placement.budget.paused_until
+    is_paused = context.clock() < job.machine.leftovers.budget.paused_until
     return sum(shard.image_length for shard in shards), 0 if is_paused else max(0, available - slots) // buffers
 
 
 async def admit(job: LocalJob, message: ReplicateRequest, checkpoint: CheckpointId) -> None:
     """Record the claim of a request. Raise `NoRoom` if it is optional and does not fit."""
-    context, budget = job.context, job.replicas.placement.budget
+    context, budget = job.context, job.machine.leftovers.budget
     budget.claim(message.node, message.expected_bytes, message.priority, checkpoint)
     if not message.priority or not message.expected_bytes:
         return
@@ -53,4 +53,3 @@ async def admit(job: LocalJob, message: ReplicateRequest, checkpoint: Checkpoint
     if missing:
         budget.refuse(message.node, context.clock())
         raise NoRoom(f"up to {format_bytes(missing, rounding='up')} more memory is needed.", missing=missing)
-    job.machine.leftovers.optional_in = message.token.epoch

@@ -35,7 +35,7 @@ class ParityReplicator(Replicator):
         except BaftError as error:
             self._membership = None  # a member may have left
             if isinstance(error, NoRoom) and command.shards[0].token == command.token:
-                self._job.replicas.placement.budget.on_allocation_failed(self._context.clock())
+                self._job.machine.leftovers.budget.on_allocation_failed(self._context.clock())
             raise
 
     async def _choose_group(self, seats: list[PlacementCandidate], command: StartReplication) -> tuple[str, ...]:
@@ -59,9 +59,8 @@ class ParityReplicator(Replicator):
                 size = format_bytes(NUM_BUFFERS * missing, rounding="up")
                 self._refusal = NoRoom(f"{fullest} needs up to {size} more memory for a smaller parity group.")
             else:
-                groups, budget = smaller, job.replicas.placement.budget
+                groups, budget = smaller, job.machine.leftovers.budget
                 budget.claim(context.node, needed[context.node], Priority.DISTANT, shard.checkpoint)
-                job.machine.leftovers.optional_in = command.token.epoch
         return next(group for group in groups if context.node in group)
 
     async def _encode(self, command: StartReplication) -> tuple[str, ...]:

@@ -153,7 +153,7 @@ class ReplicaReceiver:
         except NoRoom:
             # Until its first commit, an attempt shares the memory with the leftovers of the previous one.
             if message.expected_bytes and work.checkpoint.epoch == message.token.epoch:
-                job.replicas.placement.budget.on_allocation_failed(self._context.clock())
+                job.machine.leftovers.budget.on_allocation_failed(self._context.clock())
             raise
 
     async def _fetch(

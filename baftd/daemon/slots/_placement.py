@@ -6,7 +6,6 @@ import asyncio
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.redundancy._replica_budget import ReplicaBudget
 from baftd.wire.messages.progress import PlacementReport
 
 
@@ -15,7 +14,6 @@ class Placement:
     """The state that the replicators, the receiver and the status share. Each attempt starts with a new one."""
 
     token: FencingToken | None
-    budget: ReplicaBudget = field(default_factory=ReplicaBudget)
     measured: tuple[CheckpointId, asyncio.Task[tuple[int, int]]] | None = None
     """The newest result of `measure_capacity` for probes. All nodes must get the same, to agree on parity groups."""
     reports: dict[CheckpointId, PlacementReport] = field(default_factory=dict)

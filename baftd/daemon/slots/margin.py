@@ -15,7 +15,7 @@ from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ReplicaStore
+from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
 from baftd.memory.arena import JobArena
 
 __all__ = ["slot_margin"]
@@ -29,7 +29,6 @@ class _Job(Protocol):
     clients: ClientTable
     machine: NodeStateMachine
     arena: JobArena
-    replicas: ReplicaStore
 
     @property
     def layouts(self) -> Mapping[int, Record]: ...
@@ -50,7 +49,7 @@ def slot_margin(job: _Job, rank: int, slot_bytes: int) -> int:
     margin = slot_bytes * len([other for other in local if plans.get(other) != plans.get(rank)])
     expected = max((int(job.layouts[other].get("replica_bytes", 0)) for other in plans), default=0)
     view = job.machine.last_view
-    expected = max(expected, NUM_BUFFERS * job.replicas.placement.budget.granted(view.peer if view else None))
+    expected = max(expected, NUM_BUFFERS * job.machine.leftovers.budget.granted(view.peer if view else None))
     if expected and len(backed) >= job.context.required_slots:
         # Add room for each rank's two auxiliary-state replicas and the journal, which `stored` includes.
         expected += len(local) * min(3 * MAX_AUX_BYTES, slot_bytes // 4)

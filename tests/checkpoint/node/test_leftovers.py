@@ -8,6 +8,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import ReplicatedCheckpoint
 from baftd.checkpoint.node.leftovers import Buffer, Loss, Purpose
+from baftd.checkpoint.redundancy._replica_budget import Priority
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
 from tests.checkpoint.node_machine import NodeMachine
 
@@ -41,7 +42,7 @@ def test_replicas_beyond_the_balanced_share_yield_to_required_slots() -> None:
     machine.core.apply_view(replace(view, version=view.version + 1, replicated=replicated))
     replica = Buffer("replica", 1, 0, 1, view.committed)
     assert not leftovers.select([replica], 1, Purpose.SNAPSHOT, [0])
-    leftovers.optional_in = view.token.epoch
+    leftovers.budget.claim("other", 1, Priority.DISTANT, view.committed)
     assert leftovers.select([replica], 1, Purpose.SNAPSHOT, [0]) == {replica: Loss.REDUNDANCY}
     assert not leftovers.select([replica], 1, Purpose.REPLICA, [0])
 
