@@ -22,9 +22,9 @@ These aspects differ from hardware:
   only on "cuda". Operators inside `Simulator.capture` still change the shadow.
 - See `torch_collectives` for process groups.
 
-That describes the CPU build of torch. A process started with `cuda_runtime.environment` has the CUDA build, of which
-`install("cuda")` replaces only the kernels (see `cuda_kernels`). It can capture graphs but not launch them, and has no
-NCCL traffic, cuDNN or expandable segments.
+That holds for the CPU and CUDA builds of torch. In a process started with `cuda_runtime.environment`, `install("cuda")`
+instead replaces only the CUDA build's kernels (see `cuda_kernels`). It can capture graphs but not launch them, and has
+no NCCL traffic, cuDNN or expandable segments.
 """
 
 from __future__ import annotations

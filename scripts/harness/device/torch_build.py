@@ -28,5 +28,5 @@ def build_backend() -> Path:
         str(build_cached(f"{name}.o", [*COMPILE, str(HERE / name)], (HERE / name).read_bytes(), *common))
         for name in SOURCES
     ]
-    link = ["g++", "-shared", *objects, f"-L{TORCH / 'lib'}", "-lc10", "-ltorch_cpu"]
+    link = ["g++", "-shared", *objects, f"-L{TORCH / 'lib'}", "-lc10", "-ltorch_cpu", "-ldl"]
     return build_cached("libsimulated_torch.so", link, *(path.encode() for path in objects))

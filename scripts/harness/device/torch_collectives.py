@@ -137,7 +137,6 @@ def register_process_group(flavor: str, simulator: Simulator) -> None:
     """Make the flavor's backend available to `init_process_group`, as the default for its device type."""
     if flavor == "cuda":
         torch.cuda.nccl.version = lambda: (2, 27, 0)
-        _C10D.Logger.set_runtime_stats_and_log = lambda self: None  # DDP's CUDA timer is not in the CPU build
         timeout = datetime.timedelta(minutes=10)
         vars(distributed_c10d).update(
             ProcessGroupNCCL=_ProcessGroupNCCL, _NCCL_AVAILABLE=True, default_pg_nccl_timeout=timeout

@@ -7,6 +7,7 @@
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <c10/core/DeviceGuard.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <dlfcn.h>
 #include <unistd.h>
 
 #include <bit>
@@ -17,24 +18,32 @@
 
 #include "csrc/simulator.h"
 
-// The simulator's two vendor interfaces share their state, so every flavor uses the CUDA one.
-extern "C" {
-int cudaGetLastError();
-const char* cudaGetErrorString(int error);
-int cudaHostAlloc(void** address, size_t nbytes, unsigned flags);
-int cudaMemcpyAsync(void* target, const void* source, size_t nbytes, int kind, void* stream);
-int cudaEventCreateWithFlags(void** event, unsigned flags);
-int cudaEventDestroy(void* event);
-int cudaEventRecord(void* event, void* stream);
-int cudaEventQuery(void* event);
-int cudaEventSynchronize(void* event);
-int cudaEventElapsedTime(float* ms, void* start, void* end);
-int cudaStreamWaitEvent(void* stream, void* event, unsigned flags);
-int cudaStreamQuery(void* stream);
-}
-
 namespace simulated {
 namespace {
+
+// Look a function up in the simulator. The dynamic linker would prefer NVIDIA's, which a CUDA build of torch has loaded.
+void* find_in_simulator(const char* name) {
+  Dl_info simulator;
+  TORCH_CHECK(dladdr(reinterpret_cast<void*>(&sim_launch), &simulator), "The simulator is not loaded");
+  void* function = dlsym(dlopen(simulator.dli_fname, RTLD_NOW | RTLD_NOLOAD), name);
+  TORCH_CHECK(function, "The simulator lacks ", name);
+  return function;
+}
+
+// The simulator's two vendor interfaces share their state, so every flavor uses the CUDA one.
+#define IMPORT(name, type) const auto name = reinterpret_cast<std::add_pointer_t<type>>(find_in_simulator(#name))
+IMPORT(cudaGetLastError, int());
+IMPORT(cudaGetErrorString, const char*(int error));
+IMPORT(cudaHostAlloc, int(void** address, size_t nbytes, unsigned flags));
+IMPORT(cudaMemcpyAsync, int(void* target, const void* source, size_t nbytes, int kind, void* stream));
+IMPORT(cudaEventCreateWithFlags, int(void** event, unsigned flags));
+IMPORT(cudaEventDestroy, int(void* event));
+IMPORT(cudaEventRecord, int(void* event, void* stream));
+IMPORT(cudaEventQuery, int(void* event));
+IMPORT(cudaEventSynchronize, int(void* event));
+IMPORT(cudaEventElapsedTime, int(float* ms, void* start, void* end));
+IMPORT(cudaStreamWaitEvent, int(void* stream, void* event, unsigned flags));
+IMPORT(cudaStreamQuery, int(void* stream));
 
 using c10::Device;
 using c10::DeviceIndex;
@@ -361,7 +370,7 @@ void register_device(c10::DeviceType type) {
   c10::impl::registerDeviceGuard(type, new Guard);
   c10::SetAllocator(type, device_allocator());
   if (type == c10::kCUDA) {
-    // Importing torch has already cached the placeholder hooks, so registering has no effect. They hold no state.
+    // Importing torch has already cached its own hooks, so registering has no effect. They hold no state.
     static_assert(sizeof(CudaHooks) == sizeof(at::CUDAHooksInterface));
     new (const_cast<at::CUDAHooksInterface*>(&at::detail::getCUDAHooks())) CudaHooks;
   } else {

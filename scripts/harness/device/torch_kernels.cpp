@@ -7,8 +7,10 @@
 #include <ATen/core/LegacyTypeDispatch.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
+#include <ATen/native/transformers/attention.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/DeviceGuard.h>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/library.h>
 
 #include <cstring>
@@ -356,8 +358,26 @@ void resize_storage(c10::Storage storage, int64_t nbytes) { resize(storage, nbyt
 
 // ---------------------------------------------------------------- registration
 
+// Drops the warning that a kernel of torch's CUDA build is replaced.
+struct AllowOverrides final : c10::WarningHandler {
+  void process(const c10::Warning& warning) override {
+    if (warning.msg().find("Overriding a previously") == std::string::npos) WarningHandler::process(warning);
+  }
+};
+
+// Replace the CUDA code that torch reaches without the dispatcher: the choice of an attention kernel, and DDP's timer.
+void replace_cuda_helpers() {
+  at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);
+  auto host_timer = [](c10::Device) { return c10d::TimerRegistry()->Create(c10::kCPU, c10::kCPU); };
+  c10d::TimerRegistry()->Register(c10::kCUDA, host_timer, c10::REGISTRY_PREFERRED);
+}
+
 void register_kernels() {
   using torch::CppFunction;
+  AllowOverrides handler;
+  c10::WarningUtils::WarningHandlerGuard guard(&handler);
+  auto autograd_key = c10::getAutogradKeyFromBackend(c10::toBackendComponent(dispatch_key));
+  auto& autograd = *new torch::Library(torch::Library::IMPL, "aten", autograd_key, __FILE__, __LINE__);
   auto& aten = *new torch::Library(torch::Library::IMPL, "aten", dispatch_key, __FILE__, __LINE__);
   std::set<std::string> done;
   auto add = [&](const std::string& name, CppFunction&& kernel) {
@@ -382,9 +402,14 @@ void register_kernels() {
   auto& dispatcher = c10::Dispatcher::singleton();
   for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
     auto op = dispatcher.findSchema(name);
-    if (op && name.getNamespace() == "aten" && op->hasKernelForDispatchKey(c10::DispatchKey::CPU) &&
-        !op->hasKernelForDispatchKey(c10::DispatchKey::CompositeImplicitAutograd)) {
-      add(c10::toString(name), CppFunction::makeFromBoxedFunction<&compute>());
+    if (!op || name.getNamespace() != "aten") continue;
+    const std::string qualified = c10::toString(name);
+    bool decomposes = op->hasKernelForDispatchKey(c10::DispatchKey::CompositeImplicitAutograd);
+    if (op->hasKernelForDispatchKey(c10::DispatchKey::CPU) && !decomposes) {
+      add(qualified, CppFunction::makeFromBoxedFunction<&compute>());
+    } else if (op->hasKernelForDispatchKey(dispatch_key)) {  // a GPU kernel, where the CPU build has a composite or none
+      add(qualified, CppFunction::makeFromBoxedFunction<&run_cpu_kernel>());
+      if (decomposes) autograd.impl(qualified.c_str(), CppFunction::makeFromBoxedFunction<&run_cpu_kernel>());
     }
   }
   auto& own = *new torch::Library(torch::Library::DEF, "simulated", std::nullopt, __FILE__, __LINE__);
@@ -403,4 +428,5 @@ extern "C" void simulated_torch_install(bool as_cuda) {
   simulated::dispatch_key = as_cuda ? c10::DispatchKey::CUDA : c10::DispatchKey::PrivateUse1;
   simulated::register_device(as_cuda ? c10::kCUDA : c10::kPrivateUse1);
   simulated::register_kernels();
+  if (as_cuda) simulated::replace_cuda_helpers();
 }

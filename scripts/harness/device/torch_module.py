@@ -47,11 +47,19 @@ def register_module(flavor: str, simulator: Simulator, queue: TaskQueue, reseede
         torch._C._cuda_getCurrentRawStream = lambda index: torch._C._accelerator_getStream(index).native_handle
         torch.cuda.nvtx._nvtx = types.SimpleNamespace(rangePushA=lambda message: 0, rangePop=lambda: 0)
         _patch_storage()
+        if torch.version.cuda:
+            _hide_nvidia_libraries(simulator)
     else:
         module = types.ModuleType(f"torch.{flavor}")
         vars(module).update(members)
         torch._register_device_module(flavor, module)
         torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
+
+
+def _hide_nvidia_libraries(simulator: Simulator) -> None:
+    """Keep Python code away from the runtime and cuDNN that a CUDA build of torch has loaded."""
+    torch.version.cuda = None
+    vars(torch._C).update(__file__=simulator.path, _has_cudnn=False)  # baftd finds the runtime through this file
 
 
 def _index(device: Any = None) -> int:
@@ -287,7 +295,7 @@ class _Cudart:
 
 
 def _patch_storage() -> None:
-    """Let CUDA storages be created and resized, which the CPU build refuses."""
+    """Let CUDA storages be created and resized. Torch would refuse, or use its own CUDA allocator."""
     base = torch._C.StorageBase
 
     def new(cls: type, *size: Any, **options: Any) -> Any:

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 import torch
+import torch._dynamo  # DDP would import it while the other rank waits, which can outlast the device's hang timeout
 import torch.distributed as dist
 from torch import nn
 
@@ -56,6 +57,16 @@ def check_training_matches_the_cpu_without_synchronizing() -> None:
     train(model, batch.pin_memory().to(device, non_blocking=True))
     assert host_syncs() == before
     torch.testing.assert_close(model.state_dict(), reference.state_dict(), check_device=False)
+
+
+def check_operators_with_gpu_only_kernels() -> None:
+    def run(values: torch.Tensor) -> list[torch.Tensor]:
+        normalized = nn.functional.rms_norm(values.requires_grad_(), [8])
+        attended = nn.functional.scaled_dot_product_attention(normalized, values, values, is_causal=True)
+        return torch._foreach_mul(torch.autograd.grad(attended.sum(), values), 2)
+
+    values = torch.randn(1, 2, 4, 8)
+    torch.testing.assert_close(run(values.to(device)), run(values), check_device=False)
 
 
 def check_reads_synchronize() -> None:
@@ -135,6 +146,7 @@ def main(store: str = "", rank: str = "0") -> None:
     if rank == "0":
         assert (hasattr(module, "cudart"), hasattr(module, "Stream")) == (device == "cuda", device != "other")
         check_training_matches_the_cpu_without_synchronizing()
+        check_operators_with_gpu_only_kernels()
         check_reads_synchronize()
         check_each_device_has_its_own_random_state()
         check_effects_follow_the_stream()
