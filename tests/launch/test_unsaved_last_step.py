@@ -91,7 +91,7 @@ def test_the_oldest_checkpoint_that_is_enough(ranks, needed):
         pytest.param([TORCH_JOB, "averages"], 0, "has changed", id="torch-averages", marks=full),
         pytest.param([TORCH_JOB, "never_steps"], 5, "Call ckpt.step()", id="torch-never-steps", marks=full),
         pytest.param(DIFFERING_RANKS[1:], 5, "differ", id="torch-differs", marks=full),
-        pytest.param(["-c", LIGHTNING_JOB], 0, "was not saved", id="lightning-accumulates", marks=full),
+        pytest.param(["-c", LIGHTNING_JOB], 0, "has advanced past", id="lightning-accumulates", marks=full),
         pytest.param(["-c", DCP_JOB], 5, "pickle", id="dcp", marks=full),
     ],
 )
