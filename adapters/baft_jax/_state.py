@@ -137,7 +137,11 @@ class StepState:
 
     def peek(self, sources: Sequence[Source], all_bytes: bool) -> Iterator[memoryview]:
         """Yield all bytes or a sample of each source. Unlike `fetch`, this keeps no shard in host memory."""
-        parts = self._parts(sources)
+        # An operation on a replicated array would have to run in all processes, so it gets a local replica.
+        parts = [
+            (part.addressable_data(0) if transfer and part.is_fully_replicated else part, transfer)
+            for part, transfer in self._parts(sources)
+        ]
         values: Iterable[Any]
         if all_bytes:  # an array caches its copy in host memory, so a temporary one is transferred
             values = (jax.device_put(part, may_alias=False) if transfer else part for part, transfer in parts)

@@ -176,6 +176,7 @@ class Session:
             identity, settings, self._rank_info, layout=self._layout, state=self._state, link=self._link,
             skips=self._skips, counters=self._counters, windows=self.windows, timings=self._timings, audit=audit,
             clock=clock,
+            is_terminating=sigterm.is_terminating,
         )  # fmt: skip
         self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._timings, log=self._log)
         """Timed copy windows, for steps that run as one opaque launch."""

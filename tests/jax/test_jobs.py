@@ -166,7 +166,10 @@ def test_a_process_transfers_only_what_it_saves(run_dirs: RunDirs) -> None:
 def test_replicas_that_differ_are_not_deduplicated(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, deduplicate="always"):
         assert (
-            launch([run_dirs] * 2, *CHECKS, "differing_replicas_are_refused", DISTRIBUTED="1").count("refused\n") == 4
+            launch([run_dirs] * 2, *CHECKS, "differing_replicas_are_refused", DISTRIBUTED="1").count(
+                "not saved, as expected"
+            )
+            == 4
         )
 
 

@@ -11,28 +11,57 @@ import asyncio
 import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from baftd.checkpoint.commit.events import CheckpointCommitted, CheckpointQuarantined
 from baftd.checkpoint.health._equality import Difference, EqualityState, describe_per_rank, find_difference
 from baftd.checkpoint.model.divergence import Divergence
-from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata
 from baftd.checkpoint.model.records import Effects, Record
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.commands import NodeCommand
+from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.planning.node_dedup import DedupPlan
 from baftd.checkpoint.serialization._fingerprints import Fingerprints
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.daemon.job._replica_digests import RECENT_SHARDS, ReplicaDigests
+from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
+from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.verify import read_fingerprints
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import divergence_tag
+from baftd.telemetry.log import Logger
 from baftd.wire.messages import ErrorReply, Reply
 from baftd.wire.messages._equality import Comparison, DeclaredFingerprints, DigestQuery, DigestReport, PerRankState
 
-if TYPE_CHECKING:
-    from baftd.daemon.job.local_job import LocalJob
+
+class _Job(Protocol):
+    """The parts of `LocalJob` that the monitor uses."""
+
+    name: str
+    context: DaemonContext
+    clients: ClientTable
+    machine: NodeStateMachine
+    files: SlotFiles
+    layouts: dict[int, Record]
+    log: Logger
+    closed: bool
+
+    @property
+    def token(self) -> FencingToken | None: ...
+    @property
+    def view(self) -> JobView | None: ...
+    @property
+    def committed_step(self) -> int: ...
+    def is_registered(self, rank: int) -> bool: ...
+    def record_layout(self, rank: int, record: Record) -> None: ...
+    def refuse_step(self, checkpoint: CheckpointId, reason: str) -> None: ...
+    def apply(self, ready: Effects[NodeCommand]) -> None: ...
+    async def annotate(self, epoch: EpochMetadata) -> None: ...
 
 
 @dataclass
@@ -66,7 +95,7 @@ class _Attempt:
 class EqualityMonitor:
     """Checks the replicas of one job on this node. Use only on the event loop."""
 
-    def __init__(self, job: LocalJob) -> None:
+    def __init__(self, job: _Job) -> None:
         self._job = job
         self._current: _Attempt | None = None
 

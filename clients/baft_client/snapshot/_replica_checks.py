@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from baft_client.connection.state import SessionState
-from baft_client.process.sigterm import is_terminating
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.standby import Standby
 from baft_client.source import SourceTable
@@ -18,7 +17,10 @@ from baftd.errors import Degraded
 class ReplicaChecks:
     """Provides the argument of `ShardWriter.add_fingerprints`, which is None if nothing is to be compared."""
 
-    def __init__(self, layout: RegisteredLayout, state: SessionState, timings: StepTimings) -> None:
+    def __init__(
+        self, layout: RegisteredLayout, state: SessionState, timings: StepTimings, is_terminating: Callable[[], bool]
+    ) -> None:
+        self._is_terminating = is_terminating
         self._layout = layout
         self._state = state
         self._timings = timings
@@ -42,7 +44,7 @@ class ReplicaChecks:
         """Sample the replicas. Hash all their bytes if that is due, or if the snapshot was requested."""
         if (reader := self._layout.replicas) is None:
             return None
-        if not self._needs_all_bytes(force=force, hurried=is_terminating()):
+        if not self._needs_all_bytes(force=force, hurried=self._is_terminating()):
             self._passes = 0
             return reader.start(self._blank(step), sources, slot, timeout)
         self._passes += 1

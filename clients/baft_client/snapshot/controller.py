@@ -77,6 +77,7 @@ class SnapshotController:
         timings: StepTimings,
         audit: int,
         clock: Callable[[], float],
+        is_terminating: Callable[[], bool],
     ) -> None:
         """Initialize the controller. `audit` configures the `AuditPolicy`, and `clock` returns monotonic seconds."""
         self.steps: StepState[Snapshot, Standby] = state.steps
@@ -120,7 +121,7 @@ class SnapshotController:
             wait_idle=lambda: layout.writer is None or self._pending.wait_idle(self._flush_timeout()),
             on_registered=self._on_registered,
         )  # fmt: skip
-        self._replicas = ReplicaChecks(layout, state, timings)
+        self._replicas = ReplicaChecks(layout, state, timings, is_terminating)
         self._timeline: DeviceTimeline | None = None
         self._unordered: DeviceCopy | None = None
         """A copy that `hurry` has sealed. The next update must still wait for the part of it that is stuck."""

@@ -474,7 +474,7 @@ def differing_replicas_are_refused() -> None:
             ckpt.step(ckpt.resume(state))
             with pytest.raises(Degraded, match="w' differ between ranks 0 and 1"):
                 ckpt.save(durable=False)
-            print("refused")
+            print("not saved, as expected")
 
 
 if __name__ == "__main__":
