@@ -8,13 +8,14 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
+from baftd.checkpoint.health._equality import is_optimizer_state
 from baftd.checkpoint.planning.tensor_index import element_size
 from baftd.convert._extra_values import value_tensors
 from baftd.convert.consolidate import ConsolidatedTensor, Consolidator, as_local_tensor
 from baftd.convert.shard_files import ExportContext
 from baftd.display import join_limited
 from baftd.errors import FormatError, LayoutError, UsageError
-from baftd.formats.dcp_state import StoredStateDict, find_model_key, flat_key, is_optimizer_key, is_stored_state_dict
+from baftd.formats.dcp_state import StoredStateDict, find_model_key, flat_key, is_stored_state_dict
 from baftd.formats.tensor_subclasses import decode_subclasses, inner_names
 from baftd.text import parse_json
 
@@ -162,7 +163,7 @@ class TorchState:
             first = next(iter(problems))
             listed = join_limited([f"{name}: {why}" for name, why in problems.items()], 3, "; ")
             hint = "Describe the sharding with attach(parallel=, layout=, names=), resume and save one step."
-            if all(map(is_optimizer_key, problems)):
+            if all(map(is_optimizer_state, problems)):
                 hint = "Pass --weights-only to export only the model."
             raise LayoutError(
                 f"{self._option} needs full tensors, but {len(problems)} cannot be reconstructed: {listed}.",
@@ -234,7 +235,7 @@ class TorchState:
         # Running statistics differ between replicas. DistributedDataParallel and DCP also keep the first rank's.
         rank_local = all(entry.ranges is None for entry in entries)
         if self.state_dict is not None:
-            is_replica = not is_optimizer_key(name) and all(entry.shape == entry.global_shape for entry in entries)
+            is_replica = not is_optimizer_state(name) and all(entry.shape == entry.global_shape for entry in entries)
         else:
             is_replica = (
                 rank_local

@@ -6,7 +6,6 @@ auxiliary state: the nesting of the keys, and the other values as the opaque byt
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -27,11 +26,6 @@ KeyPath: TypeAlias = "tuple[str | int, ...]"
 def flat_key(path: KeyPath) -> str:
     """Return the name that DCP gives to the value at `path`."""
     return ".".join(map(str, path))
-
-
-def is_optimizer_key(name: str) -> bool:
-    """Return True if a dotted name leads through a key such as "optim" or "optimizer_0"."""
-    return re.search(r"(^|[._])opt(im|imizer)?s?_?\d*\.", name.partition("model.")[0]) is not None
 
 
 def differing_values(by_rank: Iterable[Mapping[str, bytes]]) -> list[str]:

@@ -112,6 +112,15 @@ def test_kill_without_waiting_for_the_commit(jobs: Jobs, env: dict[str, str]) ->
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("layout", ["tp2-bf16", "dp2-distributed", "dp2-overlapped-bf16"])
+def test_rank_local_can_be_added_between_runs(jobs: Jobs, layout: str) -> None:
+    options = {"job": "gpt", **LAYOUTS[layout]}
+    jobs.run(steps=2, **options).check()
+    assert jobs.run(steps=4, rank_local=["model.*"], **options).check().reports[0]["start"] == 2
+    assert_equals_uninterrupted(jobs, layout, jobs.run(rank_local=["model.*"], **options).check())
+
+
+@pytest.mark.full
 def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
     options = {"job": "gpt", "rank_local": ["model.embedding.position_*"], **LAYOUTS["dp2-distributed"]}
     assert "matches attach(rank_local=)" in jobs.run(steps=2, **options).check().output

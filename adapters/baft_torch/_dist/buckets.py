@@ -82,7 +82,7 @@ class GradientBuckets:
             ddp.static_graph = False
             ddp._set_static_graph()
             hook = _with_bucket_numbers(hook, len(self._read()))
-        dist._register_comm_hook(ddp.reducer, state, hook)
+        dist._register_comm_hook(ddp.reducer, state, hook)  # type: ignore[attr-defined]
 
 
 def _with_bucket_numbers(hook: Callable[[Any, Any], Any], count: int) -> Callable[[Any, Any], Any]:

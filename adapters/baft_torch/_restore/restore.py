@@ -30,10 +30,12 @@ from baft_torch._restore.subclasses import load_context, rebuild, rebuild_proble
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.optimizer_attributes import split_attributes
 from baft_torch._state.optimizers import OptimizerTree, map_references, referenced_names
+from baft_torch._state.rng import preserved
 from baft_torch._state.state import TensorItem, TrainingState
 from baft_torch._state.subclasses import FlatTensor, flatten_if_wrapper
 from baft_torch._state.torchrec_tables import FUSED_PREFIX
 from baft_torch._util.dtypes import dtype_of
+from baft_torch._util.patching import MethodHooks
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import row_major_strides
 from baftd.errors import FormatError, ModelMismatch
@@ -510,6 +512,22 @@ def install(
                 tree.state[param].update(paged)
     tree.attributes.load({params[owner]: keyed for owner, keyed in attributes.items() if owner in params})
     _restore_tensor_options(optimizer, tensor_options)
+    _configure_dion(optimizer)
+
+
+def _configure_dion(optimizer: Any) -> None:
+    """Repeat Dion's lazy initialization on scratch state, because only that turns on its compressed synchronization.
+
+    Otherwise it takes the ranks' restored momentum to be equal, and their weights drift apart.
+    """
+    if not (hasattr(optimizer, "_init_opt_state_dion") and hasattr(optimizer, "_replicate_mesh_broadcast")):
+        return
+    with MethodHooks() as hooks, preserved({}):
+        hooks.wrap(optimizer, "_replicate_mesh_broadcast", lambda *_: None)
+        for group in optimizer.param_groups:
+            for param in group["params"]:
+                if "Q" in optimizer.state.get(param, ()):
+                    optimizer._init_opt_state_dion(param, {}, group["rank_fraction"], group["rank_multiple_of"])
 
 
 @contextmanager

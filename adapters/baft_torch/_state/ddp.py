@@ -14,6 +14,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
 
 from baft_client.adapter._unsaved.graph import ObjectGraph
 from baft_client.adapter._values import DICTS, accessors, restore_in_place
@@ -81,7 +82,7 @@ class _Wrapper:
     def _fields(self) -> Iterator[tuple[Any, Any]]:
         """Yield the savable items or attributes of the hook's state. The key None stands for the state itself."""
         state = self._state
-        if type(state) in ATOMS or isinstance(state, dist.ProcessGroup | dist.DeviceMesh):
+        if type(state) in ATOMS or isinstance(state, dist.ProcessGroup | DeviceMesh):
             return
         items: Iterable[tuple[Any, Any]]
         is_record = type(state) is dict and bool(state) and all(type(key) is str for key in state)
@@ -117,9 +118,10 @@ class _Wrapper:
         if self._had_state:
             found["buckets"] = self._buckets.record()
             found["hook"] = {
-                key: self._pack(value)
+                key: packed
                 for key, value in self._own_fields().items()
                 if not (key in self._initial and _is_flat(value) and self._initial[key] == value)
+                and (packed := self._pack(value))
             }
         elif ddp._comm_hooks and any(self._fields()):
             self._warn(
@@ -131,7 +133,11 @@ class _Wrapper:
 
     def _pack(self, value: Any) -> dict[str, Any]:
         if found := accessors(value):
-            return {"state": found.read()}
+            if _is_data(state := found.read()):
+                return {"state": state}
+            problem = f"the {type(value).__name__} in {self._what} is not saved"
+            self._warn("state_not_saved", f"{problem}. Return only tensors and plain data from its state_dict()")
+            return {}
         if self._is_by_param(value):
             kind = "by_id" if type(next(iter(value))) is int else "by_param"
             return {kind: {self._indices[_id_of(key)]: item for key, item in value.items()}}

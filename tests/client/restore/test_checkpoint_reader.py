@@ -11,12 +11,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from baft_client.adapter.loading import load_resharded
 from baft_client.engine.base import CopyEngine
 from baft_client.engine.factory import load_engine
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
+from baft_client.source import Source
 from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest, SavedTensor, plan_reads, read_geometry
 from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
-from baftd.errors import FormatError, ModelMismatch, UsageError, VerificationFailed
+from baftd.errors import FormatError, LayoutError, ModelMismatch, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
 from tests.checkpoint.reshard_cases import Held, Tensor, entry_of, layouts, shapes, tensor_of, wanted_of
 from tests.client.slot_files import SavedSlot, write_slot
@@ -238,3 +240,23 @@ def test_images_that_are_not_those_of_the_plan_are_refused(tmp_path: Path, pytho
         file.write(b"\xff")
     with pytest.raises(VerificationFailed, match="the auxiliary state"):
         opened(slots, python_engine)
+
+
+# ---------------------------------------------------------------------------------------------- differing replicas
+
+
+@pytest.mark.parametrize("parts", [[(0, 8)], [(0, 3), (3, 8)]], ids=["same parts", "other parts"])
+def test_differing_replicas_return_only_to_their_rank(
+    tmp_path: Path, python_engine: CopyEngine, parts: list[tuple[int, int]]
+) -> None:
+    first, second = (tensor_of("momentum", "U8", (8,), seed) for seed in (1, 2))
+    entry, data = whole(second, (0, 8))
+    saved = [[whole(first, part) for part in parts], [(entry, data)]]
+    target = np.zeros(8, np.uint8)
+    sources = [Source(entry, target.ctypes.data, target, 1)]
+    with opened([write_slot(tmp_path, rank, 2, each) for rank, each in enumerate(saved)], python_engine) as shards:
+        with pytest.raises(LayoutError, match=r"'momentum'.* ranks 0 and 1 differ.*resume with the saved layout"):
+            load_resharded(shards, sources, 1, world=3)
+        assert not target.any()
+        load_resharded(shards, sources, 1, world=2)
+    assert target.tobytes() == data

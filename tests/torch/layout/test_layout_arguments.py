@@ -18,6 +18,7 @@ from torch.distributed.tensor import Shard
 from torch.nn.parallel import DistributedDataParallel
 
 from baft_torch._layout.layout import base_name
+from baft_torch._restore.restore import load
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import LayoutError, UsageError
@@ -31,6 +32,7 @@ from tests.support.fakes.torch_process_group import (
     saved_of,
     state_of,
 )
+from tests.support.torch_image import snapshot
 from tests.support.torch_versions import distribute_locally
 
 ALL = ((0, 4), (0, 6))
@@ -418,3 +420,19 @@ def test_a_zero_redundancy_optimizer_that_updates_in_backward_is_refused(ranks: 
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, overlap_with_ddp=True, lr=0.1)
     with pytest.raises(UsageError, match="overlap_with_ddp"):
         state_of(model, [optimizer], world=2)
+
+
+def test_a_shard_with_several_ranges_can_be_declared_own_between_runs() -> None:
+    def build(whole: torch.Tensor, **options: Any) -> tuple[Any, Any, Any]:
+        model = holder(w=megatron(whole, 0, 2, 2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), momentum=0.5)
+        optimizer.state[model.w]["momentum_buffer"] = -model.w.detach()
+        return model.w, optimizer, state_of(model, [optimizer], rank=1, world=4, parallel="tp=2,dp=2", **options)
+
+    saved, _, before = build(numbered(8, 2))
+    loaded, optimizer, after = build(torch.zeros(8, 2), layout={"model.*": "own"})
+    image = snapshot(before)
+    load(image, after, image.small)
+    assert set(ranges(after).values()) == {None}
+    assert torch.equal(loaded, saved)
+    assert torch.equal(optimizer.state[loaded]["momentum_buffer"], -saved)

@@ -91,7 +91,7 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
         state = TrainingState(models, optimizers.optimizers, stable)
         super().__init__(session, state, optimizers, None, extras)
         self._load_hook = prepared.accelerator.register_load_state_pre_hook(self._before_load_state)
-        self._local_sgd_patches = prepared.counters.follow_local_sgd()
+        self._local_sgd_patches = prepared.counters.follow_local_sgd(self._fence_nothrow)
         self._report_additions()
 
     def resume(

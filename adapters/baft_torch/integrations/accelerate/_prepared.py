@@ -6,7 +6,7 @@ Accelerate has no public accessor for prepared or registered objects. Only this 
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -48,7 +48,7 @@ class Counters:
         self._local_steps = self._recorded_local_steps = 0
         """Number of steps in the current `LocalSGD` block."""
 
-    def follow_local_sgd(self) -> ExitStack:
+    def follow_local_sgd(self, fence: Callable[[], None]) -> ExitStack:
         """Make a `LocalSGD` block continue its period after a resume, until the result is closed."""
         step, leave, patches = LocalSGD.step, LocalSGD.__exit__, ExitStack()
 
@@ -58,6 +58,7 @@ class Counters:
             self._local_steps = block.num_steps
 
         def reset_and_leave(block: Any, *error: Any) -> Any:
+            fence()  # leaving the block averages the weights
             self._local_steps = 0
             return leave(block, *error)
 

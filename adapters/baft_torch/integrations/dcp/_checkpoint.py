@@ -12,9 +12,10 @@ from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_torch._util.dtypes import dtype_of
 from baft_torch.integrations.dcp._format import read_aux_state
+from baftd.checkpoint.health._equality import is_optimizer_state
 from baftd.checkpoint.planning.reshard import Problem, ReadPlan, ReadRequest, SavedSet, find_reads
 from baftd.display import join_limited
-from baftd.formats.dcp_state import differing_values, is_optimizer_key
+from baftd.formats.dcp_state import differing_values
 from baftd.telemetry import get_logger
 
 __all__ = ["OpenCheckpoint"]
@@ -44,7 +45,7 @@ class OpenCheckpoint:
         self._compared = shards.saved()
         self._same_world = shards.world == world
         differing = [] if self._same_world or rank else differing_values(each["bytes"] for each in aux.values())
-        if names := list(filter(is_optimizer_key, differing)):
+        if names := list(filter(is_optimizer_state, differing)):
             note = f"these values differ between the saved ranks, so the lowest rank's are used: {join_limited(names)}"
             get_logger("torch").bind(job=job, rank=rank).warning("reshard", step=self.step, reason=note)
 
@@ -71,7 +72,7 @@ class OpenCheckpoint:
         if self._same_world and (own := find_reads(self._tensors, [replace(request, from_rank=self._preferred)])[0]):
             return own[0]
         # Plain tensors are volatile. Outside the optimizer, any replica will do, as with DCP's own storage.
-        may_differ = self._tensors.holders(name)[0].entry.kind == "volatile" and not is_optimizer_key(name)
+        may_differ = self._tensors.holders(name)[0].entry.kind == "volatile" and not is_optimizer_state(name)
         plans, problems = find_reads(self._tensors if may_differ else self._compared, [request], rank=self._preferred)
         return problems[0] if problems else plans[0]
 

@@ -148,14 +148,15 @@ class _Layout(JobLayout):
             matched = {pattern for pattern in rank_local if fnmatchcase(name, pattern)}
             self.used.update(matched)
             shard = parts.shards.get(id(tensor))
-            if matched and (spec.is_sharded or shard):
-                spec = _rank_local(tensor, "it matches attach(rank_local=)")
-            elif matched or not (spec.is_sharded or isinstance(tensor, nn.Parameter)):
+            if not (spec.is_sharded or isinstance(tensor, nn.Parameter)):
                 spec = spec.as_rank_local()  # Megatron declares all buffers replicated, but does not keep them equal.
             if shard and spec.registered:
                 spec = flat_shard_spec(spec if spec.shape else unsharded([1], registered=True), shard.start, shard.stop)
             elif shard:
                 spec = _rank_local(shard.tensor, spec.problem)
+            if matched:  # it keeps its chunks, to load a checkpoint from before the pattern was added
+                reason = "it matches attach(rank_local=)" if spec.is_sharded or shard else ""
+                spec = spec.as_rank_local(problem=reason, remark=reason)
             self.global_names[prefix + path], self.specs[name] = name, spec
             if id(tensor) in main_params:
                 self.main_names[id(main_params[id(tensor)])] = name
