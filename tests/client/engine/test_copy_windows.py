@@ -6,6 +6,7 @@ import random
 import threading
 import time
 from collections.abc import Iterator
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any, Literal
 
@@ -39,6 +40,12 @@ def rig(tmp_path: Path, name: Name) -> Iterator[Rig]:
 def spans(rig: Rig) -> list[Event]:
     """What the engine has told since the last call."""
     return list(unpack_events(rig.engine.spans()))
+
+
+def totals(events: list[Event]) -> list[tuple[EventKind, int, int]]:
+    """Return the kind, window and bytes of each run of spans. A busy machine can split a window into several spans."""
+    runs = groupby(events, lambda span: (span.kind, span.micro))
+    return [(kind, window, sum(span.amount for span in run)) for (kind, window), run in runs]
 
 
 def quiet(rig: Rig) -> int:
@@ -103,8 +110,7 @@ def test_windows_are_numbered_from_start_on(rig: Rig) -> None:
         assert rig.engine.flush(20.0)
         rig.check()
         told = spans(rig)
-        assert [(s.kind, s.micro, s.amount) for s in told if s.kind == INSIDE] == [
-            (INSIDE, 0, BLOCK), (INSIDE, 2, 2 * BLOCK)]  # fmt: skip
+        assert totals([s for s in told if s.kind == INSIDE]) == [(INSIDE, 0, BLOCK), (INSIDE, 2, 2 * BLOCK)]
         assert all(s.stage == -1 and s.micro == -1 for s in told if s.kind != INSIDE)
         assert rig.engine.copied() == (3 * BLOCK, 0, table.total - 3 * BLOCK)
         assert sum(s.amount for s in told) == table.total
@@ -117,7 +123,7 @@ def test_a_window_opened_within_a_window_has_its_own_budget(rig: Rig) -> None:
     rig.engine.open_window(2 * BLOCK)
     soon(lambda: rig.engine.progress() == 3 * BLOCK, "the second")
     assert quiet(rig) == 3 * BLOCK
-    assert [(s.micro, s.amount) for s in spans(rig)] == [(0, BLOCK), (1, 2 * BLOCK)]
+    assert totals(spans(rig)) == [(INSIDE, 0, BLOCK), (INSIDE, 1, 2 * BLOCK)]
 
 
 def test_a_window_open_before_the_copy_takes_it_and_has_no_number(rig: Rig) -> None:
@@ -125,7 +131,7 @@ def test_a_window_open_before_the_copy_takes_it_and_has_no_number(rig: Rig) -> N
     rig.start(rig.table([noise(MIB)]))
     soon(lambda: rig.engine.state == EngineState.DONE, "the copy")
     rig.check()
-    assert [(s.kind, s.micro, s.amount) for s in spans(rig)] == [(INSIDE, -1, MIB)]
+    assert totals(spans(rig)) == [(INSIDE, -1, MIB)]
 
 
 def test_closing_a_window_leaves_at_most_the_block_under_way(tmp_path: Path, name: Name) -> None:
@@ -386,7 +392,7 @@ def test_one_span_for_a_window_that_copies_throughout(rig: Rig) -> None:
     soon(lambda: rig.engine.state == EngineState.DONE, "the copy")
     after = time.monotonic_ns()
     told = spans(rig)
-    assert len(told) < 5, "a span for each block"  # more than one only where the machine was busy for 5 ms
+    assert all(b.begin - a.end > 5_000_000 for a, b in pairwise(told)), "only a gap of 5 ms may start a new span"
     assert before <= told[0].begin <= told[-1].end <= after
 
 
