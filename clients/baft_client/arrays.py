@@ -196,7 +196,12 @@ class ArrayCheckpointer:
         self._step = self._resumed_step = 0
         self._updates = 0
         self._changed = True  # since the last boundary
-        self._newest_step = LastStep(session, lambda event, reason: self._log.warning(event, reason=reason), None)
+        self._newest_step = LastStep(
+            session._state,
+            session.settings.overhead_budget,
+            lambda event, reason: self._log.warning(event, reason=reason),
+            None,
+        )
 
     @property
     def counters(self) -> Counters:

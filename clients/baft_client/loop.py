@@ -140,7 +140,9 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._fingerprint: object = None
         """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
         self._large_tensors, self._saved_tensors = LargeTensors(), SavedTensors()
-        self._newest_step = LastStep(session, self._warn_once, self._large_tensors)
+        self._newest_step = LastStep(
+            session._state, session.settings.overhead_budget, self._warn_once, self._large_tensors
+        )
         self._save_request: SaveRequest = "save"
         """The call that is forcing a snapshot."""
         self._iterator_names: Sequence[str] = ()

@@ -14,8 +14,8 @@ from typing import Any, Literal
 from baft_client.adapter._counters import ScriptCounters
 from baft_client.adapter._large_tensors import LargeTensors
 from baft_client.adapter._step_record import HostReader, StepRecord
+from baft_client.connection.state import SessionState
 from baft_client.process.exit_reason import current_error
-from baft_client.session import Session
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.standby_budget import BUDGET_SHARE, StandbyBudget, Stopwatch
 from baft_client.source import DeferredAuxState, Source, SourceTable
@@ -44,14 +44,21 @@ class LastStep:
     save the step later, call `check_weights`, collect the state, and pass it through `select`.
     """
 
-    def __init__(self, session: Session, warn: Callable[[str, str], None], large_tensors: LargeTensors | None) -> None:
+    def __init__(
+        self,
+        state: SessionState,
+        overhead_budget: float,
+        warn: Callable[[str, str], None],
+        large_tensors: LargeTensors | None,
+    ) -> None:
         """Initialize the step. Without `large_tensors`, the auxiliary state is `extra` itself."""
         self.counters = ScriptCounters()
         self.weights_differ: Callable[[int, float | None], bool] | None = None
         """The adapter's samples. See `LoopCheckpointer._sample_weights`."""
         self.was_paused = False
         """Whether a `paused()` block has restored the weights since the boundary."""
-        self._session, self._warn, self._large_tensors = session, warn, large_tensors
+        self._state, self._overhead_budget = state, overhead_budget
+        self._warn, self._large_tensors = warn, large_tensors
         self._record: StepRecord | None = None
         self._why_missing = ""
         self._budget = StandbyBudget(1 / BUDGET_SHARE)  # it is given each step's allowance instead of its duration
@@ -73,7 +80,7 @@ class LastStep:
 
     def record(self, read: Callable[[], tuple[Sequence[Source], object]]) -> None:
         """Record the sources and the auxiliary state that `read` returns, if that fits the budget. Never raises."""
-        standby = self._session.standby
+        standby = self._state.steps.standby
         if standby is None and self._exceeds_budget():
             self._why_missing = "reading the state at every step exceeds overhead_budget"
             return
@@ -95,8 +102,8 @@ class LastStep:
             self._budget.record_staging(stopwatch.elapsed())
 
     def _exceeds_budget(self) -> bool:
-        state = self._session._state
-        share = BUDGET_SHARE * (state.overhead_budget or self._session.settings.overhead_budget)
+        state = self._state
+        share = BUDGET_SHARE * (state.overhead_budget or self._overhead_budget)
         self._budget.record_step(max(MIN_ALLOWANCE, share * self._step_seconds), fixed_interval=state.fixed_interval)
         return self._budget.exceeded
 
@@ -151,7 +158,7 @@ class LastStep:
             rewinds = True
         elif request == "save":
             rewinds = current_error() is not None
-        elif is_between_epochs and self._session.world > 1:
+        elif is_between_epochs and self._state.identity.world > 1:
             rewinds = False  # another rank may have no record, and repeating the work on only some ranks would hang
         else:
             rewinds = not self._has_new_epoch(before, now)
