@@ -12,6 +12,7 @@
 """
 
 import asyncio
+import re
 from collections import defaultdict
 
 import numpy as np
@@ -22,6 +23,10 @@ from baftd.storage.factory import open_tier
 from tests.site.kernel import kernel
 from tests.site.spec import JOB
 from tests.site.trainer import weights
+
+
+def _without_numbers(text):
+    return re.sub(r"\d+", "#", text).rstrip(".")
 
 
 class Oracle:
@@ -42,7 +47,8 @@ class Oracle:
         self._failed_steps = defaultdict(set)
         """For each daemon and epoch, the steps that have failed since the last commit."""
         self._doubted = range(0)
-        self._quarantine_reasons = {}
+        self._quarantine_reasons = defaultdict(set)
+        """By step. Each daemon may name other ranks."""
         self._printed = defaultdict(str)
         """The output of each `baftd run`."""
 
@@ -54,7 +60,7 @@ class Oracle:
         if process.name == "daemon" and event.name in ("dead", "quarantined", "committed"):
             self._on_decision(event)
         if event.name == "quarantined":
-            self._quarantine_reasons[fields["step"]] = fields["why"]
+            self._quarantine_reasons[fields["step"]].add(_without_numbers(fields["why"]))
             if not self._spec.has_defect("differ", fields["step"]):
                 kernel.errors.append(f"an intact checkpoint was quarantined: {event}")
         elif event.name == "steps_in_doubt":
@@ -87,8 +93,9 @@ class Oracle:
             failed.clear()
 
     def _check_reason(self, text):
-        if (reason := self._quarantine_reasons.get(self._spec.steps, "").rstrip(".")) not in text:
-            kernel.errors.append(f"{kernel.process.name} printed {text!r}, without the reason {reason!r}")
+        reasons = self._quarantine_reasons[self._spec.steps]
+        if reasons and not any(reason in _without_numbers(text) for reason in reasons):
+            kernel.errors.append(f"{kernel.process.name} printed {text!r}, without any of {reasons}")
 
     def on_run_exit(self, status, settings):
         self._check_reason(self._printed[kernel.process])
