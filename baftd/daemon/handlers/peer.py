@@ -12,6 +12,7 @@ from baftd.checkpoint.model.ids import check_job_name
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.interim.coordinator import ClusterCoordinator
+from baftd.daemon.job._liveness import is_alive_here
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery.leader import RendezvousLeader
@@ -26,7 +27,6 @@ from baftd.daemon.runtime.clients import ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.status.node_loss import available_memory
-from baftd.daemon.status.progress import is_alive_here
 from baftd.errors import Degraded, Fenced, ProtocolError
 from baftd.storage.base.relocated import relocation_problem
 from baftd.wire.messages import Ack
@@ -203,7 +203,7 @@ class PeerHandler:
             advances=is_alive_here(report),
             report=report,
             reached=job.highest_step,
-            digests=message.digests and job.equality.answer(message.digests),
+            digests=job.equality.answer(message.digests),
             durable_problem=problem,
             relocated=relocated,
             idle=progress.idle(job.name),

@@ -21,13 +21,13 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.durable.persist import newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job._durable_requests import Outcome, Reason, Request
+from baftd.daemon.job._liveness import is_alive_here
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step, finished_step
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime._fanout import expedite_writes, live_peers
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.status.progress import is_alive_here
 from baftd.errors import BaftError, Unreachable
 from baftd.wire.messages import Ack, TerminationNotice, TerminationRequest
 

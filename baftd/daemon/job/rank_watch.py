@@ -1,4 +1,4 @@
-"""Observation of one rank's steps, pauses and CPU use, from which `baftd.daemon.status.progress` detects a stall."""
+"""Observation of one rank's steps, pauses and CPU use, from which `baftd.daemon.job._liveness` detects a stall."""
 
 from __future__ import annotations
 

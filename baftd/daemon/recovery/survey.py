@@ -12,10 +12,10 @@ from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.daemon.job._liveness import judge_attempt
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
 from baftd.daemon.runtime._progress import DIGESTS, LOADS
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.status.progress import summarize_job
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
@@ -76,7 +76,7 @@ class JobSurvey:
             is_alive = any(one.advances for one in replies) and not any(one.broken for one in replies)
             return self.live_trainers if is_alive else {}
         reports = {node: one.report for node, one in self.holdings.items() if one.report is not None}
-        if not summarize_job(reports, "", is_complete=not self.unreachable, leases=self.leases).alive:
+        if not judge_attempt(reports, is_complete=not self.unreachable, leases=self.leases).alive:
             return {}
         return self.live_trainers or {  # They wait for their shards, are finishing, or have yet to reconnect.
             f"{format_ranks(one.present)} on node {node}": node for node, one in sorted(reports.items()) if one.present

@@ -10,9 +10,10 @@ import sys
 
 import pytest
 
+from baftd.daemon.job._liveness import is_alive_here
 from baftd.daemon.job.rank_watch import RankWatch
 from baftd.daemon.recovery.survey import JobSurvey
-from baftd.daemon.status.progress import STALL_TIMEOUT, is_alive_here, summarize_job
+from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
 from baftd.wire.messages import Ping
 from baftd.wire.messages.nodes import InventoryReply, LiveTrainer
 from baftd.wire.messages.progress import AttemptFailure, JobReport, RankReport

@@ -1,0 +1,167 @@
+"""Decide from the reports of all nodes whether a job's newest attempt is alive. This module does no I/O.
+
+`baftd status` shows this verdict. A restore needs permission to fence a live attempt, and a drain waits only for one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from math import inf
+from typing import NamedTuple
+
+from baftd.checkpoint.model.membership import NodeLease
+from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.display import join_limited
+from baftd.wire.messages.progress import JobReport, RankReport
+
+STALL_TIMEOUT = 30.0
+"""Seconds without a step, a heartbeat or CPU use from which that is reported."""
+BUSY_TIMEOUT = 600.0
+"""Further seconds without a step after which ranks that still compute count as hung: collectives wait by spinning."""
+PAUSED_SILENCE = 60.0
+"""Seconds without a heartbeat after which a rank that cannot be inspected counts as stopped even during a pause."""
+RUNNING = ("training", "paused")
+
+
+class _Rank(NamedTuple):
+    node: str
+    report: RankReport
+
+
+class Verdict(NamedTuple):
+    """The reports of the newest attempt by node, and what they show. See `JobProgress`."""
+
+    attempt: dict[str, JobReport]
+    state: str
+    alive: bool = False
+    stall: str = ""
+    warning: str = ""
+
+
+def judge_attempt(reports: Mapping[str, JobReport], *, is_complete: bool, leases: Sequence[NodeLease] = ()) -> Verdict:
+    """Judge the newest attempt of one job.
+
+    Args:
+        reports: The reports by node.
+        is_complete: Whether all live nodes have reported.
+        leases: The cluster's nodes, if they are known.
+    """
+    attempt = _newest_attempt(reports)
+    if not attempt:
+        return Verdict(attempt, "inactive" if is_complete else "unknown")
+    world = max(report.world for report in attempt.values())
+    missing = set(range(world)).difference(*map(_present_ranks, attempt.values()))
+    if world and not missing:  # Any other node reports a second launch, whose failure is not this attempt's.
+        attempt = {name: report for name, report in attempt.items() if _present_ranks(report)}
+    states = {report.state for report in attempt.values()}
+    # Ranks that outlive a failed one cannot finish another step with it.
+    order = ("failed", "paused", "training", "starting", "stopped", "finished")
+    state = next((one for one in order if one in states), "unknown")
+    if state not in RUNNING and any(report.state == "starting" for report in reports.values()):
+        state = "starting"
+    ranks = [_Rank(name, rank) for name, report in sorted(attempt.items()) for rank in report.ranks]
+    stall, warning = "", ""
+    if state in RUNNING and missing and _are_lost(attempt.values(), leases, is_complete=is_complete):
+        stall = f"exited or unreachable: {format_ranks(missing)}. Restart the job, or the daemon if only that is down."
+    elif state in (*RUNNING, "starting"):
+        stall, warning = _diagnose(attempt.values(), ranks, missing)
+    is_loading = state == "starting" and world > 0 and not missing
+    return Verdict(attempt, state, not stall and (state in RUNNING or is_loading), stall, warning)
+
+
+def is_alive_here(report: JobReport) -> bool:
+    """Return whether the attempt is alive as far as one node can tell."""
+    return judge_attempt({"": report}, is_complete=False).alive
+
+
+def _newest_attempt(reports: Mapping[str, JobReport]) -> dict[str, JobReport]:
+    """Select the reports of the newest epoch. A running one wins, because epochs restart when a job is removed."""
+    known = {node: report for node, report in reports.items() if report.state != "inactive"}
+    running = [report for report in known.values() if report.state in (*RUNNING, "starting")]
+    epoch = max((report.epoch for report in running or known.values()), default=0)
+    return {node: report for node, report in known.items() if report.epoch == epoch}
+
+
+def _present_ranks(report: JobReport) -> list[int]:
+    if report.present is not None:
+        return report.present
+    return [rank.rank for rank in report.ranks if report.state in RUNNING]
+
+
+def _are_lost(reports: Collection[JobReport], leases: Sequence[NodeLease], *, is_complete: bool) -> bool:
+    """Return whether the ranks that no node reports are gone.
+
+    They can train on while their daemon is stopped. Only steps show that: the others pause or spin either way.
+    """
+    has_lost_node = any(report.has_lost_node for report in reports)
+    may_be_stopped = not leases or any(lease.stopped for lease in leases)
+    if any(report.has_lost_rank for report in reports) or (has_lost_node and not may_be_stopped):
+        return True
+    limit = _step_timeout(reports)
+    has_stepped = any(one.state in RUNNING and one.step_age is not None and one.step_age < limit for one in reports)
+    return (is_complete or has_lost_node) and not has_stepped
+
+
+def _step_timeout(reports: Iterable[JobReport]) -> float:
+    """Return the seconds after which a step is overdue."""
+    return max(max(STALL_TIMEOUT, 3 * report.step_seconds, 2 * report.longest_gap) for report in reports)
+
+
+def _diagnose(reports: Collection[JobReport], ranks: Sequence[_Rank], missing: set[int]) -> tuple[str, str]:
+    """Return why a running job is stalled, or else why it might be, as (stall, warning)."""
+
+    def select(among: Iterable[_Rank], condition: Callable[[RankReport], object]) -> list[_Rank]:
+        return [rank for rank in among if condition(rank.report)]
+
+    silent = select(ranks, lambda rank: rank.since_message >= STALL_TIMEOUT)
+    if stopped := select(silent, lambda rank: rank.is_stopped):
+        seconds = min(rank.report.since_message for rank in stopped)
+        return f"{_name(stopped)} stopped {seconds:.0f} s ago, by a signal or a debugger. Send SIGCONT to continue.", ""
+
+    # While one rank is paused, the others wait for it.
+    since_pause = min((rank.report.since_pause for rank in ranks if rank.report.since_pause is not None), default=inf)
+    step_seconds = max(report.step_seconds for report in reports)
+    limit = _step_timeout(reports)
+    late = select(ranks, lambda rank: min(rank.since_step or 0.0, since_pause) >= limit)
+    # A long call that holds the GIL also suppresses heartbeats, so they matter only if the process cannot be inspected.
+    unresponsive = select(silent, lambda rank: rank.is_stopped is None)
+    # A pause excuses that only briefly, because a frozen rank would never end it.
+    late = late or select(
+        unresponsive, lambda rank: rank.since_message >= PAUSED_SILENCE and (rank.since_step or 0.0) >= limit
+    )
+    advice = "If it is waiting on purpose, wrap that in `ckpt.paused()`. Otherwise restart the job."
+    if not late:
+        idle = min((rank.report.since_busy or 0.0 for rank in ranks), default=0.0)
+        if (
+            not silent
+            and min(idle, since_pause) >= limit + BUSY_TIMEOUT
+            and all(one.report.since_step is None for one in ranks)
+        ):
+            return f"no first step, and the job has not computed for {idle:.0f} s. {advice}", ""
+        return "", f"no heartbeat from {_name(unresponsive)}: it may be stopped or blocked." if unresponsive else ""
+
+    waited = min(rank.report.since_step or 0.0 for rank in late)
+    text = f"no step for {waited:.0f} s" + (f"; steps take {step_seconds:.3g} s." if step_seconds else ".")
+    if blocked := [rank for rank in unresponsive if rank in late]:
+        return f"{text} No heartbeat from {_name(blocked)}: it is stopped or blocked.", ""
+    oldest = min(rank.report.step for rank in late)
+    if len(behind := select(late, lambda rank: rank.step == oldest)) < len(ranks):
+        text += f" Furthest behind: {_name(behind)}, at step {oldest}."
+    if missing:
+        text += f" Finished, exited or unreachable: {format_ranks(missing)}."
+    if not select(late, lambda rank: rank.since_busy is None or rank.since_busy < STALL_TIMEOUT or _holds_gil(rank)):
+        return f"{text} The job is not computing. {advice}", ""
+    if min(waited, since_pause) >= limit + BUSY_TIMEOUT:
+        return f"{text} {advice}", ""
+    return "", f"{text} The job may be evaluating, compiling or waiting in a collective."
+
+
+def _holds_gil(rank: RankReport) -> bool:
+    return rank.since_message >= STALL_TIMEOUT / 3 and rank.is_stopped is False
+
+
+def _name(ranks: Sequence[_Rank]) -> str:
+    """Format ranks as "rank 1 (pid 7) on a" or "ranks 0-3 on a, b"."""
+    pid = f" (pid {ranks[0].report.pid})" if len(ranks) == 1 and ranks[0].report.pid else ""
+    nodes = join_limited(sorted({rank.node for rank in ranks}), 4)
+    return f"{format_ranks(rank.report.rank for rank in ranks)}{pid} on {nodes}"
