@@ -9,6 +9,7 @@ from baftd.supervision.rank_state import Phase, RankResult, RankState
 from scripts.harness.daemon import ROOT
 from tests.support.check import ONE_KILL, check_environment, run_check
 
+pytestmark = pytest.mark.timeout(400)
 slow, full = pytest.mark.slow, pytest.mark.full
 TORCH_JOB = str(ROOT / "tests/support/programs/unsaved_torch_job.py")
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
@@ -98,7 +99,7 @@ def test_the_oldest_checkpoint_that_is_enough(ranks, needed):
 def test_run_gives_the_reason(launch, run_dirs, cli, arguments, status, reason):
     flags = (f"--durable-dir={run_dirs.durable}", "--max-restarts=0")
     run = launch([sys.executable, *arguments], *flags, env={"BAFTD_INTERVAL": "1000 steps"})
-    assert run.wait() == status, run.output
+    assert run.process.wait(360) == status, run.output
     trainers, _, conclusion = run.output.rpartition("\nbaftd: ")
     assert reason in trainers
     assert reason in conclusion
