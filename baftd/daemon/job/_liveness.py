@@ -132,11 +132,9 @@ def _diagnose(reports: Collection[JobReport], ranks: Sequence[_Rank], missing: s
     advice = "If it is waiting on purpose, wrap that in `ckpt.paused()`. Otherwise restart the job."
     if not late:
         idle = min((rank.report.since_busy or 0.0 for rank in ranks), default=0.0)
-        if (
-            not silent
-            and min(idle, since_pause) >= limit + BUSY_TIMEOUT
-            and all(one.report.since_step is None for one in ranks)
-        ):
+        has_loaded = all(report.state in RUNNING for report in reports)  # Ranks idle while shards are fetched.
+        is_first_step = has_loaded and all(rank.report.since_step is None for rank in ranks)
+        if is_first_step and not silent and min(idle, since_pause) >= limit + BUSY_TIMEOUT:
             return f"no first step, and the job has not computed for {idle:.0f} s. {advice}", ""
         return "", f"no heartbeat from {_name(unresponsive)}: it may be stopped or blocked." if unresponsive else ""
 

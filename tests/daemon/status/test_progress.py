@@ -108,6 +108,11 @@ def test_a_survey_with_an_older_daemon_uses_each_nodes_own_verdict(paused, broke
     assert len(JobSurvey((), {"a": new, "b": old}, {}).live_attempt) == expected
 
 
+def test_ranks_that_wait_long_for_their_shards_are_alive():
+    progress = summarize({"since_busy": 900}, {"since_busy": 900}, state="starting", present=[0, 1])
+    assert (progress.state, progress.alive) == ("starting", True)
+
+
 def test_the_first_failure_is_the_cause():
     failures = [AttemptFailure(rank=0, node="a", step=3, age=4, error="connection closed")]
     failures.append(AttemptFailure(rank=1, node="b", step=3, age=5, error="ValueError"))
