@@ -95,4 +95,6 @@ def _load_redis(server: RedisServer, data: bytes) -> None:
         for command in msgpack.unpackb(data):
             if command[1] == b"baft:nodes:seen":  # date the last heartbeat one minute ago on this machine's clock
                 command[2] = client.time()[0] - 60
+            elif command[1].startswith(b"baft:roster:") and command[1].endswith(b":seen"):
+                command[3] = client.time()[0] - 60
             client.execute_command(*command)

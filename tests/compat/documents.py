@@ -18,7 +18,7 @@ from scripts.harness.daemon import wait_until
 from scripts.harness.redis_server import free_port
 from tests.compat import archive
 from tests.compat.node import PROGRAMS, TIMEOUT, Node
-from tests.compat.release import V010, V020, V030, Release
+from tests.compat.release import V010, V020, V030, V040, Release
 
 Documents = dict[str, Any]
 """Documents by their source: a command, "GET <path>", "metric <name>" or "stored <name>"."""
@@ -146,6 +146,22 @@ def _cluster(node: Node, golden: Path) -> Documents:
         return documents | _describe_series(_request(port, "/metrics")[1])
 
 
+def _roster(node: Node, golden: Path) -> Documents:
+    """Read a stored roster, and then what the commands and the metrics say about the next run."""
+    port = free_port()
+    node.dirs.more["http_listen"] = f"127.0.0.1:{port}"
+    node.start(golden / "roster.tar.xz")
+    documents = {"stored roster": node.cli("nodes")} | _run(node, "drain node-b --job golden")
+    with node.training("--steps 6 --save 6 --hold"):
+        documents |= _run(node, "nodes")
+        status = node.cli("status", check=False)
+        documents["status"] = {key: status[key] for key in ("version", "kind")} | status["progress"]["golden"]["run"]
+        wait_until(lambda: "baftd_job_node_role{" in _request(port, "/metrics")[1], "the roles in the metrics")
+        series = _describe_series(_request(port, "/metrics")[1])
+        documents |= {name: one for name, one in series.items() if "label role" in one}
+        return documents | _run(node, "readmit node-b")
+
+
 def _request(port: int, path: str) -> tuple[http.client.HTTPResponse, str]:
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
         connection.request("GET", path)
@@ -190,6 +206,7 @@ DOCUMENTS = {
     "documents-selftest": Collection(_selftest, V020, marks=(pytest.mark.full,)),
     "documents-export": Collection(_exports, V030),
     "documents-check": Collection(_check, V030, marks=(pytest.mark.slow,)),
+    "documents-roster": Collection(_roster, V040, "roster", marks=(pytest.mark.slow,)),
 }
 
 

@@ -55,6 +55,17 @@ def write_tags(node: Node) -> States:
     return crash(node, "--steps 6 --save 5 6 --variant diverging", "durable", has_all_kinds)
 
 
+def write_roster(node: Node) -> States:
+    """Finish a run that starts on another node, which is then drained."""
+    with Node(node.zygote, "roster", node.checkout) as other:
+        other.dirs.more |= {"node": "node-b", **{name: node.dirs.more[name] for name in ("redis", "durable_dir")}}
+        other.start()
+        other.train("--steps 2")
+        node.cli("drain node-b --job golden")
+        other.daemon.terminate()
+    return node.train("--steps 5")
+
+
 def populate(node: Node, name: str) -> States:
     """Run the scenario's job and return the states of the run that wrote the step to resume from."""
     if name.endswith("crashed"):
@@ -63,6 +74,8 @@ def populate(node: Node, name: str) -> States:
         return restart_and_crash(node)
     if name == "tags":
         return write_tags(node)
+    if name == "roster":
+        return write_roster(node)
     if "rollback" in name:
         states = node.train("--steps 6 --save 2 4 6 --hold")
         node.cli("restore --job golden --step 2")

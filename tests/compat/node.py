@@ -21,14 +21,15 @@ from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
 from scripts.harness.redis_server import RedisServer, free_port
 from scripts.harness.zygote import Zygote
 from tests.compat import archive
-from tests.compat.release import V010, V020, V030, Release
+from tests.compat.release import V010, V020, V030, V040, Release
 from tests.support.framework_jobs import framework_path
 
 PROGRAMS = Path(__file__).parent / "programs"
 LAST_STEP = 8
 TIMEOUT = 240
-AUTO_ATTACH = "-m baftd.cli.main run --auto-attach --job golden --max-restarts 0 --"
-SEPARATE_FRAMEWORKS = ("deepspeed", "jax", "megatron", "mindformers", "quantization", "torchtitan", "trl")
+RUN_OPTIONS = {"auto": "--auto-attach", "member": "--nnodes 1"}
+"""The variants that train under `baftd run`."""
+SEPARATE_FRAMEWORKS = ("deepspeed", "jax", "megatron", "mindformers", "quantization", "torchrec", "torchtitan", "trl")
 """Frameworks that are installed in directories of their own."""
 
 States = list[dict[str, dict[str, Any]]]
@@ -41,7 +42,7 @@ class Scenario:
 
     Attributes:
         program: The trainer is `programs/train_<program>.py`. The default is the framework's name.
-        variant: Passed to the trainer. "auto" also runs it under `baftd run --auto-attach`.
+        variant: Passed to the trainer. See also `RUN_OPTIONS`.
         since: The first release that has this archive.
         tolerance: Relative error of the final state, which depends on the CPU's kernels.
     """
@@ -106,6 +107,11 @@ SCENARIOS = {
     "torch-state": Scenario(5, "torch", since=V030, program="torch_state"),
     "torch-quantized": Scenario(5, "quantization", "quantized", since=V030, program="torch_state"),
     "trl": _integration("trl", since=V030),
+    "torch-extra": Scenario(5, "torch", settings={"interval": "1000 steps"}, since=V040, program="torch_extra"),
+    "mindspore-extra": Scenario(5, "mindspore", since=V040, program="mindspore_extra"),
+    "jax-extra": Scenario(5, "jax", since=V040, program="jax_extra"),
+    "torchrec": Scenario(5, "torchrec", world=2, since=V040),
+    "roster": Scenario(5, variant="member", parts=("durable", "state"), redis=True, since=V040),
 }
 
 
@@ -174,8 +180,9 @@ class Node(ExitStack):
         world = self.scenario.world
         program = PROGRAMS / f"train_{self.scenario.program or self.scenario.framework}.py"
         command = [sys.executable, program, output, f"--variant={self.scenario.variant}", *arguments.split()]
-        if self.scenario.variant == "auto":
-            command = [sys.executable, *AUTO_ATTACH.split(), *command]
+        if options := RUN_OPTIONS.get(self.scenario.variant):
+            supervisor = f"-m baftd.cli.main run {options} --job golden --max-restarts 0 --"
+            command = [sys.executable, *supervisor.split(), *command]
         env = self.environ(self.scenario.framework, incarnation=uuid.uuid4().hex)
         env |= {"WORLD_SIZE": str(world), "GLOO_SOCKET_IFNAME": "lo"}
         results = [output / f"{rank}.json" for rank in range(world)]

@@ -8,7 +8,7 @@ from safetensors.numpy import load_file
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.compat.node import LAST_STEP, SCENARIOS, Node
-from tests.compat.release import RELEASES, V010, V020, V030, Release, releases_since
+from tests.compat.release import RELEASES, V010, V020, V030, V040, Release, releases_since
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -21,6 +21,7 @@ FULL_ONLY = {
     V030: set(SCENARIOS) - {
         "adapter", "jax", "mindspore-state", "torch-quantized", "trl", "lightning-auto", "rollback", "redis-restarted",
     },
+    V040: set(SCENARIOS) - {"torch-extra", "roster"},
 }  # fmt: skip
 """Costly scenarios whose stored state another scenario largely covers."""
 
