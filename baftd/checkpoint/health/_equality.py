@@ -108,6 +108,8 @@ class EqualityState:
     difference: str = ""
     """The newest difference, until a later step is equal in all bytes. Samples prove nothing until then."""
     compared_plan: bytes = b""
+    will_sample: bool = False
+    """Whether a full comparison costs too much to run at every snapshot."""
     _due_at: float = 0.0
     _durable: set[int] = field(default_factory=set)
     """The steps that have become durable since the last full comparison."""
@@ -159,6 +161,7 @@ class EqualityState:
     def record_comparison(self, plan: bytes, now: float, cost: float, budget: float) -> None:
         """Schedule the next full comparison after one that has stalled training for `cost`."""
         self.compared_plan, self._due_at = plan, now + PASSES_PER_COMPARISON * cost / (BUDGET_SHARE * budget)
+        self.will_sample = cost > 0
         self._durable.clear()
 
     def record_durable(self, step: int) -> None:

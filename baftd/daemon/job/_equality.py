@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol
+from typing import Any, Protocol
 
 from baftd.checkpoint.commit.events import CheckpointCommitted, CheckpointQuarantined
 from baftd.checkpoint.health._equality import Difference, EqualityState, describe_per_rank, find_difference
@@ -89,14 +89,16 @@ class _Attempt:
     """The recent deduplicated steps, by number and plan."""
     quarantine: Difference | None = None
     """The difference for which the coordinator has quarantined steps since the last commit."""
+    has_requested_durable: bool = False
     naming: asyncio.Task[None] | None = None
 
 
 class EqualityMonitor:
     """Checks the replicas of one job on this node. Use only on the event loop."""
 
-    def __init__(self, job: _Job) -> None:
+    def __init__(self, job: _Job, request_durable: Callable[[FencingToken, int], Coroutine[Any, Any, None]]) -> None:
         self._job = job
+        self._request_durable = request_durable
         self._current: _Attempt | None = None
 
     @property
@@ -271,6 +273,14 @@ class EqualityMonitor:
         ranks = [rank for rank, one in step.fingerprints.items() if bool(one.digests) != all_bytes]
         self._send(Comparison(wire_token(token), plan, all_bytes), ranks)
 
+    def _secure_first_comparison(self, attempt: _Attempt, token: FencingToken, step: int) -> None:
+        """Persist a new job's first compared step, or an early difference would put all its checkpoints in doubt."""
+        job, state = self._job, attempt.state
+        is_needed = job.context.tier is not None and job.view is not None and job.view.durable is None
+        if is_needed and state.will_sample and step <= state.equal_step and not attempt.has_requested_durable:
+            attempt.has_requested_durable = True
+            job.context.tasks.start(self._request_durable(token, step), f"durable write of {job.name}")
+
     def _on_durable(self, token: FencingToken, step: int) -> None:
         """Ask for all bytes at once if the next snapshot could displace the last checkpoint that is beyond doubt."""
         state, context, plan = self.state, self._job.context, self.state.compared_plan
@@ -297,6 +307,7 @@ class EqualityMonitor:
             self._on_durable(attempt.token, step)
         elif event.tier == "memory":
             attempt.quarantine = None
+            self._secure_first_comparison(attempt, attempt.token, step)
             if attempt.digests.on_commit(step):
                 self._allow(attempt.digests.differing_here(step))
                 if job.context.coordinator.is_multi_node and job.is_registered(0) and not attempt.state.per_rank:

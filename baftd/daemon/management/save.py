@@ -54,7 +54,8 @@ class JobSaver:
             Degraded: The trainers cannot take snapshots on demand, or the durable write failed.
         """
         context, name = self._context, request.job
-        token = (await required_view(context, name)).token
+        view = await required_view(context, name)
+        token = view.token
         if any(node.version == FIRST_RELEASE for node in running_nodes(await context.coordinator.nodes())):
             await read_catalog(context, name)  # refuses, and names the node
         replies = await self._requester.broadcast(name, token) if token is not None else {}
@@ -63,7 +64,8 @@ class JobSaver:
             return await self._save_running(request, token, max(rank.finished_step for rank in ranks), replies)
         catalog = await read_catalog(context, name)
         catalog.check_exists()
-        if any(node.running for node in catalog.nodes.values()):
+        # A fenced rank of an earlier attempt can outlive the one that has finished the job.
+        if not view.finished and any(node.running for node in catalog.nodes.values()):
             raise TryAgain(
                 f"job {name} is starting, or its trainers have not reconnected to their daemons yet.",
                 hint=f"Repeat the command when `baftd status --job {name}` shows that it is training.",

@@ -91,6 +91,13 @@ def samples_of_deduplicated_weights_differ(site):
     assert all(printed(site, node, ADVICE) for node in site.nodes)
 
 
+@scenario(nodes=[1], **JOB, device=False, defect_at=10, steps=20, settings=DEDUPLICATED)
+def early_difference_leaves_a_checkpoint_beyond_doubt(site):
+    expect_report(site, "'w0'")
+    assert 0 < kill(site) < site.log.find("steps_in_doubt")[0].fields["first"]
+    finish(site)
+
+
 @scenario(nodes=[1], **JOB, differing="word", steps=12, settings=DEDUPLICATED, full=True)
 def one_word_differs_before_deduplication(site):
     expect_report(site, "'w0'")
