@@ -1,12 +1,15 @@
 """A command that succeeds without its last step. tests/site/scenarios/unsaved.py has the cases with several nodes."""
 
 import sys
+from contextlib import closing
 
+import numpy as np
 import pytest
 
+from baft_client import attach_arrays
 from baftd.launch._last_step import ExpectedStep
 from baftd.supervision.rank_state import Phase, RankResult, RankState
-from scripts.harness.daemon import ROOT
+from scripts.harness.daemon import ROOT, Daemon
 from tests.support.check import ONE_KILL, check_environment, run_check
 
 pytestmark = pytest.mark.timeout(400)
@@ -105,6 +108,20 @@ def test_run_gives_the_reason(launch, run_dirs, cli, arguments, status, reason):
     assert reason in conclusion
     shown = " ".join(cli("status", f"--run-dir={run_dirs.run}")[1].split())
     assert (reason in shown) == bool(status), shown
+
+
+@slow
+def test_a_fenced_survivor_does_not_fail_a_finished_run(launch, run_dirs):
+    with (
+        Daemon(run_dirs, durable_dir=str(run_dirs.durable)),
+        closing(attach_arrays("demo", {"w": np.zeros(64)}, settings=run_dirs.settings())) as survivor,
+    ):
+        survivor.resume()
+        survivor.step()
+        survivor.save(durable=False)
+        run = launch([sys.executable, "-c", ARRAY_JOB.replace("resume()", "resume(takeover=True)"), ""])
+        assert run.wait() == 0, run.output
+        assert "step 7 of job demo is durable" in run.output
 
 
 @full
