@@ -260,7 +260,7 @@ def test_hundreds_of_nodes_that_ask_what_is_alike_cost_what_one_does(
                     node=f"node-{number}", job=JOB, token=token, step=9, chunks=[*chunks, bytes(16)]
                 )
                 assert ReplicaReceiver(a.context).describe_participation(a.job, ask) == ReplicaProbeReply(
-                    takes_part=True, alike=len(chunks)
+                    takes_part=True, alike=len(chunks), spreads=True
                 )
             assert len(read) == 1
 
