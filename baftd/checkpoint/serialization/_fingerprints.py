@@ -7,7 +7,7 @@ length (4 bytes, little-endian) and by its xxh3-64 digest.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 
@@ -102,7 +102,7 @@ def _by_id(ids: bytes, values: bytes) -> dict[bytes, bytes]:
     return {ids[at : at + 8]: values[at : at + 8] for at in range(0, len(ids), 8)}
 
 
-def differing(one: dict[bytes, bytes], other: dict[bytes, bytes]) -> set[bytes]:
+def differing(one: Mapping[bytes, object], other: Mapping[bytes, object]) -> set[bytes]:
     """Return the common keys whose values differ."""
     return {key for key in one.keys() & other.keys() if one[key] != other[key]}
 

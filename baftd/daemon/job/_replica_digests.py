@@ -41,7 +41,7 @@ def tensors_of(layout: ShardMap, shard: ShardMetadata) -> Tensors:
 
 def differing_names(one: Tensors, other: Tensors) -> set[str]:
     """Return the tensors that two ranks have both saved, with different bytes."""
-    return {one[key][0] for key in one.keys() & other.keys() if one[key] != other[key]}
+    return {one[key][0] for key in differing(one, other)}
 
 
 def groups_differ(one: ShardMetadata, other: ShardMetadata) -> bool:
