@@ -9,6 +9,8 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct, field
 
+from baftd.checkpoint.model._incident import Evidence, History, Incident
+
 ROSTER_FORMAT = 1
 SAVING = -1
 """The `status` of a report that is "done" but has yet to save the last step, and of a roster that waits for that."""
@@ -46,6 +48,8 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why the attempt, the health check or the run has failed. This can be the user's text."""
     holds: tuple[int, int] | None = None
     """The epoch and the node rank of the shards in the node's memory. The daemon adds this."""
+    evidence: Evidence | None = None
+    """Present while something is wrong with the attempt, and once it has ended. 0.4.0 does not know this field."""
 
 
 class Eviction(Struct, kw_only=True):
@@ -115,6 +119,11 @@ class Roster(Struct, kw_only=True):
     is_excused: bool = False
     """Whether its cause has been removed, so that it does not count toward a crash loop."""
     blame: Blame = field(default_factory=Blame)
+    incident: Incident | None = None
+    """What is wrong with the newest attempt, or why it has failed."""
+    history: History = field(default_factory=History)
+    set_aside: dict[str, str] = {}
+    """The nodes that get a node rank only if no other spare can take it, and why."""
     result: tuple[int, int, str] = (0, 0, "")
     """The newest run that is over, its exit status and the reason."""
     events: list[tuple[int, float, str]] = []

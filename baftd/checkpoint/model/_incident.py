@@ -1,0 +1,148 @@
+"""What nodes report about an attempt under `baftd run`, and what is concluded from it.
+
+These records are part of the roster in Redis, so a new field needs a default. Their text can be the user's.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+
+KINDS = ("hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "unknown")
+
+
+class Failure(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How a rank or a command has failed."""
+
+    at: float
+    summary: str
+    source: str = ""
+    """What its error points to: "hardware", a "peer" or its "own" process. Empty if it left no error."""
+    signal: int = 0
+    """The signal that has killed the process, if that is known."""
+    has_waited: bool = False
+    """Whether it failed at a place where it had been blocked, as it does when a collective times out."""
+
+
+class RankEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One rank's failure, and where it was before anything failed on its node. `Probe` describes the position."""
+
+    rank: int
+    pid: int = 0
+    step: int = 0
+    failure: Failure | None = None
+    state: str = "running"
+    """Or "paused", "stopped" by a signal, "blocked" in the kernel, "silent" when probed, "left" or "finished"."""
+    is_still: bool = False
+    """Whether its last two probes since its last step had the same answer, or none."""
+    stack: tuple[str, ...] = ()
+    collectives: dict[str, int] = {}
+    collectives_at_boundary: dict[str, int] = {}
+    lines: tuple[int, ...] = ()
+    lines_at_boundary: tuple[int, ...] = ()
+    place: tuple[int, ...] | None = None
+    """The outer `lines` that have not changed since its step became late. None if it has not answered."""
+
+
+class BadState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A daemon's finding that a job's weights are not finite, or that its replicas have begun to differ."""
+
+    job: str
+    step: int
+    """The first step that is known or suspected to be bad."""
+    good_step: int
+    """The step from which a restart resumes, or 0."""
+    reason: str
+    advice: str = ""
+    """What the user can do if it recurs."""
+    is_lasting: bool = False
+    """Whether the script has had time to repair its state, and has not."""
+
+
+class Evidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What one node knows about an attempt."""
+
+    ranks: tuple[RankEvidence, ...] = ()
+    world: int = 0
+    steps: int = 0
+    """How many steps the attempt has made."""
+    failure: Failure | None = None
+    """That of the command, unless a rank's failure or SIGTERM explains it."""
+    is_late: bool = False
+    expired: str = ""
+    """The limit that has ended the attempt: that of its "start", a "learned" one or the "fixed" hang timeout."""
+    lost: tuple[str, ...] = ()
+    """The nodes whose loss has ended the attempt."""
+    bad_state: BadState | None = None
+    health: str = ""
+    """Why the node has failed its health check after the attempt."""
+    start_seconds: float = 0.0
+    longest_gap: float = 0.0
+    """The seconds until the first step and between two steps, without pauses. 0 if unknown."""
+    unattended: bool = False
+
+
+class Incident(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Why an attempt has failed, or what is wrong with a running one."""
+
+    kind: str
+    """One of `KINDS`."""
+    reason: str
+    suspects: dict[str, int] = {}
+    """The nodes that the evidence points to, with their node ranks."""
+    at: float = 0.0
+    """The Unix time of the diagnosis."""
+    is_ongoing: bool = False
+    """Whether the attempt is still running."""
+    steps: int = 0
+    signature: str = ""
+    """Equal for incidents with the same symptom."""
+    repeated: tuple[str, ...] = ()
+    """The suspects that were also suspects in the previous attempt."""
+    cleared: tuple[str, ...] = ()
+    """The earlier suspects whose symptom has now appeared on another node."""
+    is_shared: bool = False
+    """Whether the symptom is known not to be that of a single node."""
+    is_recurring: bool = False
+    """Whether restarts have not helped."""
+    place: tuple[int, tuple[int, ...]] | None = None
+    """For a hang that may be long work, the stalled rank, or -1 for all, and its `RankEvidence.place`."""
+    is_tolerated: bool = False
+    """Whether the learned limit has already ended an attempt at that place."""
+
+
+class Action(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What is done about an incident that has ended an attempt. By default, the job restarts on the same nodes."""
+
+    evict: tuple[str, ...] = ()
+    readmit: tuple[str, ...] = ()
+    set_aside: tuple[str, ...] = ()
+    """Members that change places with spares, as a trial."""
+    is_excused: bool = False
+    """Whether the attempt does not count toward a crash loop."""
+    keeps_trying: bool = False
+    """Whether a crash loop ends the run only once it has lasted for an hour."""
+    stop: str = ""
+    """Why the run ends instead."""
+    advice: str = ""
+
+
+class History(Struct, kw_only=True, omit_defaults=True):
+    """What a run has learned from its attempts."""
+
+    incidents: list[Incident] = []
+    """The latest incidents, oldest first, since an attempt last got much further than its predecessor."""
+    action: Action = field(default_factory=Action)
+    """The response to the last of them."""
+    counts: dict[str, int] = {}
+    """How many attempts each kind of incident has ended."""
+    has_trained: bool = False
+    slowest_start: float = 0.0
+    longest_gap: float = 0.0
+    expired_starts: int = 0
+    """How often the limit of a start has expired since one last succeeded."""
+    places: list[tuple[int, tuple[int, ...]]] = []
+    """Each `Incident.place` at which the learned limit has ended an attempt."""
+    bad_steps: dict[str, int] = {}
+    """The latest `BadState.step` of each job."""
+    tried: list[str] = []
+    """The nodes that have been set aside since the first of `incidents`."""

@@ -1,0 +1,30 @@
+"""The messages that carry the evidence and the incidents of a job under `baftd run`."""
+
+from __future__ import annotations
+
+from baftd.checkpoint.model._incident import BadState, Evidence, Incident
+from baftd.wire.messages.common import Count, Job, Message, Name
+
+
+class IncidentSync(Message, tag="incident_sync"):
+    """Exchange findings about an attempt between `baftd run` and its daemon. Reply: `IncidentSyncReply`."""
+
+    job: Job
+    epoch: Count
+    """The attempt's fencing epoch, or 0 if its ranks have not resumed."""
+    incident: Incident | None = None
+    """The ongoing incident, or else the last one of this run."""
+    counts: dict[str, int] = {}
+    """See `History.counts`."""
+    evidence: Evidence | None = None
+    """Without a roster, what other nodes get if they ask about this epoch. None withdraws that of the same epoch."""
+    ask_nodes: bool = False
+
+
+class IncidentSyncReply(Message, tag="incident_sync_reply"):
+    """Reply to `IncidentSync`."""
+
+    node: Name
+    bad_state: BadState | None = None
+    others: dict[Name, Evidence] = {}
+    """With `ask_nodes`, the evidence about the same epoch from the other nodes that have answered in time."""
