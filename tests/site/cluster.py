@@ -11,6 +11,7 @@ from baftd.wire.client import Connection
 from baftd.wire.messages import SaveRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 from tests.site import launcher
+from tests.site.failures import ERRORS, OTHER_EFFECTS, Fault
 from tests.site.hardware import Hardware
 from tests.site.kernel import Process, kernel
 from tests.site.log import Log
@@ -30,7 +31,7 @@ class Node:
         self.hardware = Hardware(site.spec)
         self.daemon = self.service = self.supervisor = None
         self.is_broken = False
-        """Whether its ranks raise an exception in their next step."""
+        """Whether its ranks raise an ECC error in their next step."""
         self.health_problem = ""
         """Why its health check fails."""
         self.bulk_blocked = False
@@ -100,6 +101,7 @@ class Site:
         """With `nnodes`, the group that meets at each address and port."""
         self.buggy_rank = None
         """The rank that raises an exception in its next step, on any node."""
+        self.faults = []
         self.nodes = []
         self._booted = []
 
@@ -127,6 +129,20 @@ class Site:
             process.exit(-signal.SIGKILL)
         shutil.rmtree(node.settings.shm_dir)
         shutil.rmtree(node.settings.run_dir)
+
+    def inject(self, effect, node=None, **conditions):
+        """Add a `Fault`, and return it."""
+        assert effect in ERRORS | OTHER_EFFECTS, f"there is no effect {effect}"
+        assert effect != "nan" or self.spec.floats, "integers are always finite"
+        self.log.add("FAULT", effect=effect, node=node and node.name, **conditions)
+        self.faults.append(Fault(effect, node, **conditions))
+        return self.faults[-1]
+
+    def repair(self, *faults):
+        """Remove these faults, or else all. The ranks that they have struck do not recover."""
+        for fault in faults or list(self.faults):
+            self.log.add("REPAIR", effect=fault.effect, node=fault.node and fault.node.name)
+            self.faults.remove(fault)
 
     def send(self, number, *processes):
         for process in processes:

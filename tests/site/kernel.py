@@ -63,7 +63,7 @@ class Kernel:
         process = thread.process
         if turn != thread.turn or process.status is not None:
             return
-        if process.stopped:
+        if process.stopped or process.frozen:
             process.postponed.append((thread, turn))
             return
         if process is not self._loaded:
@@ -201,7 +201,7 @@ class Process:
         self.pid = FIRST_PID + len(kernel.processes)
         self.parent = kernel.thread and kernel.process
         self.status = None
-        self.stopped = False
+        self.stopped = self.frozen = False
         self.threads, self.handlers, self.postponed = {}, {}, []
         self.resources = {}
         """For each open socket, lock and watcher, the function to call at exit."""

@@ -2,7 +2,7 @@
 
 import os
 import signal
-from functools import partial
+from functools import cached_property, partial
 from types import SimpleNamespace
 
 from baftd.launch import _member, monitor, supervisor
@@ -10,13 +10,12 @@ from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.signals import SignalInbox
 from baftd.system.processes import find_process
 from tests.site import trainer
+from tests.site.failures import ABORT, LIBRARIES
 from tests.site.kernel import Process, WaitQueue, kernel, wait_for
 from tests.site.spec import JOB
 from tests.site.system import replace
 
-COLLECTIVE_TIMEOUT = 600.0
-CRASH_LOOP_LIMIT = 10
-"""Random faults can end more attempts in a row than the default allows."""
+RENDEZVOUS_TIMEOUT = 600.0
 
 
 class Group:
@@ -25,8 +24,13 @@ class Group:
     def __init__(self, attempt, world):
         self.attempt, self.world, self.launchers, self.ranks = attempt, world, [], {}
         self.changed = WaitQueue()
-        self._entered = [0] * world
-        self._broken = self.fresh = False
+        self.entered = [0] * world
+        self._completed = 0
+        self._broken = self.fresh = self.has_dead_link = False
+
+    @cached_property
+    def unlucky_rank(self):
+        return kernel.random.randrange(self.world)
 
     def on_exit(self, process):
         """Close the rank's connections. Those of a node without power stay open, and the collective hangs."""
@@ -34,12 +38,20 @@ class Group:
         self.changed.notify()
 
     def all_reduce(self, rank):
-        count = self._entered[rank] = self._entered[rank] + 1
-        if min(self._entered) == count:
+        library = LIBRARIES[kernel.process.node.site.spec.library]
+        count = self.entered[rank] = self.entered[rank] + 1
+        if min(self.entered) == count and not (self.has_dead_link or self._broken):
+            self._completed = count
             self.changed.notify()
-        wait_for(lambda: self._broken or min(self._entered) >= count, [self.changed], COLLECTIVE_TIMEOUT)
-        if min(self._entered) < count:
-            raise trainer.CollectiveFailed("a peer has exited" if self._broken else "timed out")
+
+        def reset():
+            return self._broken and library.peer_exited
+
+        wait_for(lambda: self._completed >= count or reset(), [self.changed], library.timeout)
+        if self._completed < count:
+            if (text := reset() or library.timed_out) == ABORT:
+                trainer.die(signal.SIGABRT)
+            raise trainer.expected(RuntimeError(text))
 
 
 def _meet_by_name(site):
@@ -49,7 +61,7 @@ def _meet_by_name(site):
     if len(group.launchers) == spec.nodes:
         site.groups.append(Group(group.attempt + 1, spec.world))
         group.changed.notify()
-    return group if wait_for(lambda: group is not site.groups[-1], [group.changed], COLLECTIVE_TIMEOUT) else None
+    return group if wait_for(lambda: group is not site.groups[-1], [group.changed], RENDEZVOUS_TIMEOUT) else None
 
 
 def _meet_at_endpoint(site):
@@ -67,7 +79,7 @@ def _meet_at_endpoint(site):
         group.attempt, group.fresh = site.groups[-1].attempt, site.groups[-1].fresh
         site.groups[-1:] = [group, Group(group.attempt + 1, group.world)]
         group.changed.notify()
-    return group if wait_for(lambda: group.attempt, [group.changed], COLLECTIVE_TIMEOUT) else None
+    return group if wait_for(lambda: group.attempt, [group.changed], RENDEZVOUS_TIMEOUT) else None
 
 
 def _launch(site):
@@ -136,8 +148,9 @@ def supervise(site):
     """Run `baftd run --no-start-daemon`."""
     replace(supervisor, Attempt=partial(_Attempt, site))
     replace(monitor, POLL_INTERVAL=monitor.OBSERVE_INTERVAL)  # the polls in between would only slow the run
-    settings = kernel.process.node.trainer_settings
-    options = supervisor.RunOptions(["torchrun"], JOB, None, CRASH_LOOP_LIMIT, None, site.spec.hang_timeout, False)
+    spec, settings = site.spec, kernel.process.node.trainer_settings
+    limit = spec.crash_loop_limit if "None" in supervisor.RunOptions.__annotations__["crash_loop_limit"] else 10
+    options = supervisor.RunOptions(["torchrun"], JOB, None, limit, None, spec.hang_timeout, False, spec.start_timeout)
     daemon = SimpleNamespace(expedite=lambda: None)
 
     def report(text):
@@ -160,4 +173,5 @@ def _join(site, settings, signals, report):
 
     replace(_member, POLL_INTERVAL=0.2, check_health=check_health)
     replace(_member, choose_endpoint=lambda *_: (kernel.process.node.name, kernel.random.getrandbits(30)))
-    return _member.Member(JOB, _member.MemberOptions(site.spec.nnodes, "check", 1800), settings, signals, report)
+    options = _member.MemberOptions(site.spec.nnodes, "check" if site.spec.health_check else None, 1800)
+    return _member.Member(JOB, options, settings, signals, report)

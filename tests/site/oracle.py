@@ -4,6 +4,7 @@
 - No abandoned step is restored, and no epoch is given to two attempts.
 - A restart finds the newest committed step. If one node has lost its memory, it finds the newest replicated step, and
   in any case the newest durable one. A node that a spare has replaced counts as lost while it does not answer.
+  Steps that are not finite do not count.
 - Nothing is quarantined, unless the scenario makes replicas differ. Steps that are then in doubt count as absent.
 - Every complete durable checkpoint holds the right bytes, and the newest one is never deleted.
 - A daemon never calls a job healthy after a quarantined step, or three aborted ones, that no commit has followed.
@@ -22,7 +23,7 @@ from baftd.storage.base.interface import BufferSink
 from baftd.storage.factory import open_tier
 from tests.site.kernel import kernel
 from tests.site.spec import JOB
-from tests.site.trainer import weights
+from tests.site.trainer import has_defect, weights
 
 
 def _without_numbers(text):
@@ -35,6 +36,7 @@ class Oracle:
         self.lineage = [0]
         """For each step, the attempt that computed it."""
         self.committed = {"memory": 0, "peer": 0, "durable": 0}
+        self._finite = dict(self.committed)
         self.resumes = {}
         """The `Resumed` of each attempt."""
         self._attempts = {}
@@ -52,6 +54,13 @@ class Oracle:
         self._printed = defaultdict(str)
         """The output of each `baftd run`."""
 
+    def is_sound(self, step):
+        """Return whether a step of the current lineage is finite, and equal on all replicas."""
+        return not any(has_defect(self._spec, defect, self.lineage[step], step) for defect in ("nan", "differ"))
+
+    def _has_differed(self, step):
+        return any(has_defect(self._spec, "differ", attempt, step) for attempt in self.resumes)
+
     def on_memory_lost(self):
         self._losses += 1
 
@@ -61,10 +70,10 @@ class Oracle:
             self._on_decision(event)
         if event.name == "quarantined":
             self._quarantine_reasons[fields["step"]].add(_without_numbers(fields["why"]))
-            if not self._spec.has_defect("differ", fields["step"]):
+            if not self._has_differed(fields["step"]):
                 kernel.errors.append(f"an intact checkpoint was quarantined: {event}")
         elif event.name == "steps_in_doubt":
-            assert self._spec.has_defect("differ", fields["before"]), f"equal replicas were doubted: {event}"
+            assert self._has_differed(fields["before"]), f"equal replicas were doubted: {event}"
             self._doubted = range(fields["first"], fields["before"])
         elif event.name == "run":
             self._printed[process] += fields["text"]
@@ -74,6 +83,8 @@ class Oracle:
             tier, step = event.fields.get("tier", "durable"), event.fields["step"]
             if self.lineage[step : step + 1] == [self._attempts[event.fields["epoch"]]]:
                 self.committed[tier] = max(self.committed[tier], step)
+                if not has_defect(self._spec, "nan", self.lineage[step], step):
+                    self._finite[tier] = max(self._finite[tier], step)
 
     def _on_decision(self, event):
         service = kernel.process.node.service
@@ -102,11 +113,11 @@ class Oracle:
         if not status:
             step, saved = len(self.lineage) - 1, self.committed["durable" if settings.durable_place else "memory"]
             assert saved == step, f"baftd run has succeeded with step {saved} saved, but {step} trained"
-            assert not self._spec.has_defect("nan", step), "baftd run has succeeded with weights that are not finite"
+            assert not has_defect(self._spec, "nan", self.lineage[step], step), "baftd run has succeeded with NaN"
 
     def on_resume(self, attempt, silent=0):
         self._silent.setdefault(attempt, silent)
-        self._floors.setdefault(attempt, dict(self.committed))
+        self._floors.setdefault(attempt, dict(self._finite))
         self._losses_before.setdefault(attempt, self._losses)
 
     def on_restored(self, attempt, resumed, origin):
@@ -121,9 +132,13 @@ class Oracle:
             if step < floor and floor not in self._doubted:
                 losses = self._losses - self._losses_before[self.lineage[floor]] + self._silent[attempt]
                 assert losses > tolerated, f"resumed from step {step}, although the {tier} tier had step {floor}"
+            if step < self._finite[tier]:
+                self._finite[tier] = 0
             if step < self.committed[tier]:
-                self.committed[tier] = 0
+                self.committed[tier] = self._finite[tier]
         del self.lineage[step + 1 :]
+        if not self._spec.defect:  # an injected fault may not recur
+            self._quarantine_reasons.clear()
 
     def on_step(self, attempt, step):
         if attempt == max(self.resumes) and step == len(self.lineage):

@@ -28,6 +28,7 @@ def random_spec(random):
         skew=step_seconds * random.choice([0.01, 0.2]),
         start_seconds=random.choice([0.3, 5.0]),
         hang_timeout=random.choice([None, 60.0]),
+        crash_loop_limit=10,  # random faults can end more attempts in a row than the default allows
         settings=settings,
     )
     if spec.device and random.random() < 0.3:  # a digest outlasts the step

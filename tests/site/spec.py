@@ -30,7 +30,13 @@ class Spec:
     start_seconds: float = 5.0
     """The time that a rank takes to import its framework."""
     compile_seconds: float = 0.0
-    """The time between a resume from a checkpoint and the first step."""
+    """The time between a resume and the first step."""
+    library: str = "gloo"
+    """A key of `failures.LIBRARIES`."""
+    counts_collectives: bool = True
+    """MindSpore and JAX do not."""
+    floats: bool = False
+    """Whether the tensors have a floating-point type, so that the daemon checks that they are finite."""
     steps: int = 1_000_000
     save_at: int = 0
     """The step after which the script calls `save()`."""
@@ -42,6 +48,10 @@ class Spec:
     differing: str = "weights"
     """What differs: all "weights", one "word" of them that no sample covers, the "optimizer" or an "optimizer word"."""
     hang_timeout: float | None = None
+    start_timeout: float | None = None
+    crash_loop_limit: int | None = None
+    health_check: bool = True
+    """These four are options of `baftd run`. The last needs `nnodes`."""
     rates: Rates = field(default_factory=Rates)
     devices_share_memory: bool = False
     """Whether `node_memory` also limits the devices' copies. Otherwise it limits what the host's threads move."""

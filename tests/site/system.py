@@ -63,8 +63,21 @@ def _install_threads():
     replace(threading, get_ident=lambda: kernel.thread.ident if kernel.thread else 0)
     Thread.__hash__ = threading.Event.__hash__ = futures.Future.__hash__ = serial_hash
     replace(_thread, start_new_thread=lambda target, args: Thread(target, args=args).start())
+    replace(sys, _current_frames=_current_frames)
     replace(queue, SimpleQueue=queue._PySimpleQueue)
     replace(os, sched_getaffinity=lambda pid: set(range(CORES)), sched_setscheduler=_ignore, setpriority=_ignore)
+
+
+def _current_frames():
+    """Return where the other threads of this process are blocked. The simulated kernel stands for native code."""
+    frames = {}
+    for ident, thread in kernel.process.threads.items():
+        frame = thread.greenlet.gr_frame if thread.greenlet else None
+        while frame is not None and frame.f_globals is wait_for.__globals__:
+            frame = frame.f_back
+        if frame is not None:
+            frames[ident] = frame
+    return frames
 
 
 def _ignore(*args, **kwargs):
@@ -138,11 +151,12 @@ def _install_processes():
 
 def separate_processes():
     """Give each process its own copy of the state that baftd keeps per process."""
-    from baft_client.process import fork_hooks, sigterm
+    from baft_client.process import fork_hooks, run_reporter, sigterm
     from baftd.daemon.runtime import priority
     from baftd.memory.processes import ProcessHandle
 
     replace(ProcessHandle, alive=lambda self: kernel.processes[self.pid].alive, close=_ignore)
+    replace(run_reporter, has_crashed=lambda: sys.exc_info()[1] is not None)
     replace(priority, _can_raise_priority=lambda base: True)
     replace(priority.ThreadPriorities, _change=_ignore)
     kernel.private_globals += [

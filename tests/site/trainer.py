@@ -1,5 +1,7 @@
 """A training script on the real `Session`. Its state tells which attempt computed which step."""
 
+import signal
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -13,21 +15,37 @@ from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import BaftError, NothingRestorable
 from tests.site.accelerator import Accelerator
+from tests.site.failures import ERRORS
 from tests.site.hardware import PIECE
-from tests.site.kernel import kernel
+from tests.site.kernel import kernel, wait_for
 from tests.site.spec import JOB
 
 UPDATE_SHARE = 0.1
 DIFFERING = {"weights": slice(None), "word": 5, "optimizer": slice(PIECE // 8), "optimizer word": 5}
 SKIP_REASON = "state_dict() raised an error"
 
+_spoiled = {}
+"""For each attempt and effect, "nan" or "differ", the first step that a fault has spoiled, and the rank."""
 
-class CollectiveFailed(Exception):
-    pass
+
+def has_defect(spec, defect, attempt, step):
+    return spec.has_defect(defect, step) or _spoiled_rank(defect, attempt, step) is not None
 
 
-class StepFailed(Exception):
-    pass
+def _spoiled_rank(effect, attempt, step):
+    first, rank = _spoiled.get((attempt, effect), (0, None))
+    return rank if step >= first else None
+
+
+def expected(error):
+    """Mark an exception that ends its rank, and not the whole run."""
+    error.is_expected = True
+    return error
+
+
+def die(number):
+    kernel.process.node.site.log.add("rank_failed", error=number.name)
+    kernel.process.exit(-number)
 
 
 def weights(spec, attempt, step, rank):
@@ -36,6 +54,10 @@ def weights(spec, attempt, step, rank):
     words = np.arange(first, first + nbytes // 8, dtype=np.int64)
     if spec.has_defect("differ", step, rank) or spec.has_defect("nan", step, rank):
         words[DIFFERING[spec.differing]] |= 0x7FF << 52
+    if _spoiled_rank("differ", attempt, step) == rank:
+        words[DIFFERING[spec.differing]] |= 1 << 51
+    if _spoiled_rank("nan", attempt, step) is not None:
+        words |= 0x7FF << 52
     return words.reshape(-1, PIECE // 8)
 
 
@@ -45,26 +67,63 @@ def main(site, group, rank):
     hooks = EngineHooks(throttle=int(spec.rates.copy / node.hardware.gb_per_byte))
     session = None
     try:
+        _meet_faults(site, group, rank, "import")
         group.all_reduce(rank)
         session = Session.attach(
             JOB, rank=rank, world=group.world, incarnation=f"{group.attempt:032x}", settings=node.trainer_settings,
             engine="python", engine_hooks=hooks,
         )  # fmt: skip
+        if spec.counts_collectives:
+            session.run_reporter.collective_counts = lambda: {"0": group.entered[rank]}
         _train(site, group, rank, session)
-    except (BaftError, CollectiveFailed, StepFailed) as error:
+    except Exception as error:
+        if not (isinstance(error, BaftError) or hasattr(error, "is_expected")):
+            raise
         site.log.add("rank_failed", error=type(error).__name__, why=str(error))
         if isinstance(error, NothingRestorable):  # the user starts over, and the oracle checks that nothing was left
             site.groups[-1].fresh = True
         if session is not None:
             session.close()
+            session.run_reporter._report_crash()  # its exit handler
         return 1
     return 0
+
+
+def _meet_faults(site, group, rank, phase, session=None, step=0, steps_made=0):
+    process = kernel.process
+    if phase == "step" and (process.node.is_broken or rank == site.buggy_rank):
+        raise expected(ERRORS["ecc" if process.node.is_broken else "bug"](rank))
+    for fault in [one for one in site.faults if one.strikes(process.node, group, rank, phase, step, steps_made)]:
+        if group.attempt not in fault.attempts:
+            fault.attempts.add(group.attempt)
+            site.log.add("struck", effect=fault.effect, attempt=group.attempt, phase=phase, step=step)
+        match fault.effect:
+            case "segfault":
+                die(signal.SIGSEGV)
+            case "hang" | "freeze":
+                process.frozen = fault.effect == "freeze"
+                wait_for(lambda: False, [])
+            case "dead_link":
+                group.has_dead_link = True
+            case "evaluation" | "paused_evaluation":
+                with session.paused() if fault.effect == "paused_evaluation" else nullcontext():
+                    _evaluate(kernel.now + fault.seconds)
+            case "nan" | "differ":
+                _spoiled.setdefault((group.attempt, fault.effect), (step, rank))
+            case _:
+                raise expected(ERRORS[fault.effect](rank))
+
+
+def _evaluate(until):
+    while kernel.now < until:  # probes find it at either line
+        kernel.sleep(kernel.random.random())
+        kernel.sleep(kernel.random.random())
 
 
 def _train(site, group, rank, session):
     spec, state = site.spec, weights(site.spec, 0, 0, rank)
     shape, prefix = state.shape[1:], "" if spec.data_parallel else f"stage{spec.stage(rank)}."
-    dtype = "F64" if spec.defect == "nan" else "I64"
+    dtype = "F64" if spec.floats or spec.defect == "nan" else "I64"
     entry = partial(TensorEntry, dtype=dtype, shape=shape, nbytes=PIECE, global_shape=shape, ranges=((0, shape[0]),))
     names = [f"{prefix}w{index}" for index in range(len(state))]
     if spec.differing.startswith("optimizer"):
@@ -87,17 +146,20 @@ def _train(site, group, rank, session):
         load_resharded(resumed.shards, sources, rank)
         step, origin = resumed.step, int(state[0, 0]) >> 52
     assert np.array_equal(state, weights(spec, origin, step, rank)), f"rank {rank} loaded wrong bytes for step {step}"
+    for effect in ("nan", "differ"):  # training does not repair a spoiled checkpoint
+        if (spoiled := _spoiled_rank(effect, origin, step)) is not None:
+            _spoiled[group.attempt, effect] = step, spoiled
     session.restored()
     site.oracle.on_restored(group.attempt, resumed, origin)
 
     if step:  # a new job has no optimizer state yet
         session.prepare(sources, {"attempt": origin})
-    kernel.sleep(spec.compile_seconds if step else 0)
+    _meet_faults(site, group, rank, "warm_up", session)
+    kernel.sleep(spec.compile_seconds)
     lag = spec.skew * rank / spec.world
     while step < spec.steps:
         kernel.sleep(spec.step_seconds * (1 - UPDATE_SHARE) - lag)
-        if kernel.process.node.is_broken or rank == site.buggy_rank:
-            raise StepFailed("uncorrectable ECC error")
+        _meet_faults(site, group, rank, "step", session, step + 1, step - resumed.step)
         group.all_reduce(rank)
         session.fence(step)
         accelerator.synchronize()
