@@ -143,6 +143,8 @@ def _trainer_setting_hint(argument: str) -> str:
     from baftd.settings import SETTINGS
 
     setting = next((each for each in SETTINGS.values() if each.flag == argument.partition("=")[0]), None)
+    if setting is not None and setting.reader == "run":
+        return "Only `baftd run` reads this setting."
     if setting is None or setting.reader != "trainer":
         return ""
     return f"Trainers read this setting: set {setting.variable} in their environment, or put it in baftd.toml."

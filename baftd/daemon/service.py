@@ -119,7 +119,7 @@ from baftd.wire.messages import (
     VerifyRequest,
 )
 from baftd.wire.messages._roster import RosterRequest, RosterSync, WarmImports
-from baftd.wire.messages.nodes import CapacityRequest, NodeReply, NodeRequest, RunProbe
+from baftd.wire.messages.nodes import CapacityReply, CapacityRequest, NodeReply, NodeRequest, RunProbe
 from baftd.wire.server import Incoming, Peer, Server
 
 if TYPE_CHECKING:
@@ -415,6 +415,8 @@ class Service:
         """Answer another daemon, after the jobs are reopened. Before that they would be reported as absent."""
         if isinstance(message, RunProbe):
             return self.rosters.on_probe(message)
+        if isinstance(message, CapacityRequest) and message.evidence_of:
+            return CapacityReply(free=0, evidence=self.context.incidents.evidence(*message.evidence_of))
         await self._jobs_reopened.wait()
         if isinstance(message, CapacityRequest) and message.lease_expired:
             return self.host.redis.on_lease_expired(node)

@@ -143,7 +143,9 @@ def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, o
     `[durable] every = ...` becomes `durable.every`, an alternative spelling of `durable_every`.
     """
     for key, value in tree.items():
-        if isinstance(value, dict):
+        if (prefix, key, value) == ("", "unattended", {}):  # the only form that trainers before 0.5.0 do not refuse
+            yield key, True
+        elif isinstance(value, dict):
             yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value

@@ -53,7 +53,7 @@ class Setting:
     default_text: str
     help: str
     reader: str
-    """The process that reads the setting: "daemon", "trainer" or "both"."""
+    """The process that reads the setting: "daemon", "trainer", "both", or "run" for `baftd run`."""
     show: Callable[[Any], str]
 
     @property
@@ -668,6 +668,12 @@ class Settings:
 
     origins: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
     """The origin of each value ("--node", "BAFTD_NODE", "./baftd.toml:3") by setting name. Defaults are omitted."""
+
+    # Newer settings follow `origins`, whose position as an argument is released.
+    unattended: bool = _setting(
+        _boolean, "false", "end hangs, roll back a divergence, wait out an outage and try spares without an operator",
+        kind="true or false", reader="run", show=_show_boolean,
+    )  # fmt: skip
 
     @property
     def socket(self) -> Path:

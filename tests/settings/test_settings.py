@@ -185,7 +185,7 @@ def test_every_setting_is_described_typed_and_reads_back(machine: Machine) -> No
         assert setting.help
         assert setting.kind
         assert setting.default_text
-        assert setting.reader in ("daemon", "trainer", "both")
+        assert setting.reader in ("daemon", "trainer", "both", "run")
         shown = settings.shown(name)
         if shown not in ("none",):
             assert setting.parse(shown) == getattr(settings, name), name

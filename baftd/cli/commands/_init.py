@@ -30,6 +30,7 @@ from baftd.text import decode_text
 _TOML, _CONF = Path("baftd.toml"), Path("redis.conf")
 _REQUIRED = ("redis", "redis_password_file", "keys_dir")
 _DURABLE = ("durable_dir", "durable_url")
+_UNATTENDED = "unattended = {}  # means true; trainers before baftd 0.5.0 ignore this form, and refuse any other\n"
 _KEPT = "No file is overwritten: correct or remove it, or use an empty directory."
 
 
@@ -49,7 +50,8 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError(problem, hint="Check that path, or use an empty directory that you own.") from error
     print(f"\nOn {host}, start Redis in this directory:\n    redis-server redis.conf")
     print("On every node, start the job in this directory, or in a copy at the same path:")
-    print("    baftd run --job NAME --nnodes N -- torchrun --nproc-per-node 8 train.py")
+    flag = "" if "unattended" in settings.origins else " --unattended"
+    print(f"    baftd run{flag} --job NAME --nnodes N -- torchrun --nproc-per-node 8 train.py")
     return 0
 
 
@@ -69,7 +71,8 @@ def _write_settings(given: Settings) -> Settings:
     text = "".join(f"{line}\n" for line in lines.values()).replace("\x7f", r"\u007f")
     if re.search("[\ud800-\udfff]", text):
         raise UsageError("baftd.toml cannot hold a path that is not valid UTF-8.", hint="Use another directory.")
-    _create(_TOML, text, mode=0o644)
+    is_on = given.unattended or "unattended" not in given.origins
+    _create(_TOML, text + (_UNATTENDED if is_on else ""), mode=0o644)
     stored = load_settings(environ={})
     if missing := [lines[name] for name in _REQUIRED if not getattr(stored, name)]:
         raise UsageError("baftd.toml exists, but not for a cluster.", hint=f"Add these lines: {'; '.join(missing)}")

@@ -126,7 +126,7 @@ def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Fin
     differing = {
         name: value
         for name, value in status.settings.items()
-        if name in SETTINGS and SETTINGS[name].reader != "trainer" and value != settings.shown(name)
+        if name in SETTINGS and SETTINGS[name].reader in ("daemon", "both") and value != settings.shown(name)
     }
     requested = {name for name in differing if settings.origin(name) != "default"}
     locations = differing.keys() & {"durable_dir", "durable_url"}

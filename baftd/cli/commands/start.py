@@ -37,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="how long to wait until the daemon is ready [30 s]",
     )
-    add_settings(parser, [name for name, setting in SETTINGS.items() if setting.reader != "trainer"])
+    add_settings(parser, [name for name, setting in SETTINGS.items() if setting.reader in ("daemon", "both")])
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -12,6 +12,9 @@ from baftd.errors import UsageError
 
 __all__ = ["Parser", "mark_advanced", "set_brief_help"]
 
+BARE_FLAG = "--unattended"
+"""The setting whose flag needs no value."""
+_BOOLEANS = ("true", "yes", "on", "1", "false", "no", "off", "0")
 _MAX_WIDTH = 120
 _HELP_COLUMN = 28
 
@@ -82,6 +85,20 @@ class Parser(argparse.ArgumentParser):
             self.add_argument("--help-all", action=_HelpAll, nargs=0, default=argparse.SUPPRESS, help="show this help"),
         ):
             set_brief_help(action, None)
+
+    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
+        """Parse as usual, except that `BARE_FLAG` takes the next word only if that is a boolean."""
+        if args is None or BARE_FLAG not in self._option_string_actions:
+            return super().parse_known_args(None if args is None else list(args), namespace)
+        given = list(args)
+        words = [
+            f"{word}=true" if word == BARE_FLAG and following.lower() not in _BOOLEANS else word
+            for word, following in zip(given, [*given[1:], ""], strict=False)
+        ]
+        parsed, unknown = super().parse_known_args(words, namespace)
+        if command := getattr(parsed, "command", None):  # It may have such a flag of its own.
+            parsed.command = given[-len(command) :]
+        return parsed, unknown
 
     def error(self, message: str) -> NoReturn:
         """Raise `UsageError`."""

@@ -11,7 +11,7 @@ from contextlib import closing
 from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from baftd.cli.common.help import set_brief_help
+from baftd.cli.common.help import BARE_FLAG, set_brief_help
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.cli.common.setting_groups import EVERYDAY, group_settings
@@ -82,6 +82,7 @@ def add_settings(parser: argparse.ArgumentParser, names: Iterable[str]) -> None:
                 setting.flag,
                 dest=f"setting_{name}",
                 metavar={"true": "BOOL"}.get(forms[0], "VALUE" if "," in forms[0] else forms[0].upper()),
+                nargs="?" if setting.flag == BARE_FLAG else None,
                 type=_absolute_path if setting.kind.startswith("path") else str,
                 help=f"{setting.help}{form}{default}".replace("%", "%%"),
             )

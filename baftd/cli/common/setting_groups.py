@@ -19,6 +19,7 @@ EVERYDAY = {
     "strict": "raise instead of skipping a snapshot",
     "redis": "Redis server that coordinates several nodes",
     "http_listen": "address of the web page and /metrics",
+    "unattended": "recover from hangs, NaNs and outages",
 }
 """The settings that `--help` shows, each with a one-line summary."""
 
@@ -34,6 +35,7 @@ _TOPICS = {
     "accelerators": ("device_", "launch_callback"),
     "cluster and monitoring": ("redis", "node", "domain", "listen", "bulk_", "keys_dir", "http_", "log_"),
     "replication": ("redundancy", "parity_group", "copies"),
+    "restarts": ("unattended",),
     "start-up": ("connect_timeout", "rendezvous_timeout", "restore_wait", "declare_timeout"),
     "directories and access": ("run_dir", "state_dir", "shm_dir", "clients"),
 }  # fmt: skip

@@ -10,14 +10,15 @@ from baftd.checkpoint.model.ids import FencingToken, check_job_name
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime._fanout import ask_nodes
+from baftd.daemon.runtime._fanout import ask_nodes, live_peers
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
 from baftd.daemon.status.progress import summarize_job
 from baftd.errors import Unreachable
 from baftd.wire.messages import Ack, HangReport, SupervisorRequest
-from baftd.wire.messages.nodes import NodeSnapshotReply, NodeSnapshotRequest
+from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
+from baftd.wire.messages.nodes import CapacityReply, CapacityRequest, NodeSnapshotReply, NodeSnapshotRequest
 from baftd.wire.messages.supervision import (
     AttemptEnded,
     FailuresReply,
@@ -41,13 +42,16 @@ class SupervisorHandler:
         self._context = context
         self._jobs = jobs
         self._notifier = notifier
+        self._peers: list[str] = []
 
     async def handle(self, peer: Peer, message: SupervisorRequest) -> None:
         """Answer one request."""
-        reply: Ack | FailuresReply | HeadReply = Ack()
+        reply: Ack | FailuresReply | HeadReply | IncidentSyncReply = Ack()
         job = self._jobs.get(message.job)
         if isinstance(message, HeadRequest):
             reply = await self._head(message.job, ask_peers=message.ask_nodes)
+        elif isinstance(message, IncidentSync):
+            reply = await self._sync(message)
         elif isinstance(message, HangReport):
             if job is not None:
                 job.recorder.on_hang(message.epoch)
@@ -62,6 +66,19 @@ class SupervisorHandler:
             reply = await self._failures(job, job.token, message.max_downtime)
         reply.id = message.id
         self._context.server.send(peer, reply)
+
+    async def _sync(self, message: IncidentSync) -> IncidentSyncReply:
+        context, name = self._context, check_job_name(message.job)
+        context.incidents.post(message)
+        reply = IncidentSyncReply(node=context.node)
+        if message.ask_nodes and context.coordinator.is_multi_node:
+            with contextlib.suppress(Unreachable, asyncio.TimeoutError):  # The last known nodes will do.
+                self._peers = await asyncio.wait_for(live_peers(context), REQUEST_TIMEOUT / 4)
+            # With `status`, an older daemon also answers without I/O.
+            request = CapacityRequest(node=context.node, status=True, evidence_of=(name, message.epoch))
+            answers = await ask_nodes(context, self._peers, request, CapacityReply, REQUEST_TIMEOUT)
+            reply.others = {node: one.evidence for node, one in answers.replies.items() if one.evidence is not None}
+        return reply
 
     async def _head(self, name: str, *, ask_peers: bool) -> HeadReply:
         if not self._context.coordinator.is_multi_node:

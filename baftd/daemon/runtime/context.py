@@ -11,6 +11,7 @@ from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.coordination.interface import Coordinator
+from baftd.daemon.runtime._incidents import IncidentBoard
 from baftd.daemon.runtime.activity import ActivityLog
 from baftd.daemon.runtime.faults import FaultTable
 from baftd.daemon.runtime.state_store import StateStore
@@ -126,6 +127,7 @@ class DaemonContext:
     activity: ActivityLog = field(default_factory=ActivityLog)
     tasks: BackgroundTasks = field(init=False)
     faults: FaultTable = field(init=False)
+    incidents: IncidentBoard = field(init=False)
     memory: MemoryBudget = field(init=False)
     """Admits every allocation of shared memory."""
     streams: StreamBudget = field(init=False)
@@ -165,6 +167,7 @@ class DaemonContext:
     def __post_init__(self) -> None:
         self.tasks = BackgroundTasks(self.counters, self.log)
         self.faults = FaultTable(self.clock)
+        self.incidents = IncidentBoard(self.clock)
         self.memory = MemoryBudget(self.root, limit=self.settings.memory_limit, reserve=self.settings.memory_reserve)
         self.streams = StreamBudget(encrypted=self.settings.bulk_tls)
         self.fetch_limit = asyncio.Semaphore(self.streams.concurrency())

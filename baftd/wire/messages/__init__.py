@@ -17,6 +17,7 @@ from typing import TypeAlias
 import msgspec
 
 from baftd.wire.messages._equality import Comparison, PerRankState
+from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
 from baftd.wire.messages._roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply, WarmImports
 from baftd.wire.messages.answers import (
     Ack,
@@ -235,7 +236,7 @@ __all__ = [
 ]
 
 ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest | SaveRequest
-SupervisorRequest: TypeAlias = HangReport | AttemptEnded | RestartNotice | FailuresRequest | HeadRequest
+SupervisorRequest: TypeAlias = HangReport | AttemptEnded | RestartNotice | FailuresRequest | HeadRequest | IncidentSync
 
 Request: TypeAlias = (
     Hello | Resume | FetchChunks | Restored | Declare | ReserveBuffers | Begin | Seal | Skip | Save | Finish
@@ -251,7 +252,7 @@ Reply: TypeAlias = (
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
     | SnapshotRequest | SaveReply | FailuresReply | HeadReply | RosterSyncReply | RosterReply | WarmImports
-    | Comparison | PerRankState
+    | Comparison | PerRankState | IncidentSyncReply
 )  # fmt: skip
 """Messages that a daemon sends to clients."""
 

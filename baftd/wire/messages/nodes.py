@@ -11,6 +11,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
+from baftd.checkpoint.model._incident import Evidence
 from baftd.checkpoint.serialization.shard import CHUNK
 from baftd.wire.messages._equality import DigestQuery, DigestReport
 from baftd.wire.messages.answers import Ack, ErrorReply
@@ -390,6 +391,8 @@ class CapacityRequest(NodeMessage, tag="room_request"):
     """Ask for the node's status instead, which needs no I/O. Daemons before 0.3.0 ignore this and report none."""
     lease_expired: bool = False
     """The receiver's lease has expired in the sender's Redis."""
+    evidence_of: tuple[Job, Count] | None = None
+    """Ask only for the evidence about a job's epoch. Daemons before 0.5.0 ignore this."""
 
 
 class CapacityReply(Message, tag="room"):
@@ -402,6 +405,7 @@ class CapacityReply(Message, tag="room"):
     """None unless the status was requested."""
     renews_lease: bool = False
     """In reply to `lease_expired`: the node has been renewing its lease, so it uses another Redis."""
+    evidence: Evidence | None = None
 
 
 # ---------------------------------------------------------------- durable directories

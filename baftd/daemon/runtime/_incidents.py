@@ -1,0 +1,47 @@
+"""What this node's `baftd run` last reported about each job. It repeats its report, so nothing is stored."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from baftd.checkpoint.model._incident import Evidence, Incident
+from baftd.wire.messages._incidents import IncidentSync
+
+RUN_TIMEOUT = 30.0
+"""Seconds without a report after which `baftd run` counts as gone."""
+EVIDENCE_LIFETIME = 3600.0
+"""Seconds for which other nodes can ask about an attempt. Theirs may last until a collective times out."""
+MAX_ENTRIES = 64
+
+
+class IncidentBoard:
+    """Keeps the incidents for status, and the evidence for other nodes."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._reports: dict[str, tuple[float, IncidentSync]] = {}
+        self._evidence: dict[tuple[str, int], tuple[float, Evidence]] = {}
+
+    def post(self, message: IncidentSync) -> None:
+        """Replace a job's report."""
+        now, attempt = self._clock(), (message.job, message.epoch)
+        self._reports.pop(message.job, None)
+        self._reports[message.job] = now, message
+        self._evidence.pop(attempt, None)
+        if message.evidence is not None:  # Epoch 0 does not tell attempts apart.
+            self._evidence[attempt] = now + (EVIDENCE_LIFETIME if message.epoch else RUN_TIMEOUT), message.evidence
+        self._reports = dict(list(self._reports.items())[-MAX_ENTRIES:])
+        self._evidence = dict(list(self._evidence.items())[-MAX_ENTRIES:])
+
+    def evidence(self, job: str, epoch: int) -> Evidence | None:
+        """Return this node's evidence about an attempt."""
+        until, evidence = self._evidence.get((job, epoch), (0.0, None))
+        return evidence if self._clock() < until else None
+
+    def read(self, job: str) -> tuple[Incident | None, dict[str, int]]:
+        """Return a job's ongoing or last incident, and `History.counts`."""
+        if job not in self._reports:
+            return None, {}
+        at, report = self._reports[job]
+        has_lapsed = report.incident and report.incident.is_ongoing and self._clock() - at > RUN_TIMEOUT
+        return None if has_lapsed else report.incident, report.counts
