@@ -82,6 +82,8 @@ class Restore:
 
     survey: JobSurvey
     """The survey from which the checkpoint was first chosen."""
+    _latest: JobSurvey
+    """The newest survey during the load. `_usable` is the same without the unavailable sources."""
     plan: RestorePlan
     """The current plan. After `run`, it is the one that was executed."""
 
@@ -283,36 +285,15 @@ class Restore:
 
     async def _load_with_fallback(self, token: FencingToken) -> None:
         """Load the plan from any of its sources, or else the newest older checkpoint if it is damaged or lost."""
-        notes, rank_nodes = list(self.plan.passed_over), self._spec.rank_nodes
-        survey = usable = self.survey
-        retry: RetryWindow | None = None
-        while True:
+        notes, retry = list(self.plan.passed_over), None
+        self._latest = self._usable = self.survey
+        while bad := await self._load_until_it_fits(token):
             before = self.plan.checkpoint
-            try:
-                bad = await self._load_plan(token, usable)
-            except NoRoom:
-                if before is None or self._spec.is_manual:
-                    raise
-                # The shards that other nodes have fetched meanwhile may be redundant on the node that is full.
-                placed, survey = count_placed(self.plan, rank_nodes), await self._survey()
-                usable = await self._plan_again(before, survey)
-                if self.plan.checkpoint != before or count_placed(self.plan, rank_nodes) <= placed:
-                    raise
-                continue
-            if not bad:
-                break
             assert before is not None
             await self._record_failures(token, bad)
             causes = [f"step {before.step}: {cause}" for cause in self._unavailable.values()]
             retry = retry or RetryWindow(self._context)
-            while True:
-                try:
-                    usable = await self._plan_again(before, survey)
-                    break
-                except (NothingRestorable, RestoreRefused):
-                    if not (self._unavailable or survey.is_partial) or not await retry.wait(survey.unreachable):
-                        raise
-                survey = await self._survey_again(survey)
+            await self._plan_with_retry(before, retry)
             if self.plan.checkpoint != before:
                 notes += causes
                 self._unavailable.clear()
@@ -320,6 +301,20 @@ class Restore:
             notes += self.plan.passed_over
             await self._reparent(token, before)
         self.plan = replace(self.plan, passed_over=tuple(dict.fromkeys(notes)))
+
+    async def _load_until_it_fits(self, token: FencingToken) -> list[tuple[str, BadShard]]:
+        """Repeat `_load_plan` while a node is full and the others fetch shards, which may make its own redundant."""
+        before, rank_nodes = self.plan.checkpoint, self._spec.rank_nodes
+        while True:
+            try:
+                return await self._load_plan(token, self._usable)
+            except NoRoom:
+                if before is None or self._spec.is_manual:
+                    raise
+                placed, self._latest = count_placed(self.plan, rank_nodes), await self._survey()
+                await self._plan_again(before)
+                if self.plan.checkpoint != before or count_placed(self.plan, rank_nodes) <= placed:
+                    raise
 
     async def _load_plan(self, token: FencingToken, survey: JobSurvey) -> list[tuple[str, BadShard]]:
         """Try to load the plan once. Return (node, shard) for each shard that failed."""
@@ -396,27 +391,32 @@ class Restore:
         source = (held.shard.rank, held.source.tier, held.source.node)
         return held.shard.checkpoint == self.plan.checkpoint and source in self._unavailable
 
-    async def _plan_again(self, parent: CheckpointId, survey: JobSurvey) -> JobSurvey:
-        """Replace the plan with one that avoids the failed sources. Return `survey` without the unavailable ones."""
-        usable = survey.filter_sources(lambda held: not self._is_unavailable(held))
+    async def _plan_again(self, parent: CheckpointId) -> None:
+        """Replace the plan with one that avoids the failed sources."""
+        usable = self._usable = self._latest.filter_sources(lambda held: not self._is_unavailable(held))
         history = await self._context.coordinator.history(self._job.name)
         left = restorable(history, usable.inventories)
-        if parent not in left and parent in restorable(history, survey.inventories):
+        if parent not in left and parent in restorable(history, self._latest.inventories):
             older = (one for one in left if history.valid(one) and one.step < parent.step)
             fallback = max((one for one in older if not history.divergence(one)), default=None)
             cause = join_limited(sorted(set(self._unavailable.values())), 3, " ")
             raise RestoreRefused.of(self._job.name, parent, cause, fallback)
         self.plan = await self._plan_up_to(parent, usable)
-        return usable
 
-    async def _survey_again(self, previous: JobSurvey) -> JobSurvey:
-        """Return a new survey, in which the unavailable sources get another try."""
-        # A directory that has vanished lists nothing, so keep the shared files that could not be read.
-        unread = previous.filter_sources(lambda held: self._is_unavailable(held) and not held.source.node)
-        kept = (ShardInventory(one.node, one.incarnation, one.shards) for one in unread.inventories)
-        survey = await self._survey()
-        self._unavailable.clear()
-        return replace(survey, inventories=(*survey.inventories, *kept))
+    async def _plan_with_retry(self, parent: CheckpointId, retry: RetryWindow) -> None:
+        """Plan again. While that fails and `retry` allows it, give the unavailable sources another try."""
+        while True:
+            try:
+                return await self._plan_again(parent)
+            except (NothingRestorable, RestoreRefused):
+                if not (self._unavailable or self._latest.is_partial) or not await retry.wait(self._latest.unreachable):
+                    raise
+            # A directory that has vanished lists nothing, so keep the shared files that could not be read.
+            unread = self._latest.filter_sources(lambda held: self._is_unavailable(held) and not held.source.node)
+            kept = (ShardInventory(one.node, one.incarnation, one.shards) for one in unread.inventories)
+            survey = await self._survey()
+            self._unavailable.clear()
+            self._latest = replace(survey, inventories=(*survey.inventories, *kept))
 
     # ------------------------------------------------------------------ fencing the durable tier
 
