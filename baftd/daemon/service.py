@@ -26,8 +26,8 @@ from baftd import __version__
 from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL, NodeInfo
+from baftd.daemon.durable._shutdown import last_steps, save_jobs, until_all_stalled
 from baftd.daemon.durable.crash_flush import CrashFlusher
-from baftd.daemon.durable.drain import drain, last_steps, until_all_stalled
 from baftd.daemon.gc import GarbageCollector
 from baftd.daemon.handlers._keepalive import Keepalive
 from baftd.daemon.handlers._roster import RosterHandler
@@ -459,7 +459,7 @@ class Service:
 
     async def _shut_down(self, server: Server) -> None:
         if self._is_open and self._saves_off_node and not self._forced.is_set():
-            await self._drain()
+            await self._save_before_stop()
             self._record_last_steps()
         await self._close_components()
         if self.state is not None:
@@ -508,19 +508,19 @@ class Service:
         await asyncio.to_thread(freeing.wait_until_freed)  # exiting would unmap the slots in a single thread
         context.root.remove_if_empty()
 
-    async def _drain(self) -> None:
+    async def _save_before_stop(self) -> None:
         """Wait for durable writes for as long as they advance, while still answering queries and forced stops."""
         jobs = self.jobs.values()
 
         async def finish_writes() -> None:
-            work = [drain(self.context, jobs, terminated=self._termination is not None)]
+            work = [save_jobs(self.context, jobs, terminated=self._termination is not None)]
             if hasattr(self, "crash_flusher"):  # absent if startup failed
                 work.append(self.crash_flusher.flush_before_stop(jobs))
             await gather_all(work)
             if any(job.durable.is_busy for job in jobs):  # A flush has begun another write.
-                await drain(self.context, jobs, terminated=False)
+                await save_jobs(self.context, jobs, terminated=False)
 
-        receiving = asyncio.ensure_future(self._receive_while_draining())
+        receiving = asyncio.ensure_future(self._receive_during_shutdown())
         waits = (finish_writes(), self._forced.wait(), until_all_stalled(self.context, jobs))
         conditions = [asyncio.ensure_future(one) for one in waits]
         try:
@@ -584,7 +584,7 @@ class Service:
             await self._dispatch(incoming)
             await asyncio.sleep(0)  # let timers, tasks and signal handlers run while messages are queued
 
-    async def _receive_while_draining(self) -> None:
+    async def _receive_during_shutdown(self) -> None:
         """Receive messages during shutdown, answering only queries and `StopRequest`.
 
         Trainers keep their notifications for the next daemon. A request that needs a reply gets `TryAgain`.

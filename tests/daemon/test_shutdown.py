@@ -37,7 +37,7 @@ class SlowDisk(OsFiles):
 
 
 @contextmanager
-def draining(dirs: RunDirs, disk: SlowDisk) -> Iterator[tuple[Service, Future[None], list[WireRank]]]:
+def shutting_down(dirs: RunDirs, disk: SlowDisk) -> Iterator[tuple[Service, Future[None], list[WireRank]]]:
     """A daemon in a thread of the test that was told to end and still writes step 1; and the rank that trains."""
     settings = dirs.settings(durable_dir=str(dirs.durable), durable_every="1 steps")
     with (
@@ -52,7 +52,7 @@ def draining(dirs: RunDirs, disk: SlowDisk) -> Iterator[tuple[Service, Future[No
 
 def test_whoever_stops_it_hears_what_it_waits_for_and_can_end_that(run_dirs: RunDirs, cli: Cli) -> None:
     disk = SlowDisk()
-    with draining(run_dirs, disk) as (_, ended, _ranks):
+    with shutting_down(run_dirs, disk) as (_, ended, _ranks):
         code, _, err = cli("stop", "--timeout", "500 ms")
         assert code == 75
         assert "step 1 of job gpt" in err
@@ -71,7 +71,7 @@ def test_whoever_stops_it_hears_what_it_waits_for_and_can_end_that(run_dirs: Run
 
 def test_who_gives_up_waiting_hears_that_the_daemon_ends_all_the_same(run_dirs: RunDirs, cli: Cli) -> None:
     disk = SlowDisk()
-    with draining(run_dirs, disk) as (service, ended, _ranks):
+    with shutting_down(run_dirs, disk) as (service, ended, _ranks):
 
         def interrupt() -> None:
             wait_until(service._stop.is_set, "the daemon was told")
@@ -89,7 +89,7 @@ def test_who_gives_up_waiting_hears_that_the_daemon_ends_all_the_same(run_dirs: 
 def test_a_new_rank_hears_that_the_daemon_ends(run_dirs: RunDirs, cli: Cli) -> None:
     """It would wait for an answer otherwise, without a word in its log."""
     disk = SlowDisk()
-    with draining(run_dirs, disk) as (_, ended, ranks):
+    with shutting_down(run_dirs, disk) as (_, ended, ranks):
         assert cli("stop", "--timeout", "500 ms")[0] == 75
         late = WireRank(run_dirs, 0, 1, LATER)
         try:

@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from baftd.cli.main import build_parser
-from baftd.daemon.durable.drain import DRAIN_TIMEOUT
+from baftd.daemon.job._attempt_end import ACTIONS
 from baftd.daemon.runtime.peer_links import CONTROL_PORT
 from baftd.errors import TryAgain
 from baftd.launch._launchers import check_conflicts
@@ -74,7 +74,7 @@ def test_the_unit_agrees_with_its_settings() -> None:
     assert parse_command(shlex.split(service["ExecStart"])[1:]).foreground
     assert settings.run_dir == Path("/run", service["RuntimeDirectory"])
     assert settings.state_dir == Path("/var/lib", service["StateDirectory"])
-    assert int(service["TimeoutStopSec"].removesuffix("min")) * 60 > settings.exit_wait + DRAIN_TIMEOUT
+    assert int(service["TimeoutStopSec"].removesuffix("min")) * 60 > settings.exit_wait + ACTIONS["shutdown"].deadline
 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_the_daemon_pod_keeps_its_data_outside_the_pod() -> None:
         assert locate(pod, secret)[0]["emptyDir"] == {"medium": "Memory"}
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert (ports["control"], ports["http"]) == (CONTROL_PORT, parse_address(settings.http_listen)[1])
-    assert pod["terminationGracePeriodSeconds"] > settings.exit_wait + DRAIN_TIMEOUT
+    assert pod["terminationGracePeriodSeconds"] > settings.exit_wait + ACTIONS["shutdown"].deadline
     assert SETTINGS["memory_limit"].parse(container["resources"]["limits"]["memory"]) > settings.memory_limit
     assert f"USER {pod['securityContext']['runAsUser']}:" in DOCKERFILE
 

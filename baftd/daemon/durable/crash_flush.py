@@ -7,21 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from math import inf
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.daemon.durable.persist import newest_persistable
+from baftd.daemon.job._attempt_end import ACTIONS
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, Unreachable
 
 __all__ = ["CrashFlusher"]
 
-IDLE_DELAY = 10.0
-"""Seconds that a job must have had no live trainer on this node. A launcher restarts a job sooner than that, and it
-then resumes from memory.
-"""
-RESTART_DELAY = 300.0
-"""The same while `baftd run --nnodes` has the nodes for a restart, which a flush from replicas would hold up."""
 POLL_INTERVAL = 2.0
 RETRY_DELAY = 60.0
 """Seconds before a failed write is retried."""
@@ -37,8 +33,6 @@ class CrashFlusher:
 
     def __init__(self, context: DaemonContext, flush_replicas: FlushReplicas) -> None:
         self._context = context
-        self._idle_since: dict[str, tuple[FencingToken, float]] = {}
-        """Job -> (its attempt's token, time since which it has had no live trainer on this node)."""
         self._requested_at: dict[str, float] = {}
         self._flush_replicas = flush_replicas
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -65,19 +59,16 @@ class CrashFlusher:
 
     def is_due(self, job: LocalJob) -> bool:
         """Return True if an attempt that trained here stopped without finishing, and its flush is due."""
-        token, now = job.token, self._context.clock()
-        if token is None or not self._has_crashed(job):
-            self._idle_since.pop(job.name, None)
+        end, now = job.end, self._context.clock()
+        if not self._has_crashed(job):
+            end.idle_since = inf
             self._requested_at.pop(job.name, None)
             return False
-        if self._idle_since.get(job.name, (None, 0.0))[0] != token:
-            self._idle_since[job.name] = (token, now)
-        requested_at = self._requested_at.get(job.name)
+        end.idle_since = min(end.idle_since, now)
         roster = self._context.roster(job.name)
-        delay = RESTART_DELAY if roster is not None and roster.phase != "forming" else IDLE_DELAY
-        return now - self._idle_since[job.name][1] >= delay and (
-            requested_at is None or now - requested_at >= RETRY_DELAY
-        )
+        cause = "restart" if roster is not None and roster.phase != "forming" else "crash"
+        may_retry = now - self._requested_at.get(job.name, -inf) >= RETRY_DELAY
+        return may_retry and now - end.idle_since >= ACTIONS[cause].deadline and end.needs("persist", **{cause: True})
 
     def _has_crashed(self, job: LocalJob) -> bool:
         token, view = job.token, job.view
@@ -116,7 +107,7 @@ class CrashFlusher:
                 await coordinator.require(job.name)  # Newer steps may be waiting to be committed.
             except Unreachable as error:
                 job.log.info("crashed_not_saved", why=error.message)
-                self._requested_at[job.name] = self._context.clock() - RETRY_DELAY + IDLE_DELAY
+                self._requested_at[job.name] = self._context.clock() - RETRY_DELAY + ACTIONS["crash"].deadline
                 return
         token, view, newest = job.token, job.view, newest_persistable(job)
         if token is None or view is None or (newest is not None and newest == view.durable):

@@ -131,8 +131,8 @@ class RendezvousClient:
     async def _wait_for_final_writes(self, job: LocalJob, attempt: _LocalAttempt) -> None:
         """Keep the epoch from opening until the previous attempt's last step is durable, or its time is up."""
         context, began = self._context, self._context.clock()
-        limit = max(job.final_writes.values(), default=began) - began
-        while job.final_writes and (await asyncio.wait(set(job.final_writes), timeout=1.0))[1]:
+        limit = max(job.durable.final_writes.values(), default=began) - began
+        while job.durable.final_writes and (await asyncio.wait(set(job.durable.final_writes), timeout=1.0))[1]:
             text, waited = "the last step of the previous attempt is being made durable", context.clock() - began
             self._send_waiting(job, attempt, RendezvousReply(phase="waiting", text=text, waited=waited, deadline=limit))
 
@@ -254,7 +254,8 @@ class RendezvousClient:
         if token is None or token.incarnation != attempt.attempt_id:
             self._fail(job, attempt, Fenced(f"job {job.name}: another run has taken over."))
             return
-        job.rank_lost_in = job.failure = None  # any rank that died while loading has been replaced
+        job.ends = {token: job.end}
+        job.end.lost_rank = job.end.failure = None  # any rank that died while loading has been replaced
         for client in job.clients.of_attempt(job.name, attempt.attempt_id):
             client.token, client.state, client.resume.loaded = token, ClientState.TRAINING, True
             request_id, client.resume.restored_id = client.resume.restored_id, None

@@ -58,9 +58,9 @@ class SupervisorHandler:
         elif job is None or job.token is None or job.token.epoch != message.epoch:
             reply = FailuresReply() if isinstance(message, FailuresRequest) else reply
         elif isinstance(message, AttemptEnded):
-            self._notifier.on_attempt_ended(job, job.token, message.rank)
+            self._notifier.on_rank_death(job, job.token, message.rank, is_final=True)
         elif isinstance(message, RestartNotice):
-            job.restart_expected_in = job.token
+            job.end.expects_restart = True
             job.changed.set()
         else:
             reply = await self._failures(job, job.token, message.max_downtime)
@@ -97,7 +97,7 @@ class SupervisorHandler:
 
     async def _failures(self, job: LocalJob, token: FencingToken, max_downtime: float) -> FailuresReply:
         context, reply = self._context, FailuresReply()
-        if (failure := job.failure) is not None and failure.token == token:
+        if (failure := job.end_of(token).failure) is not None:
             reply.died, reply.ended_on = (failure.rank, failure.node), failure.node if failure.is_final else ""
         if reply.ended_on or not context.coordinator.is_multi_node or not context.coordinator.health().reachable:
             return reply

@@ -1,14 +1,10 @@
 """Handling of trainers that received a termination notice: they wait while their last snapshot is made safe.
 
 Only one rank may have been signaled, so all ranks are asked for a snapshot of the newest finished step.
-
-If a rank has died, the others are being terminated for a restart, and the checkpoint in memory is enough. Otherwise the
-job is being preempted, by an operator or because the node and its memory are being reclaimed, and the newest complete
-step is made durable regardless of the schedule. A node that shuts down signals its daemon at the same time, and the
-daemon keeps running until that step is durable, even if the trainers cannot wait that long.
+`AttemptEnd` decides whether to wait for it, and whether to make it durable.
 
 If `baftd run` announces a restart, the trainers exit once the write has begun, and the next attempt starts meanwhile.
-Its resume waits for the write for as long as they would have. After `baftd drain`, the step stays in memory.
+Its resume waits for the write for as long as they would have.
 """
 
 from __future__ import annotations
@@ -20,6 +16,7 @@ from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.durable.persist import newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
+from baftd.daemon.job._attempt_end import ACTIONS
 from baftd.daemon.job._durable_requests import Outcome, Reason, Request
 from baftd.daemon.job._liveness import is_alive_here
 from baftd.daemon.job.local_job import LocalJob
@@ -41,8 +38,6 @@ NOTICE_GRACE = 2.0
 """Seconds within which trainers that were signaled together with the daemon must report it. Launchers forward the
 signal a few tenths of a second later.
 """
-DRAIN_TIMEOUT = 300.0
-"""Seconds, or three steps if those take longer, for which a drain lets a job train without a commit."""
 PROGRESS_INTERVAL = 0.25
 """Seconds between checks of the last snapshot's progress."""
 POLL_INTERVAL = 0.05
@@ -87,7 +82,7 @@ class TerminationHandler:
     def request_snapshot(self, job: LocalJob, client: Client, sealed: int = 0) -> int:
         """Ask all ranks for the trainer's newest finished step or a later one, and return the step to wait for."""
         if client.token == job.token:
-            job.signaled_in = job.token
+            job.end.is_signaled = True
         if not client.accepts_snapshot_requests or client.token is None or client.token != job.token:
             return sealed
         step = max(sealed, finished_step(job, client))
@@ -98,16 +93,16 @@ class TerminationHandler:
 
     def delays_drain(self, job: LocalJob) -> bool:
         """Return True until the step at which a drain began is committed. That can take longer than `exit_wait`."""
-        context, token = self._context, job.token
-        if token is None or not context.is_ending_for_drain(job.name) or token == job.withdrawn_in:
+        context, token, end = self._context, job.token, job.end
+        if token is None or not context.is_ending_for_drain(job.name) or end.has_lost_node:
             return False
         trainers = [one for one in job.clients.of_attempt(job.name, token.incarnation) if one.is_present]
         if not trainers or not is_alive_here(context.report_job(job.name)):
             return False
-        if job.drain_snapshot is None or job.drain_snapshot[0] != token:
-            step = max(finished_step(job, one) for one in trainers)
-            job.drain_snapshot = token, step, context.clock() + max(DRAIN_TIMEOUT, 3 * job.progress.interval_seconds(1))
-        _, step, deadline = job.drain_snapshot
+        if end.drain_snapshot is None:
+            timeout = max(ACTIONS["drain"].deadline, 3 * job.progress.interval_seconds(1))
+            end.drain_snapshot = max(finished_step(job, one) for one in trainers), context.clock() + timeout
+        step, deadline = end.drain_snapshot
         if job.view is not None and job.view.restored is not None and step <= job.view.restored.step:
             return False  # There is nothing new to save, and the first step can take minutes.
         self._requester.request_once(job, token, step)
@@ -141,11 +136,12 @@ class TerminationHandler:
         step = self.request_snapshot(job, client, message.step)  # the notice may have been lost
         job.recorder.on_termination_request(client, step)
         must_wait = context.tier is not None or (client.accepts_snapshot_requests and step > committed_step(job))
-        preempted = must_wait and not await self._has_dead_rank(job, client)
-        durable = preempted and context.tier is not None and not context.is_ending_for_drain(job.name)
+        rank_died = must_wait and await self._has_dead_rank(job, client)
+        causes = {"signal": True, "rank_died": rank_died, "drain": context.is_ending_for_drain(job.name)}
+        durable = context.tier is not None and job.end_of(token).needs("persist", **causes)
         job.log.info("told_to_end", rank=client.rank, pid=client.pid, step=message.step, durable=durable)
         known = self._persistable_step(job, client)  # A new coordinator knows of no commit at first.
-        if preempted:
+        if must_wait and job.end_of(token).needs("snapshot", **causes):
             await context.coordinator.require(job.name)
             await self._wait_for_commit(job, client, token, step)
         if durable:
@@ -178,7 +174,7 @@ class TerminationHandler:
             if stages - reached or (is_digesting and job.verifier.is_busy):
                 reached, progress_at = reached | stages, now
             if now - progress_at >= timeout:
-                is_hopeless = job.rank_lost_in == token or not client.accepts_snapshot_requests
+                is_hopeless = job.end_of(token).lost_rank is not None or not client.accepts_snapshot_requests
                 if is_hopeless or now - began >= client.exit_wait / 2:
                     break
                 fallback = await self._request_newest(job, client, after=fallback)
@@ -191,7 +187,7 @@ class TerminationHandler:
     async def _has_lost_node(self, job: LocalJob) -> bool:
         """Return True if a node of the attempt was declared lost, and has not returned."""
         coordinator = self._context.coordinator
-        if job.withdrawn_in != job.token or not coordinator.health().reachable:
+        if not job.end.has_lost_node or not coordinator.health().reachable:
             return False
         try:
             return not all(lease.alive for lease in await coordinator.nodes())
@@ -200,8 +196,8 @@ class TerminationHandler:
 
     async def _request_newest(self, job: LocalJob, client: Client, *, after: int) -> int:
         """Have the newest committed step written at once if it is newer than `after`, and return it."""
-        step = self._persistable_step(job, client)
-        is_needed = job.durable.writes or not self._context.is_ending_for_drain(job.name)
+        step, drain = self._persistable_step(job, client), self._context.is_ending_for_drain(job.name)
+        is_needed = job.durable.writes or job.end.needs("persist", signal=True, drain=drain)
         if is_needed and step > after and client.token is not None and self._context.tier is not None:
             await job.durable.request_last(client.token, step)
         return step
@@ -213,7 +209,7 @@ class TerminationHandler:
         context = self._context
 
         def may_exit() -> bool:
-            return exits_at is not None and job.restart_expected_in == client.token
+            return exits_at is not None and job.end_of(client.token).expects_restart
 
         def is_over() -> bool:
             return pending.done() or not client.alive or may_exit()  # The trainer times out by itself.
@@ -234,8 +230,8 @@ class TerminationHandler:
         if pending.done():
             return True
         if exits_at is not None and may_exit():
-            job.final_writes[pending] = exits_at
-            pending.add_done_callback(job.final_writes.pop)
+            job.durable.final_writes[pending] = exits_at
+            pending.add_done_callback(job.durable.final_writes.pop)
             context.loop.call_later(exits_at - context.clock(), pending.cancel)
         else:
             pending.cancel()
@@ -250,7 +246,7 @@ class TerminationHandler:
         """Return True if a rank of the same attempt has died, on any node."""
         if any(one.state is ClientState.DEAD for one in job.clients.of_attempt(job.name, client.attempt_id)):
             return True
-        if client.token is not None and job.rank_lost_in == client.token:
+        if job.end_of(client.token).lost_rank is not None:
             return True
         if not self._context.coordinator.is_multi_node:
             return False

@@ -115,7 +115,8 @@ class TrainerHandler:
             job.counters.add("lost_ranks")
             job.log.warning("rank_died", rank=client.rank, pid=client.pid, step=client.step)
         job.planner.on_rank_death(client)
-        self._rank_failures.on_local_death(job, client)
+        if client.token is not None:  # otherwise no rank of this attempt has started copying
+            self._rank_failures.on_rank_death(job, client.token, client.rank)
         try:
             job.on_client_death(client)
         finally:

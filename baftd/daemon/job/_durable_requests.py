@@ -35,7 +35,7 @@ class Reason(enum.Enum):
     """A terminating trainer. It is released if a shard is lost."""
     PERSIST = enum.auto()
     """An operation of the daemon. It fails if the coordinator drops the write or is unreachable, or a shard is lost."""
-    DRAIN = enum.auto()
+    SHUTDOWN = enum.auto()
     """The stopping daemon. It requests no step, and waits for the selected ones unless a shard is lost."""
 
 
@@ -158,7 +158,7 @@ class DurableRequests:
         return [*answers, *commands]
 
     def _outcome(self, request: Request) -> Outcome | None:
-        if request.reason is Reason.DRAIN and self._is_settled and not _is_writing(self._view):
+        if request.reason is Reason.SHUTDOWN and self._is_settled and not _is_writing(self._view):
             return Outcome("idle")
         if self._view and _wants_step(request) and self._is_durable(request.token, request.step):
             return Outcome("durable", self._view.durable)
@@ -190,7 +190,7 @@ class DurableRequests:
     def add(self, request: Request) -> WantDurable | Finish | None:
         """Open a wait, and return the call for the coordinator. Call `on_accepted` or `withdraw` next."""
         self.waiting.append(request)
-        if self._closed or request.reason is Reason.DRAIN:
+        if self._closed or request.reason is Reason.SHUTDOWN:
             return None
         if request.reason is Reason.FINISH:
             return Finish(request.token, request.rank, request.step)
@@ -203,7 +203,7 @@ class DurableRequests:
             self._finished[request.rank] = request.step
         elif request.reason is Reason.EXIT:
             request.check_at = now + RECHECK_INTERVAL
-        elif request.reason in (Reason.PERSIST, Reason.DRAIN):
+        elif request.reason in (Reason.PERSIST, Reason.SHUTDOWN):
             request.check_at = now
 
     def withdraw(self, request: Request) -> None:

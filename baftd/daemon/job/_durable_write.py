@@ -1,10 +1,12 @@
 """A durable write on one node, in the order in which it happens.
 
-1. Request. Callers ask the coordinator for a step, and may wait. It also selects steps by its own schedule.
-2. Watch. Requests are repeated to a new coordinator, and waits end if shards are lost, as `DurableRequests` decides.
-3. Write. The coordinator's view names the step, and each node writes and reports the shards of its own ranks.
-4. Finalize. When all shards are reported, the coordinator has one node write the manifest.
-5. Conclude. The coordinator announces the result, which ends the waits. The finalizing node applies retention.
+1. Request. A caller asks the coordinator for a step with `request` or `wait`, or with `request_last` when an attempt
+   ends (see `_attempt_end`). The coordinator also selects steps by its own schedule.
+2. Watch. Any change of the job calls `advance`, which repeats requests to a new coordinator and looks for lost shards.
+3. Write. When the view names the step, `StartPersist` calls `start_persist` for each local rank.
+4. Finalize. When all shards are reported, `WriteManifest` calls `write_manifest` on one node.
+5. Conclude. `CheckpointCommitted`, `TierAborted` and `JobFinished` call `on_committed`, `on_aborted` and `on_finished`,
+   after which the waits end. `ApplyRetention` calls `retain`.
 
 `baftd.checkpoint.commit.durable` selects the step, and `baftd.checkpoint.node.durable` starts and cancels its writes.
 All of this is best effort: a full or read-only directory costs a warning and a counter, never a training step.
@@ -27,6 +29,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import CancelPersist, SendPersistFailed, StartPersist
 from baftd.coordination.calls import Finish, ManifestWritten, Submission
 from baftd.coordination.interface import OUTAGE_TIMEOUT
+from baftd.daemon.job._attempt_end import AttemptEnd
 from baftd.daemon.job._durable_requests import Answer, Check, DurableRequests, Outcome, Reason, Repeat, Request
 from baftd.daemon.job._write_meter import WriteMeter
 from baftd.daemon.job.finalize import CheckpointFinalizer, spans_directories
@@ -59,7 +62,7 @@ NEARLY_DONE = 0.1
 
 
 class WritingJob(SalvagingJob, Protocol):
-    """The parts of `LocalJob` that durable writes use."""
+    """The parts of `LocalJob` that durable writes and the final replication use."""
 
     journal: JobJournal
     planner: SnapshotPlanner
@@ -68,15 +71,14 @@ class WritingJob(SalvagingJob, Protocol):
     spans: Spans
     arena: JobArena
     changed: asyncio.Event
-    withdrawn_in: FencingToken | None
 
-    def has_device(self, rank: int) -> bool:
-        """Return True if the rank's state is on an accelerator."""
-        ...
+    def end_of(self, token: FencingToken | None) -> AttemptEnd: ...
 
-    async def flush(self) -> None:
-        """Wait until all sealed slots are reported."""
-        ...
+    def has_device(self, rank: int) -> bool: ...
+
+    async def flush(self) -> None: ...
+
+    async def wait_until(self, condition: Callable[[], object], timeout: float) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -111,6 +113,8 @@ class DurableWriter:
         self._context = job.context
         self.requests = DurableRequests(job.name)
         self._outcomes: dict[Request, asyncio.Future[Outcome]] = {}
+        self.final_writes: dict[asyncio.Future[Outcome], float] = {}
+        """Waits for the write of an ended attempt, which a new epoch would fence -> their deadlines."""
         self._timer: asyncio.TimerHandle | None = None
         self.writes: dict[tuple[CheckpointId, int], _ActiveWrite] = {}
         """(checkpoint, rank) -> its running write."""
@@ -152,7 +156,7 @@ class DurableWriter:
         reason = f"{self._context.settings.durable_place} has accepted no data for {stalled:.0f} s"
         return f"step {step} is still being written, and {reason}. Run `baftd doctor` to test it."
 
-    # ------------------------------------------------------------------ 1. request
+    # ------------------------------------------------------------------ 1. request, by a caller
 
     async def request(self, token: FencingToken, step: int) -> None:
         """Request that `step` or a later one be made durable, without waiting. Raises as `Coordinator.submit`."""
@@ -170,7 +174,7 @@ class DurableWriter:
         done, total = self._context.workers.write_progress.totals(job.name)
         return (
             total - done > max(NEARLY_DONE * total, UNTHROTTLED_BYTES)
-            and job.withdrawn_in != token  # A lost node may have written its part of the older step.
+            and not job.end_of(token).has_lost_node  # A lost node may have written its part of the older step.
             and not any(one.reason is Reason.SAVE and one.step < step for one in self.requests.waiting)
         )
 
@@ -208,7 +212,7 @@ class DurableWriter:
         for write in self.writes.values():
             write.work.expedite()
 
-    # ------------------------------------------------------------------ 2. watch
+    # ------------------------------------------------------------------ 2. watch, on any change
 
     def advance(self) -> None:
         """Pass the job's state to `requests` and execute its commands. Call this after each change of either."""
@@ -274,7 +278,7 @@ class DurableWriter:
         shards = [one.shard for one in held if one.source.tier == "memory" and one.shard.checkpoint in view.persisting]
         return not answers.errors and len({shard.rank for shard in shards}) != view.lineage[0].world
 
-    # ------------------------------------------------------------------ 3. write
+    # ------------------------------------------------------------------ 3. write, on StartPersist
 
     def start_persist(self, command: StartPersist) -> None:
         """Start writing a shard, unless it is already being written."""
@@ -288,7 +292,7 @@ class DurableWriter:
         if self._aborted == shard.checkpoint:  # a retry: a later attempt resumed from it
             self._aborted = None
         work = context.workers.create_work("durable", shard.image_length, within=self._durable_period())
-        is_awaited = self.requests.is_urgent or context.is_draining or context.clock() < self._expedited_until
+        is_awaited = self.requests.is_urgent or context.is_shutting_down or context.clock() < self._expedited_until
         # A device rank has no slot for the write, so it should end while the step is still held for its replication.
         is_awaited |= context.replicates and job.has_device(command.rank)
         if is_awaited or shard.image_length <= UNTHROTTLED_BYTES:
@@ -413,7 +417,7 @@ class DurableWriter:
             failure.message = f"node {self._context.node}: {failure.message}"
         return failure
 
-    # ------------------------------------------------------------------ 4. finalize
+    # ------------------------------------------------------------------ 4. finalize, on WriteManifest
 
     def write_manifest(self, command: WriteManifest) -> None:
         """Finalize a checkpoint whose shards are all durable."""
@@ -459,11 +463,11 @@ class DurableWriter:
                 if not logged:
                     logged = True
                     self._job.log.warning("durable_not_told", step=checkpoint.step, why=str(error))
-            if self._context.is_draining and self._context.coordinator.health().away >= OUTAGE_TIMEOUT:
+            if self._context.is_shutting_down and self._context.coordinator.health().away >= OUTAGE_TIMEOUT:
                 return  # A restore reads the manifests, not the coordinator's record of them.
             await asyncio.sleep(RETRY_DELAY)
 
-    # ------------------------------------------------------------------ 5. conclude
+    # ------------------------------------------------------------------ 5. conclude, on the coordinator's result
 
     def on_committed(self, checkpoint: CheckpointId) -> None:
         """Handle a checkpoint that became durable."""

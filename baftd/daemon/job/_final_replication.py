@@ -1,7 +1,6 @@
 """Replicate the newest step at once when training ends, because the node may be lost next.
 
-Training ends with a termination notice, a rank that dies or leaves, or a daemon that stops. The spacing of rounds then
-protects nothing. Transfers keep their low priority, so they yield the CPU to a durable write or a restart.
+The spacing of rounds then protects nothing. Transfers still yield the CPU to a durable write or a restart.
 """
 
 from __future__ import annotations
@@ -9,25 +8,17 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
-from typing import Protocol
+from collections.abc import Mapping
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.records import Effects
-from baftd.checkpoint.model.view import JobView
-from baftd.checkpoint.node.commands import NodeCommand
-from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.coordination.calls import ReplicateNow
+from baftd.daemon.job._durable_write import WritingJob
 from baftd.daemon.runtime._fanout import ask_nodes, live_peers, until_stalled
-from baftd.daemon.runtime.clients import ClientState, ClientTable
-from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.clients import ClientState
+from baftd.daemon.runtime.context import start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.errors import BaftError, Degraded
-from baftd.telemetry import Logger
 from baftd.wire.messages.nodes import ReplicaProbeReply, ReplicaProbeRequest
-
-__all__ = ["FinalReplication"]
 
 MAX_REPLACED_PROGRESS = 0.5
 """A round that has run for more than this fraction of the usual time is finished, since a new one may come too late."""
@@ -39,34 +30,10 @@ STALL_TIMEOUT = 15.0
 """Seconds without progress on any node after which it stops waiting. A round never ends while a daemon is down."""
 
 
-class _Job(Protocol):
-    """The part of `LocalJob` that `FinalReplication` needs."""
-
-    name: str
-    context: DaemonContext
-    clients: ClientTable
-    machine: NodeStateMachine
-    planner: SnapshotPlanner
-    log: Logger
-    closed: bool
-    rank_lost_in: FencingToken | None
-    withdrawn_in: FencingToken | None
-
-    @property
-    def token(self) -> FencingToken | None: ...
-
-    @property
-    def view(self) -> JobView | None: ...
-
-    def apply(self, ready: Effects[NodeCommand]) -> None: ...
-
-    async def wait_until(self, condition: Callable[[], object], timeout: float) -> None: ...
-
-
 class FinalReplication:
     """Requests the replication of one job's last step, and lets a stopping daemon wait for it."""
 
-    def __init__(self, job: _Job) -> None:
+    def __init__(self, job: WritingJob) -> None:
         self._job = job
         self._requested: tuple[str, CheckpointId] | None = None
         """The coordinator instance and the step of the latest request."""
@@ -76,11 +43,11 @@ class FinalReplication:
 
     def advance(self) -> None:
         """Request a replication if one is needed. Call when the view changes, and when training may have ended."""
-        job, view = self._job, self._job.view
+        job, view = self._job, self._job.machine.last_view
         if view is None or view.token is None or view.committed is None or not job.context.coordinator.is_multi_node:
             return
         newest, running = view.committed, view.replicating
-        if newest in (view.peer, running) or newest.epoch != view.token.epoch or not self._is_ending():
+        if newest in (view.peer, running) or newest.epoch != view.token.epoch or not self._is_needed():
             return
         if running is not None:
             progress = job.planner.governor.replication.progress(time.monotonic())
@@ -92,16 +59,16 @@ class FinalReplication:
             call = ReplicateNow(view.token, running.step if running else 0)
             self._request = job.context.tasks.start(self._submit(call, newest), f"final replication of {job.name}")
 
-    def _is_ending(self) -> bool:
-        job = self._job
-        if job.withdrawn_in == job.token:  # No round can complete without the lost node.
-            return False
-        if job.context.is_draining and job.token is not None and job.machine.participates_in(job.token):
-            return True
-        if job.context.is_ending_for_drain(job.name):  # The restart needs the drained node's link.
-            return False
-        clients = (client for client in job.clients.of_job(job.name) if client.token == job.token)
-        return job.rank_lost_in == job.token or any(one.terminating or one.state is ClientState.LEFT for one in clients)
+    def _is_needed(self) -> bool:
+        job, token = self._job, self._job.machine.token
+        clients = [client for client in job.clients.of_job(job.name) if client.token == token]
+        return token is not None and job.end_of(token).needs(
+            "replicate",
+            shutdown=job.context.is_shutting_down and job.machine.participates_in(token),
+            drain=job.context.is_ending_for_drain(job.name),
+            signal=any(one.terminating for one in clients),
+            rank_gone=any(one.state is ClientState.LEFT for one in clients),
+        )
 
     async def _submit(self, call: ReplicateNow, newest: CheckpointId) -> None:
         job, coordinator = self._job, self._job.context.coordinator
@@ -130,8 +97,8 @@ class FinalReplication:
             stalled.cancel()
 
     def _is_pending(self, token: FencingToken) -> bool:
-        job, view = self._job, self._job.view
-        if view is None or job.closed or job.withdrawn_in == job.token:
+        job, view = self._job, self._job.machine.last_view
+        if view is None or job.closed or job.end_of(job.machine.token).has_lost_node:
             return False
         if not job.context.coordinator.health().serves(job.name):
             return False
@@ -147,7 +114,8 @@ class FinalReplication:
         job, context = self._job, self._job.context
 
         def survives(replies: Mapping[str, ReplicaProbeReply]) -> bool:
-            return any(not one.stopping and (one.takes_part or job.token != token) for one in replies.values())
+            has_restarted = job.machine.token != token
+            return any(not one.stopping and (one.takes_part or has_restarted) for one in replies.values())
 
         request = ReplicaProbeRequest(node=context.node, job=job.name, token=wire_token(token))
         answers = await ask_nodes(context, await live_peers(context), request, ReplicaProbeReply, until=survives)

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from baftd.checkpoint.health.node_loss import ReplicationMonitor
 from baftd.checkpoint.health.stalls import CommitStallTracker
@@ -40,7 +40,7 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.daemon.job._durable_requests import Outcome
+from baftd.daemon.job._attempt_end import AttemptEnd
 from baftd.daemon.job._durable_write import DurableWriter
 from baftd.daemon.job._equality import EqualityMonitor
 from baftd.daemon.job._final_replication import FinalReplication
@@ -84,15 +84,6 @@ class ReplicationBackend(Protocol):
         ...
 
 
-class RankFailure(NamedTuple):
-    """A rank that is gone. It is final if `baftd run` has ended the attempt on that node."""
-
-    token: FencingToken
-    rank: int
-    node: str
-    is_final: bool
-
-
 class LocalJob:
     """Owns one job's state on this node and routes its state machine's commands. Use only on the event loop."""
 
@@ -125,24 +116,9 @@ class LocalJob:
         self.incomplete = CommitStallTracker()
         self.parity = ParityStore(machine, arena, context.memory)
         """Parity of other nodes' shards."""
-        self.rank_lost_in: FencingToken | None = None
-        """The latest attempt in which a rank died, on any node, and for which all nodes were notified."""
-        self.lost_rank = 0
-        """The rank that died."""
-        self.failure: RankFailure | None = None
-        """The strongest evidence, from any node, that an attempt cannot continue."""
-        self.restart_expected_in: FencingToken | None = None
-        """The attempt, if any, after which `baftd run` stays on this node."""
-        self.signaled_in: FencingToken | None = None
-        """The latest attempt in which a trainer on this node received SIGTERM."""
-        self.drain_snapshot: tuple[FencingToken, int, float] | None = None
-        """The attempt and the step that a drain has last waited for, and the deadline."""
-        self.final_writes: dict[asyncio.Future[Outcome], float] = {}
-        """Waits for the durable write of an ended attempt, which a new epoch would fence -> their deadlines."""
+        self.ends: dict[FencingToken, AttemptEnd] = {}
         self.has_aux_replicas = False
         """Whether the last replication of only auxiliary state has succeeded."""
-        self.withdrawn_in: FencingToken | None = None
-        """The attempt, if any, that has not committed since the loss of a node that its last committed step needs."""
         self.log = context.log.bind(job=name)
         self.counters = Counters(JOB_COUNTERS)
         self.spans = Spans()
@@ -224,6 +200,15 @@ class LocalJob:
     def manifest(self) -> NodeManifest | None:
         """Return the node's manifest of the job, or None if none was written yet."""
         return self.journal.manifest
+
+    @property
+    def end(self) -> AttemptEnd:
+        """Return the record of why the current attempt is ending."""
+        return self.end_of(self.token)
+
+    def end_of(self, token: FencingToken | None) -> AttemptEnd:
+        """Return the record of any attempt. It is kept until a later one starts to train."""
+        return AttemptEnd() if token is None else self.ends.setdefault(token, AttemptEnd())
 
     # ------------------------------------------------------------------ commands
 
@@ -491,11 +476,9 @@ class LocalJob:
 
         It is not if the trainer reports an `orderly` exit, or if it was terminated and has saved what it could.
         """
-        in_attempt = client.token is not None
-        rank_lost = in_attempt and self.rank_lost_in == client.token
-        orderly = orderly or self.recorder.was_terminated(client, rank_lost=rank_lost)
-        node_lost = in_attempt and self.withdrawn_in == client.token
-        self.recorder.on_exit(client, orderly=orderly, node_lost=node_lost, error=error)
+        end = self.end_of(client.token)
+        orderly = orderly or self.recorder.was_terminated(client, rank_lost=end.lost_rank is not None)
+        self.recorder.on_exit(client, orderly=orderly, node_lost=end.has_lost_node, error=error)
         return orderly
 
     def on_client_death(self, client: Client) -> None:

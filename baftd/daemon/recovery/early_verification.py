@@ -65,7 +65,7 @@ class EarlyVerifier:
 
     def _has_lost_node(self, job: LocalJob) -> bool:
         is_silent = job.view is not None and (job.name, job.view.committed) in self._silent_at.items()
-        return is_silent or (job.token is not None and job.withdrawn_in == job.token)
+        return is_silent or job.end.has_lost_node
 
     def start(self, job: LocalJob) -> None:
         """Start verifying one slot of each rank on this node, unless that is in progress."""

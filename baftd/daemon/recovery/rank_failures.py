@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.daemon.job.local_job import LocalJob, RankFailure
+from baftd.daemon.job._attempt_end import RankFailure
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import live_peers
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
@@ -33,27 +34,14 @@ class RankFailureNotifier:
     def __init__(self, context: DaemonContext) -> None:
         self._context = context
 
-    def on_local_death(self, job: LocalJob, lost: Client) -> None:
-        """Handle the death of a trainer on this node."""
-        if lost.token is not None:  # otherwise no rank of this attempt has started copying
-            self.on_rank_death(job, lost.token, lost.rank)
-
-    def on_rank_death(self, job: LocalJob, token: FencingToken, rank: int) -> None:
-        """Handle the death of a local rank, also of one that never connected to this daemon process."""
-        self._on_failure(job, RankFailure(token, rank, self._context.node, is_final=False))
-
-    def on_attempt_ended(self, job: LocalJob, token: FencingToken, rank: int) -> None:
-        """Handle the end of the attempt on this node. Its ranks then exit without waiting for a durable write."""
-        self._on_failure(job, RankFailure(token, rank, self._context.node, is_final=True))
-
-    def _on_failure(self, job: LocalJob, failure: RankFailure) -> None:
-        self._notify_trainers(job, failure.token, failure.rank)
-        if job.token == failure.token:
-            if job.rank_lost_in != failure.token:
-                job.rank_lost_in, job.lost_rank = failure.token, failure.rank
+    def on_rank_death(self, job: LocalJob, token: FencingToken, rank: int, *, is_final: bool = False) -> None:
+        """Handle the death of a local rank, connected or not. It is final if `baftd run` has ended the attempt."""
+        self._notify_trainers(job, token, rank)
+        if job.token == token:
+            is_new = job.end.on_failure(RankFailure(rank, self._context.node, is_final))
             job.final_replication.advance()
-            if _record(job, failure):
-                self._start_broadcast(job, failure.token, failure.rank, failure)
+            if is_new:
+                self._start_broadcast(job, token, rank, job.end.failure)
 
     def on_leave(self, job: LocalJob, client: Client) -> None:
         """Handle a local trainer that exits without finishing, as it does after an exception."""
@@ -63,7 +51,7 @@ class RankFailureNotifier:
         self._notify_trainers(job, token, client.rank)
         job.final_replication.advance()
         left = [one for one in job.clients.of_job(job.name) if one.state is ClientState.LEFT and one.token == token]
-        if left == [client] and job.rank_lost_in != token:
+        if left == [client] and job.end.lost_rank is None:
             self._start_broadcast(job, token, client.rank)
 
     async def on_remote_death(self, job: LocalJob, message: RankDied) -> Ack:
@@ -73,9 +61,9 @@ class RankFailureNotifier:
             raise Fenced(f"fencing epoch {token.epoch} of job {job.name} has ended: another run has taken over.")
         if token == job.token:
             # All nodes are notified of the first death, so later ones in this attempt need no broadcast.
-            job.rank_lost_in, job.lost_rank = token, message.rank
+            job.end.lost_rank = message.rank
             if message.failed:
-                _record(job, RankFailure(token, message.rank, message.node, message.final))
+                job.end.on_failure(RankFailure(message.rank, message.node, message.final))
             job.log.info("rank_died_elsewhere", rank=message.rank, on=message.node)
             self._notify_trainers(job, token, message.rank)
         return Ack()
@@ -90,13 +78,13 @@ class RankFailureNotifier:
 
     def on_reconnect(self, job: LocalJob, client: Client) -> None:
         """Notify a reconnecting trainer of a death that it may have missed."""
-        if client.token is not None and client.token == job.rank_lost_in:
-            self._context.server.send(client.peer, RankLost(token=wire_token(client.token), rank=job.lost_rank))
+        if client.token is not None and (rank := job.end_of(client.token).lost_rank) is not None:
+            self._context.server.send(client.peer, RankLost(token=wire_token(client.token), rank=rank))
 
     def _notify_trainers(self, job: LocalJob, token: FencingToken, rank: int | None = None) -> None:
         """Tell the attempt's trainers to finish their snapshots now, since they may be terminated at any moment."""
         roster = self._context.roster(job.name)
-        node_lost = job.withdrawn_in == token or bool(roster and roster.lost)
+        node_lost = job.end_of(token).has_lost_node or bool(roster and roster.lost)
         for client in job.clients.of_job(job.name):
             if client.is_present and client.token == token:
                 self._context.server.send(
@@ -141,12 +129,3 @@ class RankFailureNotifier:
             if context.clock() >= until:
                 return
             await asyncio.sleep(RETRY_DELAY)
-
-
-def _record(job: LocalJob, failure: RankFailure) -> bool:
-    """Keep `failure` and return True if it says more about its attempt than what is known."""
-    known = job.failure
-    if known is not None and known.token == failure.token and known.is_final >= failure.is_final:
-        return False
-    job.failure = failure
-    return True

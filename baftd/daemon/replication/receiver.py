@@ -67,14 +67,14 @@ class ReplicaReceiver:
         """Report whether ranks of the attempt train on this node, and how many of the sampled chunks its slots hold."""
         token = read_token(message.token)
         if not job.machine.participates_in(token):
-            return ReplicaProbeReply(stopping=self._context.is_draining)
+            return ReplicaProbeReply(stopping=self._context.is_shutting_down)
         head = job.machine.history.head
         shared = (
             job.replicas.count_shared_chunks(head.checkpoint_at(message.step), message.chunks)
             if head is not None
             else 0
         )
-        return ReplicaProbeReply(takes_part=True, alike=shared, stopping=self._context.is_draining, spreads=True)
+        return ReplicaProbeReply(takes_part=True, alike=shared, stopping=self._context.is_shutting_down, spreads=True)
 
     async def probe(self, job: LocalJob, message: ReplicaProbeRequest) -> ReplicaProbeReply:
         """Describe this node's participation and, if the sender asks for it, its capacity."""

@@ -158,7 +158,7 @@ class DaemonContext:
     replication_limit: Callable[[int], float] | None = None
     """Rate limit on bytes fetched to replicate other nodes' shards. See `Limiter`."""
 
-    is_draining: bool = False
+    is_shutting_down: bool = False
     """True once the stopping daemon only waits for durable writes."""
 
     rosters: dict[str, tuple[Roster, float]] = field(default_factory=dict)

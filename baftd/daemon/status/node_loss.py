@@ -79,7 +79,7 @@ def _lacks_ranks(job: LocalJob) -> bool:
     """Return True if the newest attempt is known to have lost ranks, or has none on this node."""
     local = [client for client in job.clients.of_job(job.name) if client.token == job.token]
     all_training = bool(local) and all(client.is_training for client in local)
-    return not all_training or job.token in (job.rank_lost_in, job.withdrawn_in)
+    return not all_training or job.end.lost_rank is not None or job.end.has_lost_node
 
 
 def node_loss_status(context: DaemonContext, job: LocalJob, nodes: Sequence[NodeLease]) -> NodeLossStatus | None:

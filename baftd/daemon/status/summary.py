@@ -15,7 +15,7 @@ from baftd import __version__
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import NodeLease, describe_settings_mismatch
 from baftd.checkpoint.model.records import token_from_record
-from baftd.daemon.durable.drain import format_pending
+from baftd.daemon.durable._shutdown import format_pending
 from baftd.daemon.job.adaptation import recorded_adaptation
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
@@ -238,7 +238,7 @@ class StatusReporter:
             coordinator_why=health.why[:4000],
             waiting=health.waiting,
             disagreement=describe_settings_mismatch(context.node, nodes)[:4000],
-            ending=format_pending(self._jobs.values())[:4000] if self._context.is_draining else "",
+            ending=format_pending(self._jobs.values())[:4000] if self._context.is_shutting_down else "",
             ending_done=written,
             ending_total=to_write,
             incompatible=[text[:4000] for text in list_mismatches(context, nodes)],

@@ -145,7 +145,7 @@ class ActivityTracker:
             compute=list(_compute_times(job)) if job is not None and record.state == "training" else [],
             present=present,
             has_lost_rank=has_lost_rank,
-            has_lost_node=job is not None and job.token is not None and job.token == job.withdrawn_in,
+            has_lost_node=job is not None and job.end.has_lost_node,
         )
 
     def _find_ranks(self, job: LocalJob) -> tuple[list[int], bool]:
@@ -162,7 +162,7 @@ class ActivityTracker:
 
         clients = job.clients.of_attempt(job.name, token.incarnation)
         present = [one.rank for one in clients if job.clients.check_alive(one) and takes_part(one)]
-        has_lost_rank = len(present) < len(clients) or token == job.rank_lost_in
+        has_lost_rank = len(present) < len(clients) or job.end.lost_rank is not None
         if job.recorder.record.state in ("training", "paused") and not has_lost_rank:
             present += self.unconnected_ranks(job)
         return present, has_lost_rank

@@ -16,6 +16,7 @@ from baftd.checkpoint.model.membership import NodeInfo
 from baftd.daemon.handlers import termination
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
+from baftd.daemon.job._attempt_end import AttemptEnd
 from baftd.daemon.job.recorder import TERMINATION_TIMEOUT, ActivityRecorder
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
@@ -70,6 +71,7 @@ def signaled_trainer(monkeypatch: pytest.MonkeyPatch) -> tuple[TerminationHandle
     context = MagicMock(tier=None, clock=lambda: 0, coordinator=AsyncMock(is_multi_node=False))
     context.settings.exit_wait = 20
     job = MagicMock(context=context, token=token, view=None, closed=False, flush=AsyncMock(), wait_until=AsyncMock())
+    job.end = job.end_of.return_value = AttemptEnd()
     job.machine.last_view.committed = CheckpointId(1, 4)
     job.recorder = ActivityRecorder(context, job.machine, job.clients, job.files)
     client = Client("job", token.incarnation, 0, 2, 1, 1, MagicMock(), token=token, process=MagicMock())

@@ -27,7 +27,7 @@ from baftd.daemon.job._durable_requests import (
 from baftd.errors import Degraded, Fenced, Unreachable
 
 STEP = CheckpointId(1, 5)
-SAVE, FINISH, EXIT, PERSIST, DRAIN = Reason
+SAVE, FINISH, EXIT, PERSIST, SHUTDOWN = Reason
 
 
 def view_of(epochs: int) -> JobView:
@@ -81,14 +81,19 @@ def test_a_durable_step_ends_all_waits_but_finish() -> None:
     node, want = Node(*Reason), WantDurable(TOKEN, 5)
     assert node.calls == [want, Finish(TOKEN, 0, 5), want, want, None]
     assert node.ended(durable=CheckpointId(1, 4)) == {}
-    assert node.ended(durable=STEP, persist=()) == {SAVE: "durable", EXIT: "durable", PERSIST: "durable", DRAIN: "idle"}
+    assert node.ended(durable=STEP, persist=()) == {
+        SAVE: "durable",
+        EXIT: "durable",
+        PERSIST: "durable",
+        SHUTDOWN: "idle",
+    }
     assert node.machine.want(TOKEN, 5) is None
 
 
 def test_one_check_serves_all_who_watch_for_lost_shards() -> None:
     node = Node(*Reason)
     assert node.check() == {}
-    assert node.check(lost=True) == dict.fromkeys([EXIT, PERSIST, DRAIN], "lost")
+    assert node.check(lost=True) == dict.fromkeys([EXIT, PERSIST, SHUTDOWN], "lost")
     assert node.machine.next_check == inf
 
 
@@ -105,7 +110,7 @@ def test_only_operations_end_in_a_short_outage() -> None:
     node.machine.on_check_failed(node.next_check(), error, may_recover=True)
     assert node.ended().keys() == {PERSIST}
     node.machine.on_check_failed(node.next_check(), error, may_recover=False)
-    assert node.ended().keys() == {PERSIST, EXIT, DRAIN}
+    assert node.ended().keys() == {PERSIST, EXIT, SHUTDOWN}
     node.machine.on_outage(error)
     assert node.ended() == dict.fromkeys(Reason, "unreachable")
 
@@ -128,7 +133,7 @@ def test_an_aborted_step_fails_only_its_own_saves(step: int, ended: dict[Reason,
 
 
 def test_requests_are_repeated_until_a_new_coordinator_accepts_them() -> None:
-    node = Node(FINISH, EXIT, PERSIST, DRAIN)
+    node = Node(FINISH, EXIT, PERSIST, SHUTDOWN)
     node.machine.want(TOKEN, 7)
     calls = [WantDurable(TOKEN, 5), WantDurable(TOKEN, 7), Finish(TOKEN, 0, 5)]
     assert node.advance(store="new", persist=(), joined=False) == []

@@ -3,7 +3,7 @@
 import sys
 
 from baftd.coordination.redis_link import RedisLink
-from baftd.daemon.durable import crash_flush
+from baftd.daemon.job._attempt_end import ACTIONS
 from baftd.daemon.runtime.context import DaemonContext
 
 request, evaluate = DaemonContext.ask, RedisLink.evaluate
@@ -22,4 +22,4 @@ async def evaluate_twice(self, *arguments):
 
 
 DaemonContext.ask, RedisLink.evaluate = request_twice, evaluate_twice
-crash_flush.IDLE_DELAY = 3600.0  # so that it takes a request to persist a crashed job
+ACTIONS["crash"] = ACTIONS["crash"]._replace(deadline=3600.0)  # so that it takes a request to persist a crashed job

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Collection
 
 from baftd.daemon.durable.persist import newest_persistable, report_parent
+from baftd.daemon.job._attempt_end import ACTIONS
 from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import committed_step
@@ -14,32 +15,25 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 from baftd.supervision._last_steps import LastStep
 
-__all__ = ["DRAIN_TIMEOUT", "drain", "format_pending", "last_steps", "until_all_stalled"]
-
-DRAIN_TIMEOUT = 600.0
-"""Seconds without progress on any node after which a stopping daemon abandons its durable writes."""
-
 
 async def until_all_stalled(context: DaemonContext, jobs: Collection[LocalJob]) -> None:
-    """Return once no node has written or replicated any of these jobs for `DRAIN_TIMEOUT`."""
-    waits = (until_stalled(context, job.name, DRAIN_TIMEOUT, ("replication", "transfer", "write")) for job in jobs)
-    await asyncio.gather(asyncio.sleep(DRAIN_TIMEOUT), *waits)
-    context.log.warning("not_durable", why=f"no node has written anything for {DRAIN_TIMEOUT:g} s")
+    """Return once no node has written or replicated any of these jobs for as long as a shutdown allows."""
+    timeout = ACTIONS["shutdown"].deadline
+    waits = (until_stalled(context, job.name, timeout, ("replication", "transfer", "write")) for job in jobs)
+    await asyncio.gather(asyncio.sleep(timeout), *waits)
+    context.log.warning("not_durable", why=f"no node has written anything for {timeout:g} s")
 
 
-async def drain(context: DaemonContext, jobs: Collection[LocalJob], *, terminated: bool) -> None:
+async def save_jobs(context: DaemonContext, jobs: Collection[LocalJob], *, terminated: bool) -> None:
     """Wait until no write is running and no selected step can still become durable, since this node may finalize it.
 
-    Args:
-        context: The stopping daemon.
-        jobs: Its jobs. The newest step of those whose trainers received SIGTERM is made durable too.
-        terminated: Whether the daemon received SIGTERM. Its memory may be lost, so idle jobs are saved as well.
+    `terminated` is whether the daemon has received SIGTERM.
     """
-    context.is_draining = True
-    await asyncio.gather(*(_drain_job(job, terminated) for job in jobs))
+    context.is_shutting_down = True
+    await asyncio.gather(*(_save_job(job, terminated) for job in jobs))
 
 
-async def _drain_job(job: LocalJob, terminated: bool) -> None:
+async def _save_job(job: LocalJob, terminated: bool) -> None:
     job.durable.expedite()
     job.final_replication.advance()
     attempt = job.token if job.token and job.machine.participates_in(job.token) else None
@@ -69,11 +63,11 @@ def _needs_last_write(job: LocalJob, terminated: bool) -> bool:
     view = job.view
     if job.context.tier is None or job.closed or view is None or view.token is None or view.finished:
         return False
-    if job.signaled_in == view.token:
-        return True
     is_idle = not job.orphans and not any(client.is_training for client in job.clients.of_job(job.name))
     was_restoring = view.committed is None and view.restored not in (None, view.durable)
-    return terminated and is_idle and (was_restoring or job.machine.participates_in(view.token))
+    is_at_risk = terminated and is_idle and (was_restoring or job.machine.participates_in(view.token))
+    end = job.end_of(view.token)
+    return end.needs("persist", shutdown=True, reclaim=end.is_signaled or is_at_risk)
 
 
 async def _request_last_step(job: LocalJob) -> None:
@@ -114,7 +108,7 @@ async def _finish_step(job: LocalJob) -> bool:
         await job.wait_until(lambda: not job.durable.is_busy, RECHECK_INTERVAL)
         return True
     assert job.token is not None
-    outcome = await job.durable.wait(Request(Reason.DRAIN, job.token))
+    outcome = await job.durable.wait(Request(Reason.SHUTDOWN, job.token))
     if outcome.status == "unreachable":
         job.log.warning("not_durable", why=str(outcome.error))
     return outcome.status not in ("lost", "unreachable")
