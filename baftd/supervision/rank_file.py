@@ -18,6 +18,7 @@ import enum
 import json
 import mmap
 import os
+import re
 import secrets
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, fields, replace
@@ -26,7 +27,7 @@ from typing import TypeVar
 
 from baftd.deadline import call_with_deadline
 from baftd.supervision.rank_state import Phase, Probe, RankError, RankResult, RankState
-from baftd.system.processes import Process, find_process
+from baftd.system.processes import Process, fatal_signal, find_process
 
 __all__ = [
     "AUDITED_SUFFIX",
@@ -47,7 +48,9 @@ _STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED, _IMPORT_MILLISECONDS, _B
 _HEADER_BYTES = 64
 _HAS_RESULT, _HAS_ERROR = 62, 63
 """The offsets of the bytes that are set once NAME.result and NAME.error exist."""
-_Record = TypeVar("_Record", RankError, RankResult)
+_ANY_FIELDS = 2
+"""Requests a probe for a reader that ignores unknown fields. Up to 0.4.0, `baftd run` writes 1 and fails on them."""
+_Record = TypeVar("_Record", RankError, RankResult, Probe)
 _WORD_MASK = (1 << 64) - 1
 
 
@@ -81,6 +84,8 @@ class RankFile:
         self._path = path
         self._error: RankError | None = None
         self._result: RankResult | None = None
+        self._signal = 0
+        self._expects_probe = False
         with path.open("r+b") as file:
             self.identity = RankIdentity(**json.loads(file.read()[_HEADER_BYTES:]))
             self._map = mmap.mmap(file.fileno(), _HEADER_BYTES)
@@ -126,11 +131,11 @@ class RankFile:
         _write_atomically(self._path.with_suffix(".result"), json.dumps(asdict(result)).encode())
         self.set_flag(_HAS_RESULT)
 
-    def _take(self, flag: int, suffix: str, kind: type[_Record]) -> _Record | None:
-        """Read and remove a record, if its flag is set. A newer trainer may have written further fields."""
+    def _take(self, is_expected: int, suffix: str, kind: type[_Record]) -> _Record | None:
+        """Read and remove a record, if one is expected. A newer trainer may have written further fields."""
         record = None
-        if self._map[flag]:
-            with contextlib.suppress(OSError):  # the daemon reports a broken directory
+        if is_expected:
+            with contextlib.suppress(OSError, ValueError):  # the daemon reports a broken directory
                 path = self._path.with_suffix(suffix)
                 values = json.loads(call_with_deadline(path.parent, path.read_bytes, _SCAN_TIMEOUT))
                 record = kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})
@@ -147,15 +152,17 @@ class RankFile:
         """Return the rank's current state."""
         who, words, process = self.identity, self._words, self.process
         epoch = words[_EPOCH] - 1 if words[_EPOCH] else None
-        self._error = self._error or self._take(_HAS_ERROR, ".error", RankError)
-        self._result = self._result or self._take(_HAS_RESULT, ".result", RankResult)
+        self._error = self._error or self._take(self._map[_HAS_ERROR], ".error", RankError)
+        self._result = self._result or self._take(self._map[_HAS_RESULT], ".result", RankResult)
+        if not self._signal and (process is None or process.exit_ticks):
+            self._signal = fatal_signal(who.pid, who.pid_start)
         state = RankState(
             who.job, who.attempt_id, who.rank, who.world, who.pid, Phase(words[_PHASE]), words[_STEP],
             words[_RESUMED_STEP], epoch, process.state if process is not None else "",
             *(bool(self._map[flag]) for flag in RankFlag), error=self._error, result=self._result,
         )  # fmt: skip
         import_seconds = words[_IMPORT_MILLISECONDS] / 1000
-        return replace(state, import_seconds=import_seconds, boundaries=words[_BOUNDARIES])
+        return replace(state, import_seconds=import_seconds, boundaries=words[_BOUNDARIES], signal=self._signal)
 
     @property
     def probe_requested(self) -> bool:
@@ -164,19 +171,25 @@ class RankFile:
 
     def request_probe(self) -> None:
         """Ask the rank where it is."""
-        self._words[_PROBE_REQUESTED] = 1
+        self._words[_PROBE_REQUESTED] = _ANY_FIELDS
+        self._expects_probe = True
 
     def answer_probe(self, probe: Probe) -> None:
         """Answer the pending probe."""
+        values = asdict(probe)
+        if self._words[_PROBE_REQUESTED] != _ANY_FIELDS:
+            values = {name: values[name] for name in ("stack", "collectives", "collectives_at_boundary")}
         self._words[_PROBE_REQUESTED] = 0
-        _write_atomically(self._path.with_suffix(".probe"), json.dumps(asdict(probe)).encode())
+        _write_atomically(self._path.with_suffix(".probe"), json.dumps(values).encode())
 
     def read_probe(self) -> Probe | None:
-        """Return the rank's answer, or None if there is none yet."""
-        try:
-            return Probe(**json.loads(self._path.with_suffix(".probe").read_bytes()))
-        except FileNotFoundError:
+        """Return the rank's answer once, or None if there is no new one or it cannot be read."""
+        is_pending = self.probe_requested
+        if (probe := self._take(self._expects_probe, ".probe", Probe)) is None:
             return None
+        self._expects_probe = is_pending
+        lines = probe.lines or [int(line) for frame in probe.stack[::-1] for line in re.findall(r":(\d+)\)$", frame)]
+        return replace(probe, lines=tuple(lines), lines_at_boundary=tuple(probe.lines_at_boundary))
 
     def close(self) -> None:
         """Unmap the file."""

@@ -6,9 +6,11 @@ import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-__all__ = ["MAX_TRACEBACK", "Phase", "Probe", "RankError", "RankResult", "RankState"]
+__all__ = ["MAX_TRACEBACK", "WAIT_FRAME", "Phase", "Probe", "RankError", "RankResult", "RankState"]
 
 MAX_TRACEBACK = 1 << 16
+WAIT_FRAME = "<wait>"
+"""Begins the stack of a rank that is in a call which can wait for other ranks, a device or the daemon."""
 
 
 class Phase(enum.IntEnum):
@@ -133,9 +135,13 @@ class Probe:
     Attributes:
         stack: The Python frames of its training thread, innermost first.
         collectives: For each process group, the number of collectives that the rank has entered.
-        collectives_at_boundary: The same numbers at the end of its last step.
+        collectives_at_boundary: The same numbers at the end of a recent step, which all ranks choose alike.
+        lines: The line numbers of the training thread's outer frames, outermost first.
+        lines_at_boundary: The same at the end of its last step, or when it resumed. Empty up to baftd 0.4.0.
     """
 
     stack: Sequence[str] = ()
     collectives: Mapping[str, int] = field(default_factory=dict)
     collectives_at_boundary: Mapping[str, int] = field(default_factory=dict)
+    lines: tuple[int, ...] = field(default=(), kw_only=True)
+    lines_at_boundary: tuple[int, ...] = field(default=(), kw_only=True)

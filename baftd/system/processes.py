@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from baftd.system.procfs import stat_fields
 
-__all__ = ["Process", "Terminator", "descendants", "find_process", "top_level"]
+__all__ = ["Process", "Terminator", "descendants", "fatal_signal", "find_process", "top_level"]
 
 _PF_EXITING = 0x4
 
@@ -45,6 +45,15 @@ def find_process(pid: int) -> Process | None:
         return None
     exit_ticks = int(fields[12]) if int(fields[6]) & _PF_EXITING else 0
     return Process(pid, int(fields[19]), int(fields[1]), int(fields[2]), fields[0].decode(), exit_ticks)
+
+
+def fatal_signal(pid: int, start: int) -> int:
+    """Return the signal that has killed a process which is still exiting or is a zombie, and otherwise 0."""
+    with contextlib.suppress(PermissionError):
+        fields = stat_fields(pid) or []
+        if len(fields) > 49 and int(fields[19]) == start and int(fields[6]) & _PF_EXITING:
+            return int(fields[49]) & 0x7F
+    return 0
 
 
 def descendants(roots: Iterable[int]) -> list[Process]:

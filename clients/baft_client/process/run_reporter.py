@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from baft_client.process import _stack
 from baft_client.process._empty_loop import EmptyLoop
 from baft_client.process.exit_reason import current_error, describe_error
 from baftd.deadline import call_with_deadline
@@ -37,8 +38,8 @@ FLAG_TIMEOUT = 1.0
 """Seconds for which a hung run directory may delay the process."""
 SECONDS_PER_MODULE = 0.002
 """The typical CPU time that importing one module of a framework takes."""
-INNER_FRAMES, OUTER_FRAMES = 4, 2
-"""Frames to report from each end of a long stack. The outer ones are usually the training script."""
+COUNT_INTERVAL = 64
+"""Steps between two readings of the collective counts, each of which releases the GIL once per process group."""
 
 
 class RunReporter:
@@ -53,6 +54,8 @@ class RunReporter:
         self.collective_counts: Callable[[], Mapping[str, int]] = dict
         self.was_audited = False
         self._counts_at_boundary: Mapping[str, int] = {}
+        self._lines_at_boundary: tuple[int, ...] = ()
+        self._boundaries = 0
         self._file: RankFile | None = None
         self._set_flag: Callable[[RankFlag], None] = lambda flag: None
         self._error_file: RankFile | None = None
@@ -86,14 +89,22 @@ class RunReporter:
         self._training_thread = threading.get_ident()
         if self._file is not None:
             self._file.set_resumed(step, epoch)
+            self._mark_boundary()
 
     def stepped(self, step: int) -> None:
         """Report a finished step."""
         self.empty_loop.resumed_step = 0
         if self._file is not None:
             self._file.set_step(step)
-            if self._thread is not None:
+            self._mark_boundary()
+
+    def _mark_boundary(self) -> None:
+        if self._thread is not None:
+            if threading.get_ident() == self._training_thread:
+                self._lines_at_boundary = _stack.line_numbers(_stack.walk(sys._getframe(1)))
+            if self._boundaries < 3 or self._boundaries % COUNT_INTERVAL == 0:
                 self._counts_at_boundary = self.collective_counts()
+            self._boundaries += 1
 
     def set_phase(self, phase: Phase) -> None:
         """Report what the rank is doing."""
@@ -180,22 +191,21 @@ class RunReporter:
 
     def _serve(self, file: RankFile) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        has_warned = False
         while not self._closed.wait(PROBE_INTERVAL):
             if file.probe_requested:
                 try:
-                    file.answer_probe(Probe(self._stack(), self.collective_counts(), self._counts_at_boundary))
+                    file.answer_probe(self._probe())
                 except OSError as error:
-                    self._log.warning("run_unreachable", why=str(error), note="a hang probe was not answered")
+                    if not has_warned:
+                        self._log.warning("run_unreachable", why=str(error), note="a hang probe was not answered")
+                    has_warned = True
 
-    def _stack(self) -> list[str]:
-        innermost = sys._current_frames().get(self._training_thread)
-        frames = [
-            f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{line})"
-            for frame, line in (traceback.walk_stack(innermost) if innermost is not None else ())
-        ]
-        if len(frames) > INNER_FRAMES + OUTER_FRAMES + 1:
-            frames[INNER_FRAMES:-OUTER_FRAMES] = ["..."]
-        return frames
+    def _probe(self) -> Probe:
+        counts = self.collective_counts()
+        frames = _stack.walk(sys._current_frames().get(self._training_thread))
+        stack, lines = _stack.describe(frames), _stack.line_numbers(frames)
+        return Probe(stack, counts, self._counts_at_boundary, lines=lines, lines_at_boundary=self._lines_at_boundary)
 
 
 def _estimate_import_time() -> float:
