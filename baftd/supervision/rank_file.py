@@ -8,6 +8,7 @@ This works without a daemon and in any container that holds both processes, and 
     NAME.error   the rank's first failure, as JSON
     NAME.result  what became of its last step, as JSON
     probes       exists if `baftd run` may ask for probes
+    PID.paused   exists while a process evaluates before it has attached
     JOB.audited  exists if the job's ranks on this node passed their audits in an earlier attempt
 """
 
@@ -43,15 +44,27 @@ DIRECTORY_VARIABLE = "BAFT_RUN_DIR"
 _SCAN_TIMEOUT = 1.0
 PROBES_MARKER = "probes"
 AUDITED_SUFFIX = ".audited"
+PAUSED_SUFFIX = ".paused"
 
 _STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED, _IMPORT_MILLISECONDS, _BOUNDARIES = range(7)
 _HEADER_BYTES = 64
+_REPORTING = 61
+"""The offset of the byte that holds a `Reporting`."""
 _HAS_RESULT, _HAS_ERROR = 62, 63
 """The offsets of the bytes that are set once NAME.result and NAME.error exist."""
 _ANY_FIELDS = 2
 """Requests a probe for a reader that ignores unknown fields. Up to 0.4.0, `baftd run` writes 1 and fails on them."""
 _Record = TypeVar("_Record", RankError, RankResult, Probe)
 _WORD_MASK = (1 << 64) - 1
+
+
+class Reporting(enum.IntEnum):
+    """What a trainer reports as progress. Those up to 0.4.0 leave this at 0."""
+
+    STEPS = 1
+    STEPS_WITH_OWN_SAVES = 2
+    SAVES = 3
+    """The byte counts the saves from here, and `_BOUNDARIES` holds their step, because 0.4.0 would time `_STEP`."""
 
 
 class RankFlag(enum.IntEnum):
@@ -92,10 +105,11 @@ class RankFile:
         self._words = memoryview(self._map).cast("Q")
 
     @classmethod
-    def create(cls, directory: Path, identity: RankIdentity) -> RankFile:
+    def create(cls, directory: Path, identity: RankIdentity, reporting: Reporting = Reporting.STEPS) -> RankFile:
         """Create and map a file."""
         path = directory / f"{secrets.token_hex(8)}.rank"
-        _write_atomically(path, bytes(_HEADER_BYTES) + json.dumps(asdict(identity)).encode())
+        header = bytes(reporting if offset == _REPORTING else 0 for offset in range(_HEADER_BYTES))
+        _write_atomically(path, header + json.dumps(asdict(identity)).encode())
         return cls(path)
 
     def set_resumed(self, step: int, epoch: int) -> None:
@@ -109,6 +123,10 @@ class RankFile:
 
     def set_step(self, step: int) -> None:
         """Record that the rank has finished `step`."""
+        if self._map[_REPORTING] >= Reporting.SAVES:
+            self._words[_BOUNDARIES] = step & _WORD_MASK
+            self._map[_REPORTING] = min(self._map[_REPORTING] + 1, 255)
+            return
         self._words[_BOUNDARIES] += step > self._words[_STEP]  # first, so that a reader never sees too few
         self._words[_STEP] = step & _WORD_MASK
 
@@ -161,8 +179,13 @@ class RankFile:
             words[_RESUMED_STEP], epoch, process.state if process is not None else "",
             *(bool(self._map[flag]) for flag in RankFlag), error=self._error, result=self._result,
         )  # fmt: skip
+        reporting, boundaries = self._map[_REPORTING], words[_BOUNDARIES]
+        state = replace(state, is_legacy=not reporting, chooses_saves=reporting > Reporting.STEPS)
+        if reporting >= Reporting.SAVES:
+            state = replace(state, step=max(state.step, boundaries), reports_saves=True)
+            boundaries = reporting - Reporting.SAVES
         import_seconds = words[_IMPORT_MILLISECONDS] / 1000
-        return replace(state, import_seconds=import_seconds, boundaries=words[_BOUNDARIES], signal=self._signal)
+        return replace(state, import_seconds=import_seconds, boundaries=boundaries, signal=self._signal)
 
     @property
     def probe_requested(self) -> bool:
@@ -207,6 +230,8 @@ class RankDirectory:
         """
         self.path = path
         self._files: dict[Path, RankFile] = {}
+        self.has_early_pause = False
+        """Whether, at the last `read`, no rank had attached yet and a process was evaluating."""
         self._closed: set[Path] = set()
         self._ended: list[RankState] = []
         path.mkdir(mode=0o700, parents=True)
@@ -236,6 +261,9 @@ class RankDirectory:
 
     def _open_new_files(self) -> dict[Path, RankFile]:
         found = set(self.path.glob("*.rank"))
+        markers = () if found else self.path.glob(f"*{PAUSED_SUFFIX}")
+        paused = filter(None, (find_process(int(marker.stem)) for marker in markers))
+        self.has_early_pause = any(process.state not in ("T", "t") for process in paused)
         for path in found & self._closed:
             path.unlink(missing_ok=True)
         return {path: RankFile(path) for path in found - self._closed - set(self._files)}

@@ -79,6 +79,8 @@ class RankState:
         boundaries: How often `step` has advanced, which a launch of several steps does once. 0 up to baftd 0.3.0.
         error: What ended its session or its script before any SIGTERM. Older trainers do not report this.
         result: Set once its session has ended, except by trainers up to 0.4.0.
+        is_legacy: Whether the trainer is of 0.4.0 or older. It then reports no step if it saves through DCP.
+        chooses_saves: Whether the script decides when to save, so that it may leave out its last steps.
         reports_saves: Whether `step` advances only when the script saves, because baftd does not see its steps.
         signal: The signal that has killed the process, or 0 if there was none or it is not known.
     """
@@ -102,6 +104,8 @@ class RankState:
     boundaries: int = 0
     error: RankError | None = field(default=None, kw_only=True)
     result: RankResult | None = field(default=None, kw_only=True)
+    is_legacy: bool = field(default=False, kw_only=True)
+    chooses_saves: bool = field(default=False, kw_only=True)
     reports_saves: bool = field(default=False, kw_only=True)
     signal: int = field(default=0, kw_only=True)
 

@@ -30,4 +30,4 @@ def test_boundaries_are_counted_where_a_released_launcher_does_not_read(tmp_path
         assert file.read().boundaries == 2
     data = next(tmp_path.glob("*.rank")).read_bytes()
     assert RELEASED_HEADER.unpack_from(data) == (25, 0, 5, 3, 0, 0)
-    assert data[56:] == bytes(8) + json.dumps(IDENTITY).encode()
+    assert data[56:] == bytes([0, 0, 0, 0, 0, 1, 0, 0]) + json.dumps(IDENTITY).encode()

@@ -25,6 +25,7 @@ from baftd.supervision.rank_file import (
     RankFile,
     RankFlag,
     RankIdentity,
+    Reporting,
 )
 from baftd.supervision.rank_state import MAX_TRACEBACK, Phase, Probe, RankError, RankResult
 from baftd.system.fast_exit import exit_after_handlers, has_crashed
@@ -50,7 +51,7 @@ class RunReporter:
         was_audited: Whether an earlier attempt of the same `baftd run` passed its audits.
     """
 
-    def __init__(self, identity: RankIdentity) -> None:
+    def __init__(self, identity: RankIdentity, reporting: Reporting = Reporting.STEPS) -> None:
         self.collective_counts: Callable[[], Mapping[str, int]] = dict
         self.was_audited = False
         self._counts_at_boundary: Mapping[str, int] = {}
@@ -61,6 +62,8 @@ class RunReporter:
         self._error_file: RankFile | None = None
         """Set while a failure would be the first, and not the result of SIGTERM."""
         self._phase = Phase.STARTING
+        self._waits: list[None] = []
+        """One item per open wait. Threads and signal handlers can share a list without a lock."""
         self._training_thread = threading.get_ident()
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
@@ -69,7 +72,7 @@ class RunReporter:
         if not (directory := os.environ.get(DIRECTORY_VARIABLE)):
             return
         try:
-            self._file = self._error_file = RankFile.create(Path(directory), identity)
+            self._file = self._error_file = RankFile.create(Path(directory), identity, reporting)
         except OSError as error:  # for example on another host, to which a launcher copied the environment
             self._log.warning("run_unreachable", why=str(error), note="`baftd run` cannot watch this rank")
             return
@@ -99,9 +102,8 @@ class RunReporter:
             self._mark_boundary()
 
     def _mark_boundary(self) -> None:
-        if self._thread is not None:
-            if threading.get_ident() == self._training_thread:
-                self._lines_at_boundary = _stack.line_numbers(_stack.walk(sys._getframe(1)))
+        if self._thread is not None and threading.get_ident() == self._training_thread:
+            self._lines_at_boundary = _stack.line_numbers(_stack.walk(sys._getframe(1)))
             if self._boundaries < 3 or self._boundaries % COUNT_INTERVAL == 0:
                 self._counts_at_boundary = self.collective_counts()
             self._boundaries += 1
@@ -109,8 +111,15 @@ class RunReporter:
     def set_phase(self, phase: Phase) -> None:
         """Report what the rank is doing."""
         self._phase = phase
-        if self._file is not None:
-            self._file.set_phase(phase)
+        self._publish_phase()
+
+    def _reported_phase(self) -> Phase:
+        return Phase.WAITING if self._waits and self._phase <= Phase.TRAINING else self._phase
+
+    def _publish_phase(self) -> None:
+        written = None  # repeated if another thread has changed the phase meanwhile
+        while (phase := self._reported_phase()) is not written and (file := self._file) is not None:
+            file.set_phase(written := phase)
 
     def signaled(self) -> None:
         """Report that the process has received SIGTERM. Any thread may call this."""
@@ -146,18 +155,19 @@ class RunReporter:
 
     def is_waiting(self) -> bool:
         """Return whether the rank is paused or waits for the daemon. Any thread may call this."""
-        return self._phase is Phase.WAITING
+        return self._reported_phase() is Phase.WAITING
 
     def begin_wait(self) -> bool:
-        """Report that no steps are to be expected until `end_wait`, which takes the result."""
-        if began := self._phase is Phase.TRAINING:
-            self.set_phase(Phase.WAITING)
-        return began
+        """Report that no steps are to be expected until `end_wait`, which takes the result. Any thread may call it."""
+        self._waits.append(None)
+        self._publish_phase()
+        return True
 
     def end_wait(self, began: bool) -> None:
         """Undo `begin_wait`."""
         if began:
-            self.set_phase(Phase.TRAINING)
+            self._waits.pop()
+            self._publish_phase()
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
