@@ -76,6 +76,18 @@ def test_mask_is_not_divergence(node_zygote, size):
             assert site.train(until=until, size=size, mask=True, save=[until - 1]).start == until - 3
 
 
+@pytest.mark.full
+def test_a_job_without_a_finite_step_resumes_only_on_request(node_zygote):
+    with deploy("single", node_zygote) as site:
+        options = {"size": LARGE, "poison": (0, 1, 99, "nan", None), "tied": True}
+        site.train(until=3, **options)
+        assert site.rows()[1, 3]["state"] == "diverged"
+        assert "use a new job name" in site.train(size=LARGE).error
+        site.cli("restore", "--step", 3)
+        assert site.train(until=5, **options).start == 3
+        assert site.train(size=LARGE).start == 5
+
+
 def test_check_can_be_disabled(node_zygote):
     with deploy("memory", node_zygote, divergence_check="false") as site:
         site.train(until=6, poison=(0, 3, 99, "nan", None))

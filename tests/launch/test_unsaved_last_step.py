@@ -23,7 +23,7 @@ quirk, weights, extra = sys.argv[1], numpy.zeros(64), {}
 with baft_client.attach_arrays("demo", {"w": weights}, extra=lambda: extra, load_extra=extra.update) as ckpt:
     for step in range(ckpt.resume() + 1, 8):
         with ckpt.update():
-            weights += numpy.nan if quirk == "nan" and step == 7 else 1
+            weights += numpy.nan if (quirk, step) in (("nan", 7), ("first_nan", 1)) else 1
         if quirk == "unsavable" and step > 4:
             extra["handle"] = object()
         ckpt.step()
@@ -88,6 +88,8 @@ def test_the_oldest_checkpoint_that_is_enough(ranks, needed):
     ("arguments", "status", "reason"),
     [
         pytest.param(["-c", ARRAY_JOB, "nan"], 5, "'w' on rank 0 is non-finite", id="nan", marks=slow),
+        pytest.param(["-c", ARRAY_JOB, "first_nan"], 5, "'w' on rank 0 is non-finite", id="first-nan", marks=slow),
+        pytest.param([TORCH_JOB, "nan"], 5, "is non-finite", id="torch-first-nan", marks=full),
         pytest.param(["-c", ARRAY_JOB, "unsavable"], 5, "handle", id="unsavable", marks=full),
         pytest.param(["-c", ARRAY_JOB, "averages"], 0, "has changed", id="averages", marks=slow),
         pytest.param(["-c", ARRAY_JOB, "averages_without_checkpoint"], 5, "has changed", id="nothing", marks=full),
@@ -108,6 +110,13 @@ def test_run_gives_the_reason(launch, run_dirs, cli, arguments, status, reason):
     assert reason in conclusion
     shown = " ".join(cli("status", f"--run-dir={run_dirs.run}")[1].split())
     assert (reason in shown) == bool(status), shown
+
+
+@full
+def test_placeholders_do_not_fail_a_run(launch, run_dirs):
+    run = launch([sys.executable, TORCH_JOB, "placeholders"], f"--durable-dir={run_dirs.durable}")
+    assert run.process.wait(360) == 0, run.output
+    assert "step 7 of job demo is durable" in run.output
 
 
 @slow

@@ -2,8 +2,9 @@
 
 Every snapshot is sampled before it is reported, so a mark reaches all nodes no later than the commit that would
 displace the last finite checkpoint. Every shard that becomes durable is scanned in full. Values that were non-finite
-in a tensor's first checkpoint of the attempt (its baseline) are masks or placeholders, not divergence. An attempt that
-continues one without divergence keeps its baseline, because a new one would read the whole shard in the first steps.
+in a tensor's first checkpoint of the attempt (its baseline) are masks or placeholders, unless `NanSpread` finds them in
+most of the trained state. An attempt that continues one without divergence keeps its baseline, because a new one would
+read the whole shard in the first steps.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots._nan_spread import NanSpread
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.nonfinite import (
     Findings,
@@ -32,6 +34,7 @@ from baftd.daemon.slots.nonfinite import (
     suspect_regions,
 )
 from baftd.errors import BaftError, Degraded
+from baftd.memory.slot_file import SlotFile
 from baftd.storage.base.interface import HasherFactory, plain_hasher
 
 __all__ = ["DivergenceMonitor"]
@@ -52,11 +55,18 @@ class _Baseline:
     samples: list[Region]
     clean_step: int
     """The newest step known to be finite from a full scan."""
+    spread: NanSpread | None
+    """None if an operator has chosen to resume from a marked step."""
     expected: set[tuple[str, str]] = field(default_factory=set)
     scans: list[asyncio.Task[None]] = field(default_factory=list)
     """Full scans that are still adding to `expected`."""
     evidence: list[Region] = field(default_factory=list)
     """A non-finite element, which is read to tell cheaply that a divergence persists."""
+
+    def sample(self, slot: SlotFile) -> list[Region]:
+        """Return the elements among a slot's samples that show a divergence."""
+        findings = scan(slot, self.samples)
+        return self.unexpected(findings) or (self.spread.find(slot, findings) if self.spread else [])
 
     def unexpected(self, findings: Findings) -> list[Region]:
         return [
@@ -98,7 +108,8 @@ class DivergenceMonitor:
         mark = next((mark for mark in head.divergences if mark.stop is None), None) if head is not None else None
         if mark is None:
             return ""
-        target = f"step {mark.last_finite.step}" if mark.last_finite is not None else "the newest finite checkpoint"
+        finite = mark.last_finite
+        target = f"step {finite.step}" if finite is not None else "the newest finite checkpoint, if there is one"
         return (
             f"training has diverged: {mark}. A restart resumes from {target}. If that diverges again, select an "
             f"earlier step with `baftd restore --job {self._machine.job} --step "
@@ -118,7 +129,7 @@ class DivergenceMonitor:
         baseline, file = self._baseline(slot, shard), self._files.get(shard.rank, slot)
         if mark is not None:
             return bool(scan(file, baseline.evidence))
-        return not self._transition.locked() and not baseline.unexpected(scan(file, baseline.samples))
+        return not self._transition.locked() and not baseline.sample(file)
 
     async def screen(self, slot: int, shard: ShardMetadata) -> None:
         """Open or close a divergence if the sealed slot calls for it.
@@ -139,7 +150,7 @@ class DivergenceMonitor:
                 return
             baseline, file = self._baseline(slot, shard), self._files.get(shard.rank, slot)
             await asyncio.gather(*map(asyncio.shield, baseline.scans))
-            found = baseline.unexpected(scan(file, baseline.samples))
+            found = baseline.sample(file)
             if mark is not None and not found:
                 findings = await self._context.workers.urgent(self._scan, shard.rank, slot, baseline.regions)
                 found = baseline.unexpected(findings)
@@ -240,7 +251,10 @@ class DivergenceMonitor:
             return previous
         regions = self._regions(slot, shard)
         references = self._references(shard)
-        baseline = _Baseline(key, regions, sample_regions(regions), references[0][1].step if references else shard.step)
+        samples, head = sample_regions(regions), self._machine.history.head
+        is_chosen = head is not None and head.parent is not None and self._mark(head.parent) is not None
+        spread = None if is_chosen else NanSpread(self._files.layout_of(shard.rank, slot, shard.tree_digest), samples)
+        baseline = _Baseline(key, regions, samples, references[0][1].step if references else shard.step, spread)
         names = {region.tensor for region in regions}
         mark = self._mark(shard.checkpoint)
         covered = {mark.tensor} if mark is not None else set()

@@ -99,6 +99,8 @@ class Restorer(Surveyor):
             message = f"{message} {format_searched_tier(self._context.settings)}"
             if missing or not is_automatic:
                 raise NothingRestorable(message, hint=error.hint) from error
+            if alternative:
+                alternative += " To train from step 0 instead, use a new job name."
             hint = (
                 "No node is missing. To train from step 0 and keep what is stored, use a new job name. If you deleted "
                 f"the checkpoints on purpose, `baftd rm --job {job.name}` frees this one."

@@ -18,6 +18,7 @@ __all__ = [
     "Region",
     "StreamScanner",
     "float_regions",
+    "is_all_nan",
     "sample_regions",
     "scan",
     "suspect_regions",
@@ -33,6 +34,7 @@ SUSPECT_BYTES = 32 << 20
 _NONFINITE = {"F64": 0x7FF << 52, "F32": 0xFF << 23, "BF16": 0xFF << 7, "F16": 0x7C00, "F8_E5M2": 0x7C, "F8_E4M3": 0x7F}
 """Smallest non-finite bit pattern without the sign: infinity, or NaN for F8_E4M3, which has no infinity."""
 _FORMATS = {dtype: FloatFormat(NATIVE_DTYPES[dtype], bits) for dtype, bits in _NONFINITE.items()}
+_SMALLEST_NAN = {dtype: bits + (dtype != "F8_E4M3") for dtype, bits in _NONFINITE.items()}
 _HIGH_BYTES = {
     dtype: bytes(byte for byte in range(256) if byte & 0x7F >= bits >> 8 * (itemsize - 1))
     for dtype, (itemsize, bits) in _FORMATS.items()
@@ -108,6 +110,17 @@ def scan(slot: SlotFile, regions: Iterable[Region], pace: Callable[[int], object
     return findings
 
 
+def is_all_nan(slot: SlotFile, sample: Region) -> bool:
+    """Return whether a small region has elements, and all are NaN. Raises `OSError`."""
+    import numpy as np
+
+    bits = np.frombuffer(
+        os.pread(slot.fd, sample.nbytes, IMAGE_OFFSET + sample.offset), f"<u{NATIVE_DTYPES[sample.dtype]}"
+    )
+    magnitude = bits & bits.dtype.type((1 << 8 * bits.itemsize - 1) - 1)
+    return bool(bits.size) and int(magnitude.min()) >= _SMALLEST_NAN[sample.dtype]
+
+
 class StreamScanner:
     """Rules out non-finite values in the chunks that a durable write digests. `regions` must not overlap."""
 
@@ -144,7 +157,7 @@ def _search(data: memoryview, tensor: str, dtype: str, offset: int, findings: Fi
     if (largest := encoding.largest_magnitude(data)) < threshold:
         return
     bits, sign = np.frombuffer(data, f"<u{itemsize}", len(data) // itemsize), 1 << 8 * itemsize - 1
-    smallest_nan = threshold if dtype == "F8_E4M3" else threshold + 1
+    smallest_nan = _SMALLEST_NAN[dtype]
     magnitude = bits & bits.dtype.type(sign - 1)
     masks = {}
     if largest >= smallest_nan and (tensor, "nan") not in findings:

@@ -62,6 +62,11 @@ def weights_turn_nan(site):
     expect_failure(site, "non-finite")
 
 
+@scenario(nnodes=(2, 2), **SHORT, defect="nan", defect_at=1, full=True)
+def weights_are_nan_from_the_start(site):
+    expect_failure(site, "non-finite")
+
+
 @scenario(nnodes=(2, 2), **SHORT)
 def fenced_job_trains_to_its_end(site):
     from baftd.wire.messages import RestoreRequest

@@ -15,8 +15,11 @@ from baft_client import attach_arrays
 from baftd.errors import BaftError
 
 
-def train(job="job", until=0, seed=0, save=(), end="crash", size=64, poison=(), mask=False, rank=0, world=1, **resume):
-    """`poison`: (rank, first step, stop step, value, element or None for all)."""
+def train(
+    job="job", until=0, seed=0, save=(), end="crash", size=64, poison=(), mask=False, tied=False, rank=0, world=1,
+    **resume,
+):  # fmt: skip
+    """`poison`: (rank, first step, stop step, value, element or None for all). `tied` also poisons the bias."""
     arrays = {"weight": np.zeros(size, np.float32), "bias": np.zeros(size, np.float32)}
     if mask:
         arrays["bias"][-3:] = -np.inf
@@ -31,6 +34,8 @@ def train(job="job", until=0, seed=0, save=(), end="crash", size=64, poison=(), 
                 weight[:] = seed + step
                 if poison and poison[0] == rank and poison[1] <= step < poison[2]:
                     weight[poison[4]] = float(poison[3])
+                if tied:
+                    arrays["bias"][:] = weight
             ckpt.step()
             if end == "before_commit":
                 time.sleep(0.3)  # Lets the daemon learn that a step was reached.

@@ -10,6 +10,10 @@ import baft_torch
 
 quirk, rank = sys.argv[1], int(os.environ.get("RANK", "0"))
 model = layer = torch.nn.Linear(8, 8)
+if quirk in ("nan", "placeholders"):
+    for index, value in enumerate([torch.nan] * 3 + [torch.inf, -torch.inf]):
+        layer.register_buffer(f"buffer{index}", torch.full((128,), value))
+        layer.register_parameter(f"unused{index}", torch.nn.Parameter(torch.full((128,), value)))
 if "WORLD_SIZE" in os.environ:
     dist.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(layer)
@@ -17,7 +21,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
 with baft_torch.attach(model, optimizer, job="demo") as ckpt:
     for step in range(ckpt.resume() + 1, 8):
-        model(torch.randn(4, 8)).sum().backward()
+        model(torch.randn(4, 8)).sum().mul(torch.nan if quirk == "nan" else 1).backward()
         if quirk != "accumulates" or step % 2 == 0:
             optimizer.step()
             optimizer.zero_grad()
