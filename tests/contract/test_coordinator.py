@@ -76,6 +76,19 @@ def test_a_skip_kills_the_step_for_all(stage: Stage) -> None:
     run(story())
 
 
+def test_a_shard_that_follows_a_skip_gets_its_reason(stage: Stage) -> None:
+    async def scenario() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 3)
+        await say(coordinator, SkipReport(stage.view.store, NODE, LIFE, token, 1, 3, "torn", 3, ()))
+        for rank in (0, 2):
+            reply = await say(coordinator, report(stage, token, rank, 3, 3))
+            assert (reply.verdict, reply.detail) == (Verdict.DEAD, "rank 1: torn")
+        await coordinator.close()
+
+    run(scenario())
+
+
 def test_an_epoch_is_stored_before_it_is_announced_and_opened_once(stage: Stage) -> None:
     async def story() -> None:
         coordinator = await stage.open()

@@ -690,8 +690,9 @@ class JobCoordinator:
             missed = self._rank_that_missed(shard.step)
             state = self._steps[shard.step] = _UncommittedStep((shard.rank, job_plan(shard.plan)))
             if missed is not None:
-                state.abort_reason = f"rank {missed} passed this step without a snapshot"
-                events.append(StepAborted(checkpoint, missed, self._why_missed(missed, shard.step)))
+                reason = self._why_missed(missed, shard.step)
+                state.abort_reason = f"rank {missed}: {reason}"
+                events.append(StepAborted(checkpoint, missed, reason))
             self._invalidate_view()
         if state.abort_reason is not None:
             return Verdict.DEAD, state.abort_reason

@@ -299,7 +299,8 @@ local function on_memory_report(report, rank_progress)
     touch()
     local missed = rank_that_missed(step)
     if missed then
-      abort_step(step, missed, 'rank ' .. missed .. ' passed this step without a snapshot', why_missed(missed, step))
+      local reason = why_missed(missed, step)
+      abort_step(step, missed, 'rank ' .. missed .. ': ' .. reason, reason)
     end
   end
   if entry.dead then
