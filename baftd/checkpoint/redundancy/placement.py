@@ -185,11 +185,21 @@ def choose_holders(
     twins = HolderRing([own, *(one for one in candidates.values() if one.overlap == overlap)], legacy=legacy)
     everyone = HolderRing([own, *candidates.values()])
     by_overlap = sorted(everyone.holders(own.node, 1), key=lambda node: -candidates[node].overlap)
-    first = islice(twins.holders(own.node, copies), copies) if legacy else twins.balanced(own.node, copies)
-    ranked = tuple(dict.fromkeys([*first, *by_overlap]))
-    distant = None if legacy else everyone.distant(own.node, twins, copies, overlap, whole=whole)
-    stand_ins = tuple(node for node in ranked[copies:] if node != distant)
-    return HolderChoice((distant,) if distant and distant not in ranked[:copies] else (), ranked[:copies], stand_ins)
+    if legacy:
+        ranked = tuple(dict.fromkeys([*islice(twins.holders(own.node, copies), copies), *by_overlap]))
+        return HolderChoice((), ranked[:copies], ranked[copies:])
+    distant, balanced = choose_from_rings(own.node, everyone, twins, by_overlap, copies, overlap=overlap, whole=whole)
+    return HolderChoice(distant, balanced, tuple(node for node in by_overlap if node not in distant + balanced))
+
+
+def choose_from_rings(
+    node: str, everyone: HolderRing, twins: HolderRing, others: Iterable[str], copies: int, *, overlap: int, whole: bool
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the distant and the balanced holders. `others`, best first, is read only to make up for too few twins."""
+    first = twins.balanced(node, copies)
+    balanced = (*first, *islice((other for other in others if other not in first), copies - len(first)))
+    distant = everyone.distant(node, twins, copies, overlap, whole=whole)
+    return (distant,) if distant and distant not in balanced else (), balanced
 
 
 def rank_holders(own: PlacementCandidate, others: Iterable[PlacementCandidate], copies: int) -> tuple[str, ...]:

@@ -20,7 +20,12 @@ from typing import Literal, TypeAlias
 import numpy as np
 
 from baftd.checkpoint.planning.assignment import Assignment
-from baftd.checkpoint.redundancy.placement import HolderRing, PlacementCandidate, assign_parity_groups
+from baftd.checkpoint.redundancy.placement import (
+    HolderRing,
+    PlacementCandidate,
+    assign_parity_groups,
+    choose_from_rings,
+)
 
 __all__ = ["NodeRanges", "Redundancy", "ReplicaPlan"]
 
@@ -164,18 +169,22 @@ class ReplicaPlan:
         optional: set[str] = set()
         position_of = {node: position for position, node in enumerate(nodes)}
         for node, position in position_of.items():
-            # The same as `choose_holders`, but with rings that the nodes share.
             masks = {overlap: mask for overlap, mask in ranges.nodes_by_overlap(node) if overlap or mode != "replicas"}
             overlap = max(masks, default=0)
             everyone, twins = ring(sum(masks.values()) | 1 << position), ring(masks.pop(overlap, 0) | 1 << position)
-            chosen = twins.balanced(node, copies)
-            for mask in masks.values():
-                others = (other for other in everyone.holders(node, 1) if mask >> position_of[other] & 1)
-                chosen += islice(others, min(copies - len(chosen), mask.bit_count()))
-            distant = everyone.distant(node, twins, copies, overlap, whole=mode == "peer")
-            if distant and distant not in chosen and distant not in refusing:
-                chosen = [distant, *chosen[:-1]]
-                optional.add(distant)
+            others = (
+                other
+                for mask in masks.values()
+                for other in islice(
+                    (n for n in everyone.holders(node, 1) if mask >> position_of[n] & 1), mask.bit_count()
+                )
+            )
+            distant, chosen = choose_from_rings(
+                node, everyone, twins, others, copies, overlap=overlap, whole=mode == "peer"
+            )
+            if distant and distant[0] not in refusing:
+                chosen = distant + chosen[:-1]
+                optional.update(distant)
             peers[node] = {
                 holder: ranges.total_bytes(node) if mode == "peer" else ranges.missing_bytes(node, holder)
                 for holder in chosen

@@ -43,7 +43,7 @@ class ParityReplicator(Replicator):
         context, job, shard = self._context, self._job, command.shards[0]
         groups = assign_parity_groups(seats, context.settings.parity_group, legacy=self._is_legacy)
         smaller = assign_parity_groups(seats, context.settings.parity_group, shrink=True)
-        self._refusal = None
+        self._exposure.refusal = None
         if len(smaller) > len(groups) and not self._is_legacy:
             token = wire_token(command.token)
             probe = ReplicaProbeRequest(node=context.node, job=job.name, token=token, step=shard.step, measure=True)
@@ -57,7 +57,7 @@ class ParityReplicator(Replicator):
             missing, fullest = max((nbytes - replies[node].capacity, node) for node, nbytes in needed.items())
             if missing > 0:
                 size = format_bytes(NUM_BUFFERS * missing, rounding="up")
-                self._refusal = NoRoom(f"{fullest} needs up to {size} more memory for a smaller parity group.")
+                self._exposure.refusal = NoRoom(f"{fullest} needs up to {size} more memory for a smaller parity group.")
             else:
                 groups, budget = smaller, job.machine.leftovers.budget
                 budget.claim(context.node, needed[context.node], Priority.DISTANT, shard.checkpoint)

@@ -13,7 +13,7 @@ from msgspec.structs import replace as replace_fields
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority
+from baftd.checkpoint.redundancy._holder_search import Exposure, HolderRequest, HolderSearch
 from baftd.checkpoint.redundancy.placement import PlacementCandidate, choose_holders
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import ask_nodes
@@ -44,8 +44,6 @@ MIN_BACKOFF, MAX_BACKOFF = 1.0, 600.0
 """Bounds in seconds of the backoff after a failed replication of auxiliary state."""
 MEMBERSHIP_TTL = 10.0
 """Seconds for which the list of participating nodes is cached. Also the backoff after two consecutive failures."""
-MAX_SUBSTITUTES = 2
-"""Further nodes in other domains that are asked before the replicas stay in this node's domain."""
 
 
 class Replicator:
@@ -72,10 +70,7 @@ class Replicator:
         self._replies: dict[str, ReplicaProbeReply] = {}
         """Their last replies."""
         self._peers_token: FencingToken | None = None
-        self._retry_at = 0.0
-        """When to try again to leave this node's domain."""
-        self._refusal: BaftError | None = None
-        """Why that failed last."""
+        self._exposure = Exposure()
 
     def start(self, order: StartReplication) -> None:
         """Cancel the running replication and start the one that `command` asks for."""
@@ -145,10 +140,10 @@ class Replicator:
         """Return why the holders do not cover the loss of this node's domain, and the next step."""
         if self._is_legacy:
             return "some daemons run baftd 0.4.0 or older. Upgrade them."
-        if isinstance(self._refusal, NoRoom):
-            return f"{self._refusal.message} Free memory there or raise `memory_limit`."
-        if self._refusal is not None:
-            return f"{self._refusal.message} Run `baftd doctor`."
+        if isinstance(self._exposure.refusal, NoRoom):
+            return f"{self._exposure.refusal.message} Free memory there or raise `memory_limit`."
+        if self._exposure.refusal is not None:
+            return f"{self._exposure.refusal.message} Run `baftd doctor`."
         return {
             "replicas": 'no node of another domain holds the same tensors. Set redundancy = "auto".',
             "parity": 'parity cannot cover a domain with more than half of the nodes. Set redundancy = "auto".',
@@ -183,70 +178,41 @@ class Replicator:
         """
         context, wanted = self._context, self._context.settings.copies
         participants, unresponsive = await self._find_participants(command)
-        present = {one.node for one in participants}
         own = PlacementCandidate(context.node, context.settings.domain)
         ring = filter(self._qualifies, self._peers.values())
         whole = context.settings.redundancy == "peer" and not command.aux_only
         choice = choose_holders(own, ring, wanted, whole=whole, legacy=self._is_legacy)
-        ranked = [node for node in (*choice.distant, *choice.balanced, *choice.stand_ins) if node in present]
-        outside = set(filter(self._is_outside, ranked if own.domain and not self._is_legacy else ()))
-        substitutes = [node for node in choice.stand_ins if node in outside][:MAX_SUBSTITUTES]
-        nodes = list(dict.fromkeys([*(node for node in self.holders if node in present), *ranked]))
-        # One replica outside the domain is enough, so these are tried one at a time.
-        planned = {*self.holders, *choice.distant, *choice.balanced, *substitutes}
-        exits = [node for node in nodes if node in planned and node in outside]
-        if exits and not any(map(self._is_outside, self.holders)):
-            if self.holders and context.clock() < self._retry_at:
-                exits = []
-            else:
-                self._refusal = None
-        is_resume = command.shards[0].token != command.token
-        nbytes = sum(shard.image_length for shard in command.shards)
-
-        async def send(node: str) -> None:
-            expected = 0 if command.aux_only else nbytes if whole else nbytes * (64 - self._peers[node].overlap) // 64
-            priority = Priority.BALANCED
-            if node in choice.distant:
-                priority = Priority.DISTANT
-            elif node in exits and node in substitutes:
-                priority = Priority.SUBSTITUTE
-            elif node not in choice.balanced or (self._refusal and (is_resume or type(self._refusal) is not NoRoom)):
-                expected = 0  # A passing failure must not displace other nodes' replicas.
-            await self._replicate_to(node, command, expected, priority)
-
-        succeeded: list[str] = []
-        problems: list[str] = []
-        while nodes and len(succeeded) < wanted:
-            first = [] if any(map(self._is_outside, succeeded)) else exits[:1]
-            batch = list(dict.fromkeys([*first, *nodes]))[: wanted - len(succeeded)]
-            answers = await asyncio.gather(*map(send, batch), return_exceptions=True)
-            for node, answer in zip(batch, answers, strict=True):
-                nodes.remove(node)
-                if answer is None:
-                    succeeded.append(node)
-                elif isinstance(answer, BaftError):
-                    problems.append(f"{node}: {answer.message}")
-                    if node in exits:
-                        kind = NoRoom if isinstance(answer, NoRoom) else Degraded
-                        self._refusal = self._refusal or kind(f"{node} cannot store the replicas: {answer.message}")
-                        self._retry_at = 0.0 if is_resume else context.clock() + RETRY_SECONDS
-                        if node in substitutes and kind is NoRoom:
-                            nodes.append(node)  # It may still stand in if no other node can.
-                else:
-                    raise answer
-            exits = [node for node in exits if node not in batch]
-        problems += [f"{node} is not responding" for node in unresponsive]
+        search = HolderSearch(
+            choice,
+            self._exposure,
+            copies=wanted,
+            previous=self.holders,
+            present={one.node for one in participants},
+            outside=set(filter(self._is_outside, self._peers if own.domain and not self._is_legacy else ())),
+            is_resume=command.shards[0].token != command.token,
+            now=context.clock(),
+        )
+        while requests := search.next_requests():
+            sends = (self._replicate_to(request, command) for request in requests)
+            for request, error in zip(requests, await asyncio.gather(*sends, return_exceptions=True), strict=True):
+                if error is not None and not isinstance(error, BaftError):
+                    raise error
+                search.on_result(request.node, error, context.clock())
+        succeeded = search.holders
+        problems = search.problems + [f"{node} is not responding" for node in unresponsive]
         reason = "; ".join(problems[:4]) or "no other node takes part in the job"
         if not succeeded:
             self._membership = None  # another node may be responding by now
             raise Degraded(f"node {self._context.node} has no replicas of its shards on other nodes: {reason}")
         return tuple(succeeded), f"{len(succeeded)} of {wanted} replicas: {reason}" if len(succeeded) < wanted else ""
 
-    async def _replicate_to(self, node: str, command: StartReplication, expected: int, priority: Priority) -> None:
+    async def _replicate_to(self, request: HolderRequest, command: StartReplication) -> None:
         """Replicate to one node. Raises as `poll_until_done`."""
-        context = self._context
+        context, node = self._context, request.node
         message = replication_request(context, context.node, self._job.name, command)
-        message.expected_bytes, message.priority = expected, priority.value
+        nbytes = sum(shard.image_length for shard in command.shards) if request.reserves and not message.light else 0
+        message.expected_bytes = nbytes if message.whole else nbytes * (64 - self._peers[node].overlap) // 64
+        message.priority = request.priority.value
         started_ns = time.monotonic_ns()
         reply = await poll_until_done(context, node, message)
         self._bytes_sent += reply.fetched + reply.reused
@@ -292,7 +258,8 @@ class Replicator:
         replies = answers[0].replies | answers[1].replies
         shared = {node: replies[node].alike for node in domains if node in replies and replies[node].takes_part}
         if self._peers_token != token:
-            self._peers_token, self._peers, self._replies, self._refusal, self.holders = token, {}, {}, None, ()
+            self._peers_token, self._peers, self._replies, self.holders = token, {}, {}, ()
+            self._exposure.refusal = None
         before = self._is_legacy, {node: peer.domain for node, peer in self._peers.items()}
         for node, alike in shared.items():
             overlap = min(64, 64 * alike // len(message.chunks)) if message.chunks else 64

@@ -1,0 +1,47 @@
+"""The order in which nodes are asked for replicas. tests/site/scenarios/racks.py runs it with real daemons."""
+
+import pytest
+
+from baftd.checkpoint.redundancy._holder_search import Exposure, HolderSearch
+from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority
+from baftd.checkpoint.redundancy.placement import HolderChoice
+from baftd.errors import NoRoom, Unreachable
+
+OUTSIDE = ["far", "x", "y", "z"]
+
+
+def asked(exposure, failing=(), error=NoRoom, *, previous=(), is_resume=False, now=0):
+    search = HolderSearch(
+        HolderChoice(("far",), ("twin",), ("x", "y", "z")), exposure,
+        copies=1, previous=previous, present=["twin", *OUTSIDE], outside=OUTSIDE, is_resume=is_resume, now=now,
+    )  # fmt: skip
+    requests = []
+    while batch := search.next_requests():
+        requests += batch
+        for request in batch:
+            search.on_result(request.node, error("no") if request.node in failing else None, now)
+    return requests
+
+
+@pytest.mark.parametrize("error", [NoRoom, Unreachable])
+def test_the_twin_follows_two_substitutes_and_reserves_only_for_a_lasting_refusal(error):
+    assert asked(Exposure(), OUTSIDE, error) == [
+        ("far", Priority.DISTANT, True),
+        ("x", Priority.SUBSTITUTE, True),
+        ("y", Priority.SUBSTITUTE, True),
+        ("twin", Priority.BALANCED, error is NoRoom),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("is_resume", "now", "node"), [(False, 1, "twin"), (False, RETRY_SECONDS, "far"), (True, 1, "far")]
+)
+def test_leaving_the_domain_is_retried(is_resume, now, node):
+    exposure = Exposure()
+    asked(exposure, OUTSIDE, is_resume=is_resume)
+    assert [request.node for request in asked(exposure, previous=["twin"], now=now)] == [node]
+    assert (exposure.refusal is None) == (node == "far")
+
+
+def test_full_substitutes_are_asked_once_more_as_a_last_resort():
+    assert [one.node for one in asked(Exposure(), ["twin", *OUTSIDE])] == ["far", "x", "y", "twin", "z", "x", "y"]
