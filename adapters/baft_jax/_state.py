@@ -21,12 +21,12 @@ from baft_client import Source
 from baft_client.adapter.watch import array_addresses
 from baft_jax._leaves import VALUE_TYPES, ArraySpec, describe, is_key, leaf_names
 from baft_jax._sharing import find_shared
+from baftd.checkpoint.serialization._fingerprints import SAMPLE_ROWS
 from baftd.errors import UnsupportedTensor, UsageError
 
 __all__ = ["StepState"]
 
 _MAX_MARKER_ELEMENTS = 1 << 14
-_SAMPLES = 16
 _AVAL, _SHARDING, _is_deleted = attrgetter("aval"), attrgetter("sharding"), methodcaller("is_deleted")
 
 
@@ -203,7 +203,7 @@ class _TreeShape:
 
 
 def _sample(array: Any) -> Any:
-    return array.reshape(-1)[:: max(1, (array.size - 1) // (_SAMPLES - 1))]
+    return array.reshape(-1)[:: max(1, (array.size - 1) // (SAMPLE_ROWS - 1))]
 
 
 _sample_on_device = jax.jit(_sample)

@@ -200,7 +200,7 @@ class ArrayCheckpointer:
             session._state,
             session.settings.overhead_budget,
             lambda event, reason: self._log.warning(event, reason=reason),
-            None,
+            extra_key=None,
         )
 
     @property

@@ -16,6 +16,7 @@ from mindspore.train import OnRequestExit
 
 from baft_client.process import sigterm
 from baft_mindspore._layout.group import any_rank
+from baftd.supervision._environment import RESTART_VARIABLE, STARTED_VARIABLE
 
 __all__ = ["describe_stop", "is_binding"]
 
@@ -28,8 +29,8 @@ def describe_stop(callbacks: Iterable[Any]) -> dict[str, Any]:
 
 def is_binding(record: Mapping[str, Any]) -> bool:
     """Return True if the recorded stop holds. All ranks must call this: a node may have joined after the stop."""
-    is_restart = os.environ.get("BAFT_RESTART_COUNT", "0") != "0"
-    began = float(os.environ.get("BAFT_RUN_STARTED", "0"))
+    is_restart = os.environ.get(RESTART_VARIABLE, "0") != "0"
+    began = float(os.environ.get(STARTED_VARIABLE, "0"))
     flags = [is_restart and record.get("time", 0) > began, bool(record.get("exits"))]
     is_same_run, exits = any_rank(flags) if GlobalComm.INITED else flags
     return is_same_run and not exits

@@ -163,8 +163,8 @@ class EqualityMonitor:
     def _describe(self, difference: Difference) -> str:
         return difference.describe(next((one.get("framework", "") for one in self._records().values()), ""))
 
-    def _allow(self, names: Collection[str], committed: Collection[str] = ()) -> bool:
-        """Apply `EqualityState.allow`, and give the attempt's one notice."""
+    def _allow(self, names: Collection[str], committed: Collection[str]) -> bool:
+        """Apply `EqualityState.allow`, and give the attempt's one notice. The caller stores the state."""
         job, was_known = self._job, bool(self.state.per_rank)
         is_allowed = self.state.allow(names, committed)
         if self.state.per_rank and not was_known:
@@ -172,8 +172,13 @@ class EqualityMonitor:
             # A rank that has not registered yet has just sent its digests.
             if job.token is not None and (not job.is_registered(0) or "compared_with" in job.layouts[0]):
                 self._send(PerRankState(wire_token(job.token), describe_per_rank(self.state.per_rank)), [0])
-            self._store()
         return is_allowed
+
+    def _allow_in_full_copies(self, names: Collection[str]) -> None:
+        before = self.state.per_rank
+        self._allow(names, ())
+        if self.state.per_rank != before:
+            self._store()
 
     def _cast_doubt(self, mark: Divergence) -> None:
         """Keep restores away from the marked steps. The local history comes first, since it needs no coordinator."""
@@ -309,7 +314,7 @@ class EqualityMonitor:
             attempt.quarantine = None
             self._secure_first_comparison(attempt, attempt.token, step)
             if attempt.digests.on_commit(step):
-                self._allow(attempt.digests.differing_here(step))
+                self._allow_in_full_copies(attempt.digests.differing_here(step))
                 if job.context.coordinator.is_multi_node and job.is_registered(0) and not attempt.state.per_rank:
                     job.context.tasks.start(self._survey(attempt, attempt.token, step), f"replicas of {job.name}")
 
@@ -320,7 +325,7 @@ class EqualityMonitor:
             self._job.log.debug("replicas_not_surveyed", why=str(error))
             return
         if attempt is self._attempt and not self._job.closed:
-            self._allow(names)
+            self._allow_in_full_copies(names)
 
     def explain(self, step: int, reason: str) -> str:
         """Return why a step is refused: the tensor whose full copies differ, if that is known, or else `reason`."""

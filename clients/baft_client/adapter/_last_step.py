@@ -49,16 +49,18 @@ class LastStep:
         state: SessionState,
         overhead_budget: float,
         warn: Callable[[str, str], None],
-        large_tensors: LargeTensors | None,
+        large_tensors: LargeTensors | None = None,
+        *,
+        extra_key: str | None = "extra",
     ) -> None:
-        """Initialize the step. Without `large_tensors`, the auxiliary state is `extra` itself."""
+        """Initialize the step. `extra_key` locates `extra` in the auxiliary state, or is None if that is all of it."""
         self.counters = ScriptCounters()
         self.weights_differ: Callable[[int, float | None], bool] | None = None
         """The adapter's samples. See `LoopCheckpointer._sample_weights`."""
         self.was_paused = False
         """Whether a `paused()` block has restored the weights since the boundary."""
         self._state, self._overhead_budget = state, overhead_budget
-        self._warn, self._large_tensors = warn, large_tensors
+        self._warn, self._large_tensors, self._extra_key = warn, large_tensors, extra_key
         self._record: StepRecord | None = None
         self._why_missing = ""
         self._budget = StandbyBudget(1 / BUDGET_SHARE)  # it is given each step's allowance instead of its duration
@@ -186,7 +188,7 @@ class LastStep:
 
     def _extra_of(self, aux_state: object) -> Any:
         tree = _tree_of(aux_state)
-        return tree.get("extra", {}) if self._large_tensors is not None and isinstance(tree, dict) else tree
+        return tree.get(self._extra_key, {}) if self._extra_key is not None and isinstance(tree, dict) else tree
 
 
 def _tree_of(aux_state: object) -> Any:

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from baft_client.engine.base import CopyEngine, Segment
+from baft_client.engine.base import CopyEngine
+from baft_client.snapshot._segments import consecutive_segments
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization import state_tree
@@ -56,9 +57,7 @@ class HostReader:
 
     def take_canary(self, sources: Sequence[Source]) -> bytes:
         """Return the canary that a standby snapshot of `sources` would have."""
-        stable = [sources[i] for i in self.in_canary]
-        offsets = accumulate((each.entry.nbytes for each in stable), initial=0)
-        segments = [Segment(each.address, next(offsets), each.entry.nbytes, max(1, each.itemsize)) for each in stable]
+        segments = consecutive_segments(sources, self.in_canary)
         return b"" if self.engine is None else self.engine.canary(self.engine.prepare(segments))
 
     def split(self, canary: bytes, samples: bytes) -> dict[TensorEntry, bytes]:

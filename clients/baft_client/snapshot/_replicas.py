@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from itertools import accumulate
 from typing import TypeAlias
 
 import xxhash
@@ -14,8 +13,9 @@ from baft_client.device._reader import DeviceReader
 from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.device.streams import DeviceStreams
-from baft_client.engine.base import CopyEngine, Segment, SegmentTable
+from baft_client.engine.base import CopyEngine, SegmentTable
 from baft_client.engine.fallback import digest_chunks
+from baft_client.snapshot._segments import consecutive_segments
 from baft_client.snapshot.audit import digest_segments
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization._fingerprints import Fingerprints, tensor_id
@@ -81,7 +81,7 @@ class ReplicaReader:
         if self._peek is not None:
             return _hash_each(self._peek([sources[index] for index in self._host], True))
         digest = digest_chunks if self._engine is None else self._engine.digest
-        found = digest_segments(digest, self._segments(sources))
+        found = digest_segments(digest, consecutive_segments(sources, self._host))
         for device in self._devices:
             found += device.read_digests(sources, digest, timeout)
         return _hash_each(found)
@@ -91,13 +91,8 @@ class ReplicaReader:
             return _hash_each(self._peek([sources[index] for index in self._host], False))
         assert self._engine is not None
         if self._table is None or self._table[0] != sources.addresses:
-            self._table = sources.addresses, self._engine.prepare(self._segments(sources))
+            self._table = sources.addresses, self._engine.prepare(consecutive_segments(sources, self._host))
         return self._engine.canary(self._table[1])
-
-    def _segments(self, sources: SourceTable) -> list[Segment]:
-        sizes = [sources[index].entry.nbytes for index in self._host]
-        placed = zip(self._host, accumulate(sizes, initial=0), sizes, strict=False)
-        return [Segment(sources.addresses[i], offset, size, max(1, sources[i].itemsize)) for i, offset, size in placed]
 
     def close(self) -> None:
         """Free the devices' buffers."""
