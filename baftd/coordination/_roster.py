@@ -4,6 +4,7 @@
 
 A node rank changes hands only while an attempt is forming. A running attempt is ended by one of its members or by a
 drain. Silence ends it only if no member is left to do so, because a job keeps training without Redis and its daemons.
+`baftd.supervision` decides why an attempt has failed and which nodes to replace for it.
 """
 
 from __future__ import annotations
@@ -12,9 +13,13 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
+from baftd.checkpoint.model._incident import Action, Evidence, Failure, History, Incident
 from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Roster, RunReport
 from baftd.display import join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, UsageError
+from baftd.supervision._actions import learn, respond, unproven_evictions
+from baftd.supervision._diagnosis import diagnose, diagnose_ongoing, failures_in_order, name_nodes
+from baftd.supervision._errors import classify, signature
 
 UNRESPONSIVE = 2.5
 """Seconds without a report after which a node gets no new node rank, and a spare prepares to take its old one."""
@@ -22,8 +27,8 @@ LONG_SILENCE = 6
 """Leases after which a node is no longer waited for, although its daemon still answers or was stopped on purpose."""
 LAST_CALL = 3
 """Leases for which a new run waits for another node before it starts with fewer than the maximum."""
-MAX_UNCONFIRMED = 3
-"""The most evictions in a row that do not help. A bug in the script must not use up all nodes."""
+SECOND_CHANCE = 300.0
+"""Seconds for which an unattended job waits for a missing node before it tries an evicted one again."""
 MAX_EVENTS = 20
 ENDED_STATUS = 124
 
@@ -64,14 +69,13 @@ def drain(roster: Roster, node: str, now: float, *, force: bool) -> None:
 
 def readmit(roster: Roster, node: str, now: float) -> None:
     """Let an evicted or drained node have a node rank again."""
-    if roster.evicted.pop(node, None) is not None:
+    if any([roster.evicted.pop(node, None), roster.set_aside.pop(node, None)]):
         _log(roster, now, f"node {node} is readmitted.")
     elif node in roster.unhealthy:
         raise UsageError(
             f"node {node} is not evicted, but fails its health check: {roster.unhealthy[node]}.",
             hint="It returns by itself once the check passes.",
         )
-    roster.blame.unconfirmed.pop(node, None)
 
 
 def _usable(roster: Roster) -> list[str]:
@@ -80,10 +84,6 @@ def _usable(roster: Roster) -> list[str]:
 
 def _can_do_without(roster: Roster, node: str) -> bool:
     return len({*_usable(roster)} - {node}) >= roster.nnodes[0]
-
-
-def _name(nodes: list[str]) -> str:
-    return f"{'nodes' if nodes[1:] else 'node'} {join_limited(nodes)}"
 
 
 def _log(roster: Roster, now: float, text: str) -> None:
@@ -101,6 +101,23 @@ def _match(ranks: Iterable[int], nodes: list[str], preferred: Iterable[tuple[str
     return pairs | dict(zip(free, vacant, strict=False))
 
 
+def _evidence_of(report: RunReport) -> Evidence:
+    """Return a report's evidence. A `baftd run` of 0.4.0 has only its first failure."""
+    if report.evidence is not None or report.failed_at is None:
+        return report.evidence or Evidence(steps=report.steps)
+    source = classify(report.detail, "") if " raised " in report.detail else ""
+    return Evidence(steps=report.steps, failure=Failure(at=report.failed_at, summary=report.detail, source=source))
+
+
+def _migrate_blame(roster: Roster) -> None:
+    """Turn the evictions that a daemon of 0.4.0 might still have undone into incidents."""
+    for node in sorted(roster.blame.unconfirmed.keys() & roster.evicted.keys()):
+        error, suspects = roster.evicted[node].reason.partition("(")[2][:-1], {node: roster.blame.unconfirmed[node]}
+        incident = Incident(kind="error", reason=error, suspects=suspects, repeated=(node,), signature=signature(error))
+        roster.history.incidents.append(incident)
+    roster.blame = Blame()
+
+
 class _Turn:
     """One pass over the reports."""
 
@@ -116,6 +133,7 @@ class _Turn:
     def run(self) -> None:
         roster = self._roster
         roster.status = 0 if roster.status == SAVING else roster.status
+        _migrate_blame(roster)
         self._find_lost()
         if roster.phase == "running":
             self._watch()
@@ -143,7 +161,7 @@ class _Turn:
         roster.lost = {node: at for node, at in roster.lost.items() if node not in self._responsive}
         if lost := sorted(set(seen.lost) - roster.lost.keys()):
             roster.lost |= {node: seen.now - seen.silent[node] for node in lost}
-            self._log(f"{_name(lost)} stopped responding.")
+            self._log(f"{name_nodes(lost)} stopped responding.")
 
     def _has_left(self, node: str) -> bool:
         """Return whether the `baftd run` that the roster lists has exited. Its daemon may have exited first."""
@@ -168,7 +186,8 @@ class _Turn:
         nnodes = next((report.nnodes for report in new.values()), (0, 0))
         if new and not staying and (roster.phase != "running" or len(new) >= nnodes[0]):
             roster.run, roster.nnodes, roster.phase = roster.run + 1, nnodes, "forming"
-            roster.attempts, roster.failures, roster.lost, roster.blame, roster.cause = 0, 0, {}, Blame(), ""
+            roster.attempts, roster.failures, roster.lost, roster.cause = 0, 0, {}, ""
+            roster.incident, roster.history, roster.set_aside = None, History(), {}
             self._members = set()
         elif not staying.keys() & self._responsive.keys():
             new = {}  # It is not known yet whether that run still exists.
@@ -198,16 +217,19 @@ class _Turn:
                 if not eviction.has_moved and eviction.generation < roster.generation:
                     eviction.has_moved = True
                     self._log(f"the job no longer needs the memory of node {node}, which can be shut down.")
+        evidence = {node: one for node in roster.members if self._state(node) and (one := reports[node].evidence)}
+        since, is_complete = roster.incident.at if roster.incident else self._seen.now, evidence.keys() == self._members
+        roster.incident = diagnose_ongoing(evidence, self._node_ranks(), roster.history, since, is_complete=is_complete)
         if not unfinished:
             self._collect_saves()
         elif drained := [node for node in roster.members if node in roster.evicted]:
-            self._end(f"an operator drained {_name(drained)}", is_planned=True)
+            self._end(f"an operator drained {name_nodes(drained)}", is_planned=True)
         elif ended := [n for n in unfinished if self._has_left(n) or self._state(n) not in ("", "running")]:
             self._end(f"training stopped on node {ended[0]}", is_planned=reports[ended[0]].is_leaving)
         elif roster.lost.keys() >= set(unfinished) and (
             len(unfinished) < len(roster.members) or len(_usable(roster)) >= roster.nnodes[0]
         ):
-            self._end(f"the job lost {_name(unfinished)}", is_planned=False)
+            self._end(f"the job lost {name_nodes(unfinished)}", is_planned=False)
 
     def _collect_saves(self) -> None:
         """End a run whose command has succeeded, once its members have saved the last step or failed to."""
@@ -233,59 +255,61 @@ class _Turn:
         self._responsive = {}
 
     def _conclude(self) -> None:
-        """Once no member has processes left, find the cause. The others only fail in turn when a node disappears."""
+        """Once no member has processes left, have the cause diagnosed, and act on it."""
         roster = self._roster
         if any(node in roster.nodes and self._state(node) in ("", "running", "stopping") for node in roster.members):
             return
         reports = {node: self._seen.reports[node] for node in roster.members if self._state(node)}
-        failures = [(one.failed_at, node) for node, one in reports.items() if one.failed_at is not None]
-        steps = max((report.steps for report in reports.values()), default=0)
-        if steps > roster.blame.horizon:
-            roster.blame = Blame(suspect=roster.blame.suspect)
-        roster.phase, roster.status, roster.is_excused = "forming", ENDED_STATUS, roster.is_planned
+        evidence = {node: _evidence_of(report) for node, report in reports.items()}
+        roster.phase, roster.status, roster.incident = "forming", ENDED_STATUS, None
         if leaving := [node for node, report in reports.items() if report.is_leaving]:
-            roster.cause, roster.is_planned, roster.is_excused = f"{_name(leaving)} left the job", True, True
-        elif lost := [node for node in roster.members if self._state(node) not in ("ended", "done")]:
-            roster.cause = f"the job lost {_name(lost)}"
-        elif failures and not roster.is_planned:
-            node = min(failures)[1]
-            roster.cause = f"node {node} failed first: {reports[node].detail}"
-            roster.status = reports[node].status or ENDED_STATUS
+            roster.cause, roster.is_planned = f"{name_nodes(leaving)} left the job", True
+        if roster.is_planned:
+            learn(evidence, roster.history)
             self._log(f"attempt {roster.attempts} is over: {roster.cause}.")
-            self._blame(node, steps)
-            roster.failures += 1
             return
-        elif not roster.is_planned:
-            roster.blame.suspect = ""
-        roster.failures += not roster.is_planned
+        lost = [node for node in roster.members if self._state(node) not in ("ended", "done")]
+        incident = roster.incident = diagnose(evidence, self._node_ranks(), roster.history, self._seen.now, lost)
+        roster.cause, roster.failures = incident.reason, roster.failures + 1
+        if incident.kind == "diverged":
+            roster.status = Degraded.exit_code
+        elif incident.kind not in ("lost", "hang"):
+            failed = [*incident.suspects, *(one.node for one in failures_in_order(evidence))]
+            roster.status = next((reports[node].status for node in failed if reports[node].status > 0), ENDED_STATUS)
         self._log(f"attempt {roster.attempts} is over: {roster.cause}.")
+        usable = _usable(roster)
+        spares, surplus = len({*usable} - self._members), max(0, len(usable) - roster.nnodes[0])
+        self._act(incident, respond(incident, evidence, roster.history, spares=min(spares, surplus), surplus=surplus))
 
-    def _blame(self, node: str, steps: int) -> None:
-        roster, blame, rank = self._roster, self._roster.blame, self._roster.members.index(node)
-        is_repeated, blame.suspect = blame.suspect == node, node
-        if rank in blame.unconfirmed.values():
-            blame.is_script = True
-            self._log(
-                f"the failure has followed node rank {rank} to node {node}, so the script or its data is the cause. "
-                "No more nodes are evicted for it."
-            )
-            self._undo_evictions()
-        elif not is_repeated or blame.is_script or node in roster.evicted or len(blame.unconfirmed) >= MAX_UNCONFIRMED:
-            return
-        elif _can_do_without(roster, node):
-            reason = f"it was the first to fail in two attempts in a row ({self._seen.reports[node].detail})"
-            roster.evicted[node], roster.is_excused = Eviction(reason=reason, generation=roster.generation), True
-            blame.unconfirmed[node], blame.horizon, blame.suspect = rank, 4 * steps + 10, ""
-            self._log(f"node {node} is evicted: {reason}. After a repair, run `baftd readmit {node}`.")
-        elif len(roster.members) > 1:
-            self._log(f"node {node} has failed first again, but keeps its node rank because there is no spare.")
+    def _node_ranks(self) -> dict[str, int]:
+        return {node: rank for rank, node in enumerate(self._roster.members)}
 
-    def _undo_evictions(self) -> None:
+    def _act(self, incident: Incident, action: Action) -> None:
         roster = self._roster
-        for node in list(roster.blame.unconfirmed):
-            if not roster.evicted[node].is_drain:
+        roster.is_excused = action.is_excused
+        self._readmit(action.readmit)
+        for node in (node for node in action.evict if node not in roster.evicted):
+            what = "ended two attempts in a row" if node in incident.repeated else "is broken"
+            reason = f"it {what} ({incident.reason[:500]})"
+            roster.evicted[node] = Eviction(reason=reason, generation=roster.generation)
+            self._log(f"node {node} is evicted: it {what}. After a repair, run `baftd readmit {node}`.")
+        if action.set_aside:
+            reason = f"it was set aside as a trial, and may be the cause of: {incident.reason[:200]}"
+            roster.set_aside |= dict.fromkeys(action.set_aside, reason)
+            self._log(f"restarts have not helped, so a spare is tried in place of {name_nodes(action.set_aside)}.")
+        elif (
+            incident.repeated
+            and not (action.evict or incident.is_shared)
+            and 1 < len(_usable(roster)) <= roster.nnodes[0]
+        ):
+            self._log(f"{name_nodes(incident.repeated)} cannot be replaced, because there is no spare.")
+
+    def _readmit(self, nodes: Iterable[str]) -> None:
+        """Undo this module's own decisions about these nodes. A drain is the operator's."""
+        roster = self._roster
+        for node in nodes:
+            if not roster.evicted[node].is_drain if node in roster.evicted else node in roster.set_aside:
                 readmit(roster, node, self._seen.now)
-        roster.blame.unconfirmed = {}
 
     # ------------------------------------------------------------------ the next attempt
 
@@ -293,18 +317,23 @@ class _Turn:
         roster, reports, usable = self._roster, self._seen.reports, _usable(self._roster)
         members = [node for node in usable if node in self._members]
         if node := next((node for node in members if self._state(node) == "quit"), None):
-            if roster.blame.unconfirmed:
+            if unproven := [one for one in unproven_evictions(roster.history) if one in roster.evicted]:
                 self._log("evicting nodes has not helped, so the script or its setup is probably the cause.")
-            self._undo_evictions()
+            self._readmit(unproven)
             self._finish(roster.status, reports[node].detail)
             return
         ready = [n for n in usable if self._state(n) == "ready" and n in self._responsive and not reports[n].is_leaving]
         (fewest, most), size = roster.nnodes, min(len(ready), roster.nnodes[1])
+        if len(usable) < fewest and roster.history.action.keeps_trying:
+            self._give_second_chance(fewest - len(usable))
         if size < max(fewest, min(len(usable), most)) or not set(ready).issuperset(members):
             return
         previous = [(node, rank) for rank, node in enumerate(roster.members)]
         if roster.attempts:
-            ranks = _match(range(size), [*members, *ready], [*previous, *roster.successors.items()])
+            chosen = self._by_preference(ready)[:size]
+            if roster.set_aside.keys() & chosen and len(ready) < len(usable):
+                return
+            ranks = _match(range(size), chosen, [*previous, *roster.successors.items()])
         else:
             held = sorted(((one, node) for node in usable if (one := reports[node].holds)), reverse=True)
             preferred = [(node, rank) for (_, rank), node in held] + previous
@@ -318,6 +347,7 @@ class _Turn:
         changes = [f"{node} takes node rank {rank}" for node, rank in sorted(ranks.items() - set(previous))]
         details = f": {join_limited(changes if roster.attempts else roster.members)}".rstrip(": ")
         roster.phase, roster.lost, roster.started_at = "running", {}, self._seen.now
+        roster.incident, roster.set_aside = None, {n: why for n, why in roster.set_aside.items() if n not in ranks}
         roster.generation += 1
         roster.attempts += 1
         roster.host, roster.port = reports[roster.members[0]].host, reports[roster.members[0]].port
@@ -325,8 +355,27 @@ class _Turn:
         self._members = set(ranks)
         self._log(f"attempt {roster.attempts} starts on {pluralize(size, 'node')}{details}.")
 
+    def _give_second_chance(self, missing: int) -> None:
+        """Readmit evicted nodes that pass their health check, because the job would otherwise stop."""
+        roster = self._roster
+        idle = [node for node, one in roster.evicted.items() if not one.is_drain and node in self._responsive]
+        idle = [node for node in idle if self._state(node) == "ready"]
+        if len(idle) >= missing and self._seen.now >= roster.events[-1][1] + SECOND_CHANCE:
+            self._log(f"the job has too few nodes, so it tries {name_nodes(idle[:missing])} again.")
+            self._readmit(idle[:missing])
+
+    def _by_preference(self, nodes: Iterable[str]) -> list[str]:
+        """Order the candidates for a node rank: members, prepared spares, other spares, and those under suspicion."""
+        roster, history = self._roster, self._roster.history
+        doubted = {*history.tried}.union(*(one.suspects for one in history.incidents))
+        return sorted(
+            nodes,
+            key=lambda n: (n in roster.set_aside, n not in self._members, n not in roster.successors, n in doubted, n),
+        )
+
     def _name_successors(self) -> None:
         roster = self._roster
         fit = {node for node in _usable(roster) if node in self._responsive and not self._responsive[node].is_leaving}
-        vacant = [rank for rank, node in enumerate(roster.members) if node in self._members and node not in fit]
-        roster.successors = _match(vacant, sorted(fit - self._members), roster.successors.items())
+        staying = fit - roster.set_aside.keys()
+        vacant = [rank for rank, node in enumerate(roster.members) if node in self._members and node not in staying]
+        roster.successors = _match(vacant, self._by_preference(fit - self._members), roster.successors.items())

@@ -1,8 +1,4 @@
-"""This node's part in a run with `--nnodes`. `baftd.coordination._roster` makes the decisions.
-
-For each attempt, the supervisor calls `wait_for_rank`, then `interruption` while the command runs, `on_outcome` before
-it terminates the remaining processes, and `wait_for_conclusion` afterward.
-"""
+"""This node's part in a run with `--nnodes`. `baftd.coordination._roster` makes the decisions."""
 
 from __future__ import annotations
 
@@ -11,14 +7,20 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 
+from msgspec.structs import replace
+
+from baftd.checkpoint.model._incident import Action, Evidence, History, Incident
 from baftd.checkpoint.model._roster import SAVING, Roster
 from baftd.display import join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, Unreachable, UsageError
 from baftd.launch._launchers import Assignment
+from baftd.launch._membership import Membership, Start
 from baftd.launch._preflight import check_health, choose_endpoint
 from baftd.launch._roster_link import RosterLink
+from baftd.launch.restart_policy import AttemptResult
 from baftd.launch.signals import SignalInbox
 from baftd.settings import Settings, format_duration
+from baftd.supervision._diagnosis import diagnose, failures_in_order
 
 POLL_INTERVAL = 0.05
 RECHECK_INTERVAL = 30.0
@@ -40,7 +42,7 @@ class MemberOptions:
     join_timeout: float | None = None
 
 
-class Member:
+class Member(Membership):
     """Claims node ranks for one `baftd run`. Its waits end early on a termination request or when the run is over."""
 
     def __init__(
@@ -48,7 +50,12 @@ class Member:
     ) -> None:
         self._job, self._options, self._signals, self._report = job, options, signals, report
         self._link = RosterLink(settings, job, options.nnodes, lambda: signals.termination is not None)
-        self._attempt_id = ""
+        self._attempt_id = self._loss = ""
+        self._environment: Mapping[str, str] = {}
+        self._health: tuple[tuple[float, int], str] | None = None
+        """After which attempt the health check has last run, and its finding."""
+        self._status: int | None = None
+        """The command's status, once this node is to exit after an attempt."""
         self._started_at, self._last_event = time.monotonic(), 0
 
     @property
@@ -67,27 +74,37 @@ class Member:
         return self._link.result
 
     @property
+    def history(self) -> History:
+        return self.roster.history if self.roster else History()
+
+    @property
+    def incident(self) -> Incident | None:
+        return self.roster.incident if self.roster else None
+
+    @property
     def was_replaced(self) -> bool:
-        """Whether the job has had an attempt since this node's last."""
         return self.roster is None or not self._attempt_id or self.roster.attempt_id != self._attempt_id
 
-    def wait_for_rank(self, environment: Mapping[str, str], on_idle: Callable[[], None]) -> Assignment | None:
-        """Offer this node until it has a node rank, and return that. The health check precedes every attempt."""
-        link, checked, recheck_at = self._link, None, inf
-        for roster in self._wait():
+    def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:
+        """Offer this node until it has a node rank. The health check precedes every attempt."""
+        link, checked, recheck_at, self._environment = self._link, None, inf, environment
+        offer_at = time.monotonic() + delay
+        while not self._is_over() and time.monotonic() < offer_at:
+            time.sleep(POLL_INTERVAL)
+        for roster in self._wait() if self._status is None else ():
             is_member = link.node in roster.members and roster.nodes.get(link.node) == link.report.instance
             was_offered = link.report.state == "ready" and roster.generation == link.report.generation + 1
             if is_member and was_offered and roster.phase in ("running", "ending"):
                 self._attempt_id, rank = roster.attempt_id, roster.members.index(link.node)
                 link.update(state="running", generation=roster.generation)
-                return Assignment(rank, len(roster.members), roster.host, roster.port, roster.attempt_id)
+                assignment = Assignment(rank, len(roster.members), roster.host, roster.port, roster.attempt_id)
+                return Start(roster.attempts - 1, roster.failures, assignment)
             ended = roster.generation - (roster.phase == "running")
             if (roster.created_at, ended) != checked or time.monotonic() >= recheck_at:
-                command = self._options.health_check
-                problem = check_health(command, environment, self._is_over) if command else ""
+                checked, known, self._health = (roster.created_at, ended), self._health, None
+                problem = known[1] if known is not None and known[0] == checked else self._check_health()
                 if self._is_over():
                     break
-                checked = roster.created_at, ended
                 recheck_at = time.monotonic() + RECHECK_INTERVAL if problem else inf
                 host, port = choose_endpoint(link.host, roster.port)
                 # A running attempt may list this node for an earlier process, whose node rank this one must not take.
@@ -101,12 +118,23 @@ class Member:
                     epoch=0,
                     steps=0,
                     failed_at=None,
+                    evidence=None,
                 )
             on_idle()
         return None
 
+    def _check_health(self) -> str:
+        command = self._options.health_check
+        return check_health(command, self._environment, self._is_over) if command else ""
+
+    def shared_time(self, monotonic: float) -> float:
+        return self._link.server_time(monotonic)
+
+    def share(self, evidence: Evidence | None) -> None:
+        if evidence != self._link.report.evidence:
+            self._link.update(evidence=evidence)
+
     def interruption(self, job: str, epoch: int) -> tuple[str, bool] | None:
-        """Report the ranks' job and epoch. If the attempt must end, return why, and whether that is planned."""
         roster = self.roster
         assert roster is not None
         self._print_events(roster)
@@ -117,36 +145,60 @@ class Member:
         return None if roster.phase == "running" else (roster.cause or "a new run has begun", roster.is_planned)
 
     def lost_members(self) -> dict[str, float]:
-        """Return the attempt's lost nodes, with their seconds of silence."""
         link, now = self._link, self._link.server_time(time.monotonic())
         lost = link.roster.lost if link.roster is not None and link.error is None else {}
         return {node: now - at for node, at in lost.items() if node != link.node}
 
-    def on_outcome(self, status: int, steps: int, failed_at: float | None, detail: str) -> None:
-        """Make the other nodes end a failed attempt too. `failed_at` is the monotonic time of this node's failure."""
+    def on_outcome(self, status: int, evidence: Evidence) -> None:
         if status or self._signals.termination is not None:
-            at = None if failed_at is None else self._link.server_time(failed_at)
-            detail = detail[:300].encode(errors="replace").decode().rstrip(".")
-            self._link.update(state="stopping", status=status, steps=steps, failed_at=at, detail=detail)
+            self._link.update(state="stopping", status=status, steps=evidence.steps, evidence=evidence)
 
-    def wait_for_conclusion(self, save: Callable[[], str]) -> Roster | None:
-        """Wait for the attempt to end on all nodes, and return the roster unless this node is to exit.
+    def conclude(self, status: int, evidence: Evidence, save: Callable[[], str]) -> AttemptResult | None:
+        """Wait for the attempt to end on all nodes.
 
         A node whose command has succeeded waits too, because the job needs it if the command fails elsewhere.
         Once it has succeeded everywhere, `save` runs. If that returns a loss, the run fails on all nodes.
         """
-        is_done = self._link.report.state == "running"
-        if is_done:
-            self._link.update(state="done", status=SAVING)
+        if is_done := self._link.report.state == "running":
+            self._link.update(state="done", status=SAVING, evidence=evidence)
         else:
-            self._link.update(state="ended")
+            self._report_end(evidence)
         for roster in self._wait(EXIT_TIMEOUT if is_done else inf):
             if roster.phase == "forming" or roster.attempt_id != self._attempt_id:
-                return roster
+                break
             if is_done and roster.phase == "running" and roster.status == self._link.report.status == SAVING:
-                loss = save()[:4000].encode(errors="replace").decode().rstrip(".")
-                self._link.update(status=Degraded.exit_code if loss else 0, detail=loss)
-        return None
+                self._loss = save()[:4000].encode(errors="replace").decode().rstrip(".")
+                self._link.update(status=Degraded.exit_code if self._loss else 0, detail=self._loss)
+        else:
+            self._status = status
+            return None
+        if roster.is_planned or self.was_replaced or self.node in roster.evicted:
+            return None
+        if roster.incident is None:
+            self._report("warning: the attempt was not diagnosed. Upgrade the daemons of all nodes.")
+            return AttemptResult(roster.status, action=Action(is_excused=roster.is_excused))
+        is_node_at_fault = roster.incident.kind == "error" and len(roster.nodes) > 1
+        return AttemptResult(roster.status, action=roster.history.action, is_node_at_fault=is_node_at_fault)
+
+    def _report_end(self, evidence: Evidence) -> None:
+        """Report the final evidence, with a health check that also counts for the next attempt."""
+        if not self._is_over() and self.roster is not None:
+            evidence = replace(evidence, health=self._check_health())
+            self._health = (self.roster.created_at, self._link.report.generation), evidence.health
+        # A daemon of 0.4.0 ignores the evidence, and blames the node with the earliest `failed_at`.
+        own = {self.node: replace(evidence, health="")}
+        if diagnose(own, {}, History(), 0.0).kind in ("error", "hardware"):
+            first = failures_in_order(own)[0].failure
+            self._link.update(failed_at=first.at, detail=first.summary)
+        self._link.update(state="ended", evidence=evidence)
+
+    def exit_status(self) -> int:
+        if self.result is None:
+            return 128 + (self._signals.termination or 0) if self._status is None else self._status
+        status, reason = self.result
+        if (status and not self._loss) or self.was_replaced:
+            self._report(f"job {self._job} has {f'stopped: {reason}' if status else 'finished'}.")
+        return status
 
     def quit(self, reason: str) -> None:
         """End the run on all nodes."""

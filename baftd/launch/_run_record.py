@@ -21,7 +21,8 @@ class RunRecord:
         audited: The jobs whose ranks have all passed an audit in an earlier attempt, and have not failed one since.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, job: str | None = None) -> None:
+        self._job = job
         self.ranks: Sequence[RankState] = ()
         self.resumed: dict[str, int] = {}
         self.finished: dict[str, int] = {}
@@ -46,6 +47,16 @@ class RunRecord:
             if rank.epoch is not None:
                 self.epochs[rank.job] = max(rank.epoch, self.epochs.get(rank.job, 0))
                 self.resumed.setdefault(rank.job, rank.resumed_step)
+
+    @property
+    def expected(self) -> list[str]:
+        """The jobs that the command has opened, or else the one that `--job` names."""
+        return sorted(self.attached or filter(None, [self._job]))
+
+    def current_epochs(self) -> dict[str, int]:
+        """Return the jobs that are attached, or else the last that was. The epoch is 0 until a job has resumed."""
+        jobs = [rank.job for rank in self.ranks if rank.is_attached] or [*self.resumed][-1:] or self.expected
+        return {job: self.epochs[job] if job in self.resumed else 0 for job in jobs}
 
     def reached(self) -> int:
         """Return the last step that all ranks have finished."""

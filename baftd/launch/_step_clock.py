@@ -5,16 +5,27 @@ from __future__ import annotations
 import statistics
 from collections import deque
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from baftd.supervision.rank_state import Phase, RankState
 
-__all__ = ["RankGroup", "StepClock"]
+if TYPE_CHECKING:
+    from baftd.supervision.rank_file import RankIdentity
+
+__all__ = ["RankGroup", "RankKey", "StepClock", "rank_key"]
 
 STEP_FACTOR = 2.0
 """Steps are overdue after this multiple of a step's duration."""
 RECENT_STEPS = 8
 MIN_IDLE, MIN_SUSPECT_IDLE = 0.5, 3.0
 """The fewest seconds without a step before another run's end counts, and before weaker evidence does."""
+
+RankKey = tuple[int, str, str, int]
+
+
+def rank_key(rank: RankState | RankIdentity) -> RankKey:
+    """Return what identifies a session across observations."""
+    return rank.pid, rank.job, rank.attempt_id, rank.rank
 
 
 class StepClock:
@@ -48,7 +59,7 @@ class StepClock:
         previous, self._step = self._step, rank.step
         if rank.step in (previous, rank.resumed_step):
             return False
-        duration = self.active
+        duration = self.idle if rank.reports_saves else self.active  # training continues during a background save
         if self._recent:
             if self.longest is None:
                 self._recent.clear()
@@ -71,6 +82,11 @@ class StepClock:
     def is_late(self) -> bool:
         """Whether the next step is overdue, judging by the recent ones."""
         return self.idle >= max(MIN_IDLE, STEP_FACTOR * statistics.median_high(self._recent or [0.0]))
+
+    @property
+    def last_gap(self) -> float:
+        """The duration of the last step, or 0 for the first."""
+        return min(self._recent[-1], self.longest) if self.longest else 0.0
 
     @property
     def tail(self) -> float:

@@ -9,8 +9,7 @@ from math import inf
 
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError
 from baftd.launch._last_step import ExpectedStep
-from baftd.launch.hang_detection import RemoteRank
-from baftd.launch.liveness import AskFailures, Failures
+from baftd.launch.liveness import AskFailures, Failures, RemoteRank
 from baftd.settings import Settings
 from baftd.supervision._last_steps import read_last_step
 from baftd.supervision.rank_state import RankState
@@ -173,7 +172,8 @@ def save_last_step(
                 where = f"job {job} now belongs to another run, and was left alone."
                 return _judge(settings, job, expected, where, status.restored or 0)
             saved = _save(settings, job, on_wait)
-            return _judge(settings, job, expected, _describe(saved), saved.step, saved.divergence)
+            text, is_saved = _judge(settings, job, expected, _describe(saved), saved.step, saved.divergence)
+            return f"{text} {saved.fallback}".rstrip(), is_saved
         except (NothingRestorable, UsageError):  # UsageError: the daemon does not know the job
             return _judge(settings, job, expected, f"job {job} has no checkpoint to save.", 0)
         except BaftError as error:

@@ -1,6 +1,6 @@
 """Decide when `baftd run` ends an attempt whose command is still running. This module has no I/O.
 
-Ending a healthy job is much worse than ending a dead one late. Apart from the timeouts that the user has set, an
+Ending a healthy job is much worse than ending a dead one late. Apart from the timeouts (see `Limits`), an
 attempt is ended only if there is evidence of a failure *and* the steps of every local rank are overdue by that rank's
 own history. The weaker the evidence, the more is required:
 
@@ -26,11 +26,21 @@ from math import inf
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import join_limited
-from baftd.launch._step_clock import STEP_FACTOR, RankGroup, StepClock
-from baftd.launch.hang_detection import SILENCE, RemoteRank
+from baftd.launch._limits import SAVE_FACTOR, Limits
+from baftd.launch._step_clock import STEP_FACTOR, RankGroup, RankKey, StepClock, rank_key
 from baftd.supervision.rank_state import Phase, RankState
 
-__all__ = ["AskFailures", "AskProgress", "AskRanks", "Broken", "Failures", "Hung", "LivenessMonitor", "NotStarted"]
+__all__ = [
+    "AskFailures",
+    "AskProgress",
+    "AskRanks",
+    "Broken",
+    "Failures",
+    "Hung",
+    "LivenessMonitor",
+    "NotStarted",
+    "RemoteRank",
+]
 
 MAX_TICK = 5.0
 """The most seconds that count between two observations. After a longer gap, the observer itself was suspended."""
@@ -47,8 +57,23 @@ MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.2, 1.0
 """Between these limits, the daemon is asked at a tenth of the time for which steps have stopped."""
 REMOTE_FRACTION = 0.25
 """The fraction of a timeout after which, and at which interval, other nodes are asked whether they excuse it."""
+SILENCE = 5.0
+"""Seconds without a heartbeat after which a rank on another node counts as unresponsive."""
+MIN_SLOW = 10.0
+"""Seconds without a step from which ranks are always probed, and before which no evidence is shared."""
+SLOW_START = 1.5
+"""A start is late after this multiple of the slowest earlier one."""
 
-_Key = tuple[int, str, str, int]
+
+@dataclass(frozen=True)
+class RemoteRank:
+    """One rank on another node. `silent` is the number of seconds since that node's daemon last heard from it."""
+
+    rank: int
+    node: str
+    step: int
+    waiting: bool = False
+    silent: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -101,6 +126,7 @@ class Broken:
     members: Sequence[RankState]
     reason: str
     rank: int
+    lost: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -108,7 +134,6 @@ class Hung:
     """End the attempt, because the job of `members` has not finished a step within `timeout`."""
 
     members: Sequence[RankState]
-    remote: Sequence[RemoteRank] | None
     timeout: float
 
 
@@ -125,14 +150,21 @@ class LivenessMonitor:
     Call `observe` regularly. If it returns a question, pass the answer to the matching `on_*` method and call it again.
 
     Args:
-        hang_timeout: Seconds without a step after which a job counts as hung, or None.
-        start_timeout: The same before its first step, counted from the start of the command, or None.
+        limits: The timeouts.
         grace: Seconds that a rank may take to exit after SIGTERM.
+
+    Attributes:
+        start_seconds: The time that it took to finish the first step, without pauses, or 0.
+        longest_gap: The same between two steps. Tolerated stalls are left out, so that they loosen no other limit.
+        is_tolerated: Set this if the current stall is at a place where long work is allowed. A step resets it.
+        has_early_pause: Set this while a process evaluates before it has attached.
     """
 
-    def __init__(self, hang_timeout: float | None, start_timeout: float | None, grace: float) -> None:
-        self._hang_timeout = hang_timeout or inf
-        self._start_timeout = start_timeout or inf
+    def __init__(self, limits: Limits, grace: float) -> None:
+        self.start_seconds = self.longest_gap = 0.0
+        self.is_tolerated = self.has_early_pause = self._has_started = False
+        self._limits = limits
+        self._start_timeout = limits.start(is_attached=False)
         self._launcher_timeout = grace + LAUNCHER_MARGIN
         self._now: float | None = None
         self._unattached = 0.0
@@ -142,8 +174,8 @@ class LivenessMonitor:
         self._lost_members: Mapping[str, float] = {}
         self._groups: dict[tuple[str, str], RankGroup] = {}
         """By job and attempt ID."""
-        self._clocks: dict[_Key, StepClock] = {}
-        self._lingering: dict[_Key, float] = {}
+        self._clocks: dict[RankKey, StepClock] = {}
+        self._lingering: dict[RankKey, float] = {}
         """Seconds for which each crashed rank has been exiting."""
         self._failures: dict[tuple[str, int], Failures] = {}
         """The answers since the last step, by job and epoch."""
@@ -151,7 +183,6 @@ class LivenessMonitor:
         self._complete_at: dict[tuple[str, int], float] = {}
         """When each attempt was last known to have all its ranks. Nodes that were down by then have no part in it."""
         self._ask_remote_at = 0.0
-        self._remote: Sequence[RemoteRank] | None = None
         self._is_confirmed = False
         """Whether the other nodes have been asked since a timeout expired."""
 
@@ -163,6 +194,35 @@ class LivenessMonitor:
         self._now = now
         broken = self._find_failure() or self._find_stuck_exit() or self._find_lost_member()
         return broken or self._check_timeouts(now) or self._ask_for_failures(now)
+
+    @property
+    def is_worth_probing(self) -> bool:
+        """Whether a watchdog might fire before the next step, which may well be healthy."""
+        return self._idle >= MIN_SLOW or all(clock.is_late for clock in self._clocks.values())
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the next step takes unusually long, even if that is because of a pause."""
+        usual = 0.0 if self._has_started else SLOW_START * self._limits.history.slowest_start or inf
+        return self._idle >= max(MIN_SLOW, usual) and all(clock.is_late for clock in self._clocks.values())
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it takes much longer than any earlier one, without counting pauses."""
+        history = self._limits.history
+        start = (SLOW_START * history.slowest_start or inf) - self._unattached
+        return any(
+            clock.rank.is_stopped
+            or clock.active >= max(clock.limit, STEP_FACTOR * history.longest_gap, 0.0 if group.has_started else start)
+            for group in self._groups.values()
+            for clock in group.clocks
+            if self._gap or not clock.rank.reports_saves
+        )
+
+    def on_movement(self) -> None:
+        """Record that a probe has found a rank in a new place."""
+        if self._limits.is_first_start and not self._has_started:
+            self._restart_timeouts({one.rank.pid for one in self._clocks.values() if not one.rank.is_stopped})
 
     def on_lost_members(self, lost: Mapping[str, float]) -> None:
         """Record the attempt's nodes that the roster lists as lost, with their seconds of silence."""
@@ -184,7 +244,7 @@ class LivenessMonitor:
         """Record the answer to `AskRanks`, which is None if the daemon cannot tell."""
         if answer is None or any(rank.waiting and rank.silent < SILENCE for rank in answer):
             self._restart_timeouts({rank.pid for rank in question.members if not rank.is_stopped})
-        self._remote, self._is_confirmed = answer, self._stalled() is not None
+        self._is_confirmed = self._stalled() is not None
 
     def on_progress(self, has_progressed: bool) -> None:
         """Record the answer to `AskProgress`. A spare node waits for as long as the job trains without it."""
@@ -201,18 +261,22 @@ class LivenessMonitor:
             group.members.append(rank)
             group.has_started |= rank.step > rank.resumed_step
             if rank.is_attached:
-                clock = self._clocks[_key(rank)] = clocks.get(_key(rank)) or StepClock(rank)
+                clock = self._clocks[rank_key(rank)] = clocks.get(rank_key(rank)) or StepClock(rank)
                 clock.rank = rank
                 group.clocks.append(clock)
                 if not groups and self._start_timeout < inf:
                     clock.unexcused = self._unattached
-        self._unattached += 0.0 if groups else elapsed
-        self._lingering = {_key(r): self._lingering.get(_key(r), 0.0) + elapsed for r in ranks if r.is_lingering}
+        self._unattached += 0.0 if groups or self.has_early_pause else elapsed
+        self._lingering = {
+            rank_key(r): self._lingering.get(rank_key(r), 0.0) + elapsed for r in ranks if r.is_lingering
+        }
         advanced: set[int] = set()
         for key, group in self._groups.items():
             before = groups.get(key, RankGroup())
             if group.has_started and not before.has_started:
                 advanced.update(rank.pid for rank in group.members)
+                took = self._unattached + elapsed + max((clock.active for clock in before.clocks), default=0.0)
+                self._has_started, self.start_seconds = True, max(self.start_seconds, took)
             known = {(rank.pid, rank.step) for rank in before.members}  # a session may close right after its step
             advanced.update(r.pid for r in group.members if r.step > r.resumed_step and (r.pid, r.step) not in known)
             paused, timed = any(clock.is_paused for clock in group.clocks), self._timed(group)
@@ -220,6 +284,10 @@ class LivenessMonitor:
                 if clock.advance(elapsed, paused=paused, excused=clock not in timed):
                     advanced.add(clock.rank.pid)
                     self._failures.clear()
+                    if not self.is_tolerated:
+                        self.longest_gap = max(self.longest_gap, clock.last_gap)
+        if advanced and not any(clock.idle >= MIN_SLOW for clock in self._clocks.values()):
+            self.is_tolerated = False
         self._restart_timeouts(advanced)
         self._idle += elapsed
         if advanced:
@@ -242,7 +310,7 @@ class LivenessMonitor:
                 continue
             for rank in group.members:
                 allowed = self._launcher_timeout if rank.is_restartable else EXIT_HANDLER_TIME
-                if rank.world > 1 and self._lingering.get(_key(rank), 0.0) >= allowed:
+                if rank.world > 1 and self._lingering.get(rank_key(rank), 0.0) >= allowed:
                     reason = f"rank {rank.rank} (pid {rank.pid}) has crashed but not exited"
                     return Broken(group.members, reason, rank.rank)
         return None
@@ -255,7 +323,7 @@ class LivenessMonitor:
         outage = MEMBER_OUTAGE if has_resumed else STARTING_OUTAGE
         waiting = not self._failures or any(answer.waiting for answer in self._failures.values())
         lost = [node for node, down in self._lost_members.items() if self._is_lost(clocks, down, down, waiting, outage)]
-        return Broken((), f"node {join_limited(sorted(lost))} is lost", 0) if lost else None
+        return Broken((), f"node {join_limited(sorted(lost))} is lost", 0, lost) if lost else None
 
     def _is_lost(self, clocks: Sequence[StepClock], low: float, high: float, waiting: bool, outage: float) -> bool:
         """Return whether a node that has been down for `low` to `high` seconds has taken its ranks with it."""
@@ -285,7 +353,7 @@ class LivenessMonitor:
         bounds = sorted(failures.lost.items()) if failures.missing else []
         if lost := [node for node, down in bounds if self._is_lost(clocks, *down, failures.waiting, LONG_OUTAGE)]:
             reason = f"node {join_limited(lost)} is lost, with {format_ranks(failures.missing)}"
-            return Broken(members, reason, failures.missing[0])
+            return Broken(members, reason, failures.missing[0], lost)
         if not all(map(self._is_stuck, clocks)):
             return None
         if any(clock.rank.is_restartable and clock.active < self._launcher_timeout for clock in clocks):
@@ -315,16 +383,29 @@ class LivenessMonitor:
             return NotStarted(self._start_timeout) if is_confirmed else AskProgress()
         expired = self._stalled()
         if expired and (expired.is_local or is_confirmed):
-            return Hung(expired.members, None if expired.is_local else self._remote, self._timeout(expired))
+            return Hung(expired.members, self._timeout(expired))
         group = expired or self._stalled(REMOTE_FRACTION)
         if group and not group.is_local and (expired or now >= self._ask_remote_at):
             self._ask_remote_at = now + REMOTE_FRACTION * self._timeout(group)
             return AskRanks(group.members)
         return None
 
+    @property
+    def _gap(self) -> float:
+        return max(self.longest_gap, self._limits.history.longest_gap)
+
     def _timeout(self, group: RankGroup) -> float:
-        is_stopped = self._start_timeout == inf and any(rank.is_stopped for rank in group.members)
-        return self._hang_timeout if group.has_started or is_stopped else self._start_timeout
+        # The second step may compile again, so the first stands in until a gap is known.
+        gap = self._gap or max((clock.tail for clock in group.clocks), default=0.0)
+        is_stopped = any(rank.is_stopped for rank in group.members)
+        step = self._limits.step(gap, is_tolerated=self.is_tolerated and not is_stopped)
+        start = self._limits.start(is_attached=True, is_tolerated=self.is_tolerated)
+        if not is_stopped and any(r.reports_saves and r.phase is not Phase.STARTING for r in group.members):
+            next_save = SAVE_FACTOR * self._gap or inf
+            step, start = max(step, next_save), start + next_save
+        elif self._limits.is_first_start and any(rank.is_legacy for rank in group.members):
+            start = inf  # up to 0.4.0, a script that only saves reports no progress at all
+        return step if group.has_started or (is_stopped and self._start_timeout == inf) else start
 
     def _timed(self, group: RankGroup) -> list[StepClock]:
         """Return the clocks of a group for which its timeout is running."""
@@ -350,7 +431,3 @@ class LivenessMonitor:
         for clock in self._clocks.values():
             if clock.rank.pid in pids:
                 clock.unexcused = 0.0
-
-
-def _key(rank: RankState) -> _Key:
-    return rank.pid, rank.job, rank.attempt_id, rank.rank

@@ -12,9 +12,10 @@ from dataclasses import dataclass, replace
 
 from baftd.display import join_limited
 from baftd.errors import BaftError
+from baftd.launch._step_clock import rank_key
 from baftd.launch.attempt import Attempt
 from baftd.launch.signals import SignalInbox, signal_name
-from baftd.supervision.rank_file import RankDirectory
+from baftd.supervision.rank_file import RankDirectory, RankFile
 from baftd.supervision.rank_state import Phase, Probe, RankState
 from baftd.system.processes import Process, Terminator, top_level
 
@@ -25,7 +26,6 @@ POLL_INTERVAL = 0.05
 OBSERVE_INTERVAL = 0.25
 SCAN_INTERVAL = 10.0
 """Seconds between scans of /proc for the attempt's processes. The list is needed if the shim is killed."""
-PROBE_TIMEOUT = 5.0
 NOTICE_DELAY = 1.0
 """Seconds before processes that outlive the command are mentioned. Most are helpers that exit by themselves."""
 KILL_TIMEOUT = 120.0
@@ -104,6 +104,16 @@ class AttemptMonitor:
         """Whether the judge has ended the attempt."""
         return self._verdict is not None
 
+    @property
+    def is_terminating(self) -> bool:
+        """Whether `baftd run` has been asked to terminate."""
+        return self._signals.termination is not None
+
+    @property
+    def has_early_pause(self) -> bool:
+        """Whether a process evaluates before any has attached."""
+        return self._ranks.has_early_pause
+
     def _tick(self, judge: Judge | None = None) -> None:
         """Wait briefly, or until a process exits, then do what is due."""
         select.select([] if self._attempt.shim_died else [self._attempt], [], [], POLL_INTERVAL)
@@ -133,11 +143,13 @@ class AttemptMonitor:
 
     def read_ranks(self) -> list[RankState]:
         """Return the state of the ranks. One that is known to have exited with 0 has not died, whatever it skipped."""
-        exits = self._attempt.exits
-        return [
-            replace(rank, phase=Phase.LEFT, has_crashed=False) if rank.has_died and exits.get(rank.pid) == 0 else rank
-            for rank in self._ranks.read()
-        ]
+        ranks = self._ranks.read()
+        for index, rank in enumerate(ranks):
+            if rank.has_died and (code := self._attempt.exits.get(rank.pid, 1)) <= 0:
+                ranks[index] = (
+                    replace(rank, signal=-code) if code else replace(rank, phase=Phase.LEFT, has_crashed=False)
+                )
+        return ranks
 
     def _forward(self, number: int) -> None:
         """Send a signal to the processes that need it, unless its sender has reached them too."""
@@ -161,18 +173,19 @@ class AttemptMonitor:
                 if process.state == "T":
                     process.send(signal.SIGCONT)
 
-    def probe(self, hung: Sequence[RankState]) -> dict[int, Probe]:
-        """Ask ranks where they are, and return the answers that arrive in time, by rank."""
-        wanted = {(rank.job, rank.attempt_id, rank.rank) for rank in hung if rank.is_attached and not rank.is_stopped}
-        files = [f for f in self._ranks.files() if (f.identity.job, f.identity.attempt_id, f.identity.rank) in wanted]
-        for file in files:
+    def request_probes(self, ranks: Sequence[RankState]) -> None:
+        """Ask ranks where they are."""
+        for _, file in self._files(ranks):
+            file.read_probe()  # discards an answer from an earlier step
             file.request_probe()
-        probes: dict[int, Probe] = {}
-        deadline = time.monotonic() + PROBE_TIMEOUT
-        while len(probes) < len(files) and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL)
-            probes = {file.identity.rank: probe for file in files if (probe := file.read_probe()) is not None}
-        return probes
+
+    def read_probes(self, ranks: Sequence[RankState]) -> list[tuple[RankState, Probe]]:
+        """Return the answers that have arrived."""
+        return [(rank, probe) for rank, file in self._files(ranks) if (probe := file.read_probe()) is not None]
+
+    def _files(self, ranks: Sequence[RankState]) -> list[tuple[RankState, RankFile]]:
+        files = {rank_key(file.identity): file for file in self._ranks.files()}
+        return [(rank, files[rank_key(rank)]) for rank in ranks if rank_key(rank) in files]
 
     def _wait_for_workers(self, judge: Judge) -> Outcome | None:
         """Wait for the workers of a launcher that has returned successfully without them, as msrun does by default.

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from baftd.launch.hang_detection import RemoteRank
+from baftd.checkpoint.model._incident import Action
+from baftd.launch.liveness import RemoteRank
 from baftd.supervision.rank_state import RankState
 
 __all__ = ["MAX_DELAY", "AttemptResult", "RankZeroWait", "Restart", "RestartPolicy", "Stop"]
@@ -14,6 +15,9 @@ FIRST_DELAY = 1.0
 """Seconds at which the back-off starts by default."""
 MAX_DELAY = 60.0
 """Upper limit of the back-off in seconds, unless the first delay is longer."""
+CRASH_LOOP_LIMIT = 3
+RETRY_TIME = 3600.0
+"""Seconds for which an unattended run that has trained waits for the cause of a crash loop to go away."""
 MIN_STANDBY = 30.0
 """Seconds from which an attempt without a trainer counts as a spare node's wait, and not as a failure to start."""
 
@@ -32,7 +36,9 @@ class AttemptResult:
         duration: For how many seconds it ran.
         advanced_in_cluster: Whether one of the run's jobs committed or finished on any node meanwhile.
         finished_in_cluster: Whether all of them have finished.
-        is_excused: Whether the cause of its failure has been removed, as by an eviction.
+        action: The response to the incident that has ended it.
+        is_node_at_fault: Whether it has failed on one node of a roster, which can be replaced if it fails again.
+        ended_at: When it ended, on a monotonic clock.
     """
 
     status: int
@@ -44,7 +50,9 @@ class AttemptResult:
     duration: float = 0.0
     advanced_in_cluster: bool = False
     finished_in_cluster: bool = False
-    is_excused: bool = False
+    action: Action = field(default_factory=Action)
+    is_node_at_fault: bool = False
+    ended_at: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -62,6 +70,7 @@ class Stop:
     reason: str = ""
     finished_elsewhere: bool = False
     """Whether the run succeeds although its command failed, because the job has finished without this node."""
+    is_crash_loop: bool = False
 
 
 class RestartPolicy:
@@ -73,14 +82,17 @@ class RestartPolicy:
 
     Args:
         max_restarts: Total number of restarts, or None for no limit.
-        crash_loop_limit: Number of consecutive failures without progress after which to stop.
+        crash_loop_limit: Number of consecutive failures without progress after which to stop. If None, it is
+            `CRASH_LOOP_LIMIT`, and an action can also ask for `RETRY_TIME`.
         first_delay: Seconds before a restart. It doubles with each further failure without progress. If None,
             there is no delay after an attempt that made progress, and otherwise it starts at `FIRST_DELAY`.
     """
 
-    def __init__(self, max_restarts: int | None, crash_loop_limit: int, first_delay: float | None) -> None:
+    def __init__(self, max_restarts: int | None, crash_loop_limit: int | None, first_delay: float | None) -> None:
         self._max_restarts = max_restarts
-        self._crash_loop_limit = crash_loop_limit
+        self.crash_loop_limit = crash_loop_limit or CRASH_LOOP_LIMIT
+        self._retry_time = 0.0 if crash_loop_limit else RETRY_TIME
+        self._failing_since = 0.0
         self._first_delay = FIRST_DELAY if first_delay is None else first_delay
         self._delay_after_progress = first_delay or 0.0
         self.restarts = 0
@@ -103,12 +115,17 @@ class RestartPolicy:
             return Stop(finished_elsewhere=True)
         if (initial := result.initial) is not None:
             result = replace(result, resumed={job: initial.get(job, 0) for job, n in result.committed.items() if n})
-        if result.status in (126, 127) and not result.resumed:
+        action = result.action
+        if action.stop:
+            return Stop(action.stop)
+        if result.status in (126, 127) and not (result.resumed or action.keeps_trying or result.is_node_at_fault):
             return Stop(f"status {result.status} means that a program is missing or cannot be executed")
         progress = self._record_progress(result) or (is_spare and result.duration >= MIN_STANDBY)
-        self.failures = 0 if progress or result.is_excused else self.failures + 1
-        if self.failures >= self._crash_loop_limit:
-            return Stop(self._describe_crash_loop(result))
+        self._failing_since = self._failing_since if self.failures else result.ended_at
+        self.failures = 0 if progress or action.is_excused else self.failures + 1
+        has_time = action.keeps_trying and result.ended_at < self._failing_since + self._retry_time
+        if self.failures >= self.crash_loop_limit and not has_time:
+            return Stop(self._describe_crash_loop(result), is_crash_loop=True)
         if self._max_restarts is not None and self.restarts >= self._max_restarts:
             return Stop(f"the limit of --max-restarts {self._max_restarts} is reached")
         self.restarts += 1

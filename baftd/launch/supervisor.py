@@ -1,15 +1,14 @@
 """The attempts of one `baftd run`, and the restart between two of them, in order.
 
-1. `_start` has the daemon prefetch the checkpoint, and starts the command.
-2. The attempt runs until the command exits, or until `_judge` finds it broken or hung (`LivenessMonitor`).
-3. `_end` terminates the remaining processes, which save their last step, and notifies the other nodes.
-4. `_decide` asks the daemon what the attempt achieved, and restarts or stops (`RestartPolicy`).
-5. `_wait` lets the delay pass and the old rank 0 exit (`RankZeroWait`). The next attempt then begins at 1.
-6. After the last attempt, `_save_jobs` makes the newest step of each job durable, and checks it (`ExpectedStep`).
+1. `Membership.next_attempt` lets the delay pass, and waits until the other nodes need this one.
+2. `_start` has the daemon prefetch the checkpoint, and starts the command.
+3. `AttemptWatch` collects evidence until the command exits, or is found to be broken, hung or diverged.
+4. `_end` terminates the remaining processes, which save their last step, and notifies the other nodes.
+5. `Membership.conclude` has all nodes' evidence turned into an incident (`diagnose`) and an action (`respond`).
+6. `_decide` asks the daemon what the attempt achieved, and restarts at 1 or stops (`RestartPolicy`).
+7. After the last attempt, `_save_jobs` makes the newest step of each job durable, and checks it (`ExpectedStep`).
 
-With `--nnodes`, `_run_as_member` waits for a node rank before 1, and for the other nodes before 4 (`Member`).
-
-The classes in parentheses make the decisions, without I/O. This module gathers their input and acts on the result.
+The names in parentheses make the decisions, without I/O.
 """
 
 from __future__ import annotations
@@ -17,65 +16,63 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import math
-import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
+from baftd.checkpoint.model._incident import Evidence
 from baftd.errors import BaftError, Degraded
 from baftd.launch import jobs
-from baftd.launch._first_failure import FirstFailure
+from baftd.launch._attempt_watch import HANG_STATUS, AttemptWatch
+from baftd.launch._evidence import format_positions
+from baftd.launch._incident_link import IncidentLink
 from baftd.launch._last_step import ExpectedStep
+from baftd.launch._launcher_membership import LauncherMembership
 from baftd.launch._launchers import Assignment, configure
+from baftd.launch._limits import Limits
 from baftd.launch._member import Member
+from baftd.launch._membership import Membership, Start
 from baftd.launch._run_record import RunRecord
 from baftd.launch._torchrun_store import reopen_rendezvous
 from baftd.launch._tracebacks import keep_traceback
 from baftd.launch.attempt import Attempt, CannotExecute
 from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
-from baftd.launch.hang_detection import diagnose, stalled_ranks
-from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
 from baftd.launch.monitor import AttemptMonitor, Outcome
 from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.restart_costs import RestartCostReporter
-from baftd.launch.restart_policy import AttemptResult, RankZeroWait, Restart, RestartPolicy, Stop
-from baftd.launch.signals import SignalInbox, signal_name
+from baftd.launch.restart_policy import AttemptResult, Restart, RestartPolicy, Stop
+from baftd.launch.signals import SignalInbox
 from baftd.launch.warm._exchange import RecipeExchange
 from baftd.launch.warm.pool import WarmPool
 from baftd.settings import Settings, format_duration
+from baftd.supervision._environment import RESTART_VARIABLE, STARTED_VARIABLE
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from baftd.supervision.rank_state import RankState
 from baftd.wire.client import Connection
 from baftd.wire.messages import HangReport
-from baftd.wire.messages.supervision import HeadReply
 
 __all__ = ["RESTART_VARIABLE", "RunOptions", "Supervisor"]
 
-RESTART_VARIABLE = "BAFT_RESTART_COUNT"
 _INCARNATION_VARIABLE = "BAFTD_INCARNATION"
 
-HANG_STATUS = 124
-"""The status of an attempt that hung or lost a rank, as for timeout(1)."""
 EXIT_MARGIN = 10.0
 """Seconds that a process gets after SIGTERM in addition to `exit_wait`."""
 TORCHRUN_GRACE = 30.0
 """Seconds after which torchrun kills its terminated workers by default."""
-LAUNCHER_EXIT_TIME = 1.0
-"""Seconds by which a launcher may outlive its ranks. A cold launcher takes longer than that to start."""
 ATTACH_NOTICE_DELAY = 30.0
 """Seconds after which a command that has not attached is mentioned."""
 
 
 @dataclass(frozen=True)
 class RunOptions:
-    """The command and the options of `baftd run`. `auto_attach` requires `job`."""
+    """The command and the options of `baftd run`. `auto_attach` requires `job`, and `inf` turns a timeout off."""
 
     command: Sequence[str]
     job: str | None
     max_restarts: int | None
-    crash_loop_limit: int
+    crash_loop_limit: int | None
     restart_delay: float | None
     hang_timeout: float | None
     auto_attach: bool
@@ -110,9 +107,8 @@ class Supervisor:
         member: Member | None = None,
     ) -> None:
         self._warm = warm
-        self._member = member
+        self._has_roster = member is not None
         self._recipes = RecipeExchange(warm, member, settings, options.job) if warm and member and options.job else None
-        self._failure = FirstFailure()
         self._options = options
         self._settings = settings
         self._environment = environment
@@ -127,9 +123,11 @@ class Supervisor:
         self._grace = settings.exit_wait + EXIT_MARGIN
         self._new_policy = partial(RestartPolicy, options.max_restarts, options.crash_loop_limit, options.restart_delay)
         self._policy = self._new_policy()
-        self._record = RunRecord()
-        self._heads: dict[str, HeadReply] = {}
-        """How far each job had come in the cluster when that was last asked."""
+        self._record = RunRecord(options.job)
+        self._link = IncidentLink(settings, self._record)
+        self._membership: Membership = member or LauncherMembership(
+            settings, self._record, self._link, signals, report, is_warm=warm is not None
+        )
         self._reported: set[str] = set()
         self._loss: str | None = None
         """The result of `_save_jobs` for the last attempt."""
@@ -139,7 +137,7 @@ class Supervisor:
     def run(self) -> int:
         """Run the command, save its jobs and return the exit status for `baftd run`."""
         try:
-            status = self._run_attempts() if self._member is None else self._run_as_member(self._member)
+            status = self._run_attempts()
         except CannotExecute as error:
             self._report(str(error))
             if not self._record.epochs:
@@ -147,9 +145,9 @@ class Supervisor:
             status = error.exit_code
         except (BaftError, OSError) as error:
             self._report(f"cannot continue to run the command: {error}")
-            status = error.exit_code if self._member and isinstance(error, BaftError) else BaftError.exit_code
+            status = error.exit_code if self._has_roster and isinstance(error, BaftError) else BaftError.exit_code
         self._restart_costs.flush()
-        if self._member is not None and self._member.was_replaced:
+        if self._membership.was_replaced:
             return status
         if self._auto_attach is not None:
             resumed = bool(self._record.epochs) or not self._record.attached
@@ -160,79 +158,63 @@ class Supervisor:
         return (status or Degraded.exit_code) if self._save_jobs() else status
 
     def _run_attempts(self) -> int:
-        initial = self._committed_steps()
-        while True:
-            heads, began = self._query_heads(), time.monotonic()
-            outcome = self._run_attempt(self._policy.restarts)
-            decision = self._decide(outcome, time.monotonic() - began, heads, initial)
-            if isinstance(decision, Stop):
-                return 0 if decision.finished_elsewhere else outcome.status
-            self._wait(decision.delay)
-            if self._signals.termination is not None:
-                self._report(f"received {signal_name(self._signals.termination)}. Not restarting.")
-                return outcome.status
-
-    def _run_as_member(self, member: Member) -> int:
-        initial, status = self._committed_steps(), None
-        while (assignment := member.wait_for_rank(self._environment, self._on_idle)) is not None:
-            assert member.roster is not None
-            self._policy.restarts = member.roster.failures
-            self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
-            outcome = self._run_attempt(member.roster.attempts - 1, assignment)
-            if (roster := member.wait_for_conclusion(self._save_jobs)) is None:
-                status = outcome.status
-                break
-            if roster.is_planned or member.was_replaced or member.node in roster.evicted:
+        membership, initial, delay = self._membership, self._committed_steps(), 0.0
+        while (start := membership.next_attempt(self._environment, delay, self._on_idle)) is not None:
+            if self._policy.restarts != start.failures:  # the job has had attempts without this node
                 self._policy = self._new_policy()
+                self._policy.restarts = start.failures
+            outcome, evidence = self._run_attempt(start)
+            result = membership.conclude(outcome.status, evidence, self._save_jobs)
+            self._report_incident(evidence)
+            if result is None:
+                self._policy, delay = self._new_policy(), 0.0
                 continue
-            outcome = Outcome(outcome.status or HANG_STATUS, outcome.description)
-            decision = self._decide(outcome, 0.0, {}, initial, is_excused=roster.is_excused)
+            decision = self._decide(outcome, result, initial)
             if isinstance(decision, Stop):
                 if self._signals.termination is None:
-                    member.quit(decision.reason)
-                return roster.status
-            self._wait(decision.delay)
-        if member.result is None:
-            return 128 + (self._signals.termination or 0) if status is None else status
-        status, reason = member.result
-        if (status and not self._loss) or member.was_replaced:
-            self._report(f"job {self._options.job} has {f'stopped: {reason}' if status else 'finished'}.")
-        return status
+                    membership.quit(decision.reason)
+                return 0 if decision.finished_elsewhere else result.status
+            delay = decision.delay
+        return membership.exit_status()
 
     def _on_idle(self) -> None:
         """Park the command's processes while this node is a spare."""
         if self._recipes is not None:
             self._recipes.on_idle(partial(self._command, 0, Assignment(0, 1, "", 0, "")))
 
-    def _run_attempt(self, restarts: int, assignment: Assignment | None = None) -> Outcome:
-        liveness = LivenessMonitor(self._options.hang_timeout, self._options.start_timeout, self._grace)
-        failure = self._failure = FirstFailure()
-        with self._start(restarts, assignment) as monitor:
-            outcome = monitor.wait(partial(self._judge, liveness, monitor))
-            failure.observe(time.monotonic(), ranks := monitor.read_ranks())
-            if outcome.status and not monitor.has_verdict:
-                failure.on_exit(time.monotonic(), outcome.description)
-            if self._member is not None:
-                steps = max([0, *(rank.step - rank.resumed_step for rank in ranks)])
-                self._member.on_outcome(outcome.status, steps, failure.at, failure.summary or outcome.description)
-            self._end(monitor, outcome)
+    def _run_attempt(self, start: Start) -> tuple[Outcome, Evidence]:
+        options, membership = self._options, self._membership
+        limits = Limits(options.hang_timeout, options.start_timeout, self._settings.unattended, membership.history)
+        watch = AttemptWatch(self._settings, limits, self._grace, membership, self._link, self._report)
+        try:
+            with self._start(start.restarts, start.assignment) as monitor:
+                outcome = watch.wait(monitor)
+                membership.on_outcome(outcome.status, watch.evidence())
+                self._end(monitor, outcome, is_abandoned=watch.is_abandoned)
+                watch.collector.observe(time.monotonic(), monitor.read_ranks())
+        except CannotExecute as error:
+            if not limits.history.action.keeps_trying:  # otherwise its file system may return
+                raise
+            outcome = Outcome(error.exit_code, str(error).rstrip("."))
+            watch.collector.on_exit(time.monotonic(), outcome.status, outcome.description, has_waited=False)
+            membership.on_outcome(outcome.status, watch.evidence())
         if outcome.status:
-            keep_traceback(self._settings.run_dir, failure.errors, outcome.log, self._report)
-        return outcome
+            keep_traceback(self._settings.run_dir, watch.collector.errors, outcome.log, self._report)
+        return outcome, watch.evidence()
 
-    # ------------------------------------------------------------ 1. start the command
+    # ------------------------------------------------------------ 2. start the command
 
     @contextlib.contextmanager
     def _start(self, restarts: int, assignment: Assignment | None) -> Iterator[AttemptMonitor]:
-        options = self._options
-        for job in self._expected_jobs():
+        if assignment is not None:
+            self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
+        for job in self._record.expected:
             jobs.request_prefetch(self._settings, job)
         self._record.begin_attempt()
         self._loss = None
         directory = self._directory.path()
-        probes = options.hang_timeout is not None or options.start_timeout is not None
         name = f"attempt-{restarts if assignment is None else assignment.attempt_id}"
-        ranks = RankDirectory(self._directory.next_attempt(name), probes=probes, audited=self._record.audited)
+        ranks = RankDirectory(self._directory.next_attempt(name), probes=True, audited=self._record.audited)
         command, environment, ignored = self._command(restarts, assignment)
         environment[DIRECTORY_VARIABLE] = str(ranks.path)
         if restarts and assignment is None and reopen_rendezvous(command, environment):
@@ -248,7 +230,7 @@ class Supervisor:
 
     def _command(self, restarts: int, assignment: Assignment | None) -> tuple[Sequence[str], dict[str, str], list[int]]:
         """Return the arguments, the environment and the ignored signals of an attempt."""
-        environment = {**self._environment, RESTART_VARIABLE: str(restarts), "BAFT_RUN_STARTED": str(self._started)}
+        environment = {**self._environment, RESTART_VARIABLE: str(restarts), STARTED_VARIABLE: str(self._started)}
         if self._grace > TORCHRUN_GRACE:
             environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(self._grace)))
         if self._auto_attach is not None:
@@ -264,7 +246,7 @@ class Supervisor:
         save_signal = self._signals.save_signal  # it would kill launchers and spawned data loaders
         return command, environment, [] if save_signal is None else [save_signal]
 
-    # ------------------------------------------------------------ 2. watch the ranks
+    # ------------------------------------------------------------ 3. watch the ranks
 
     def _on_ranks(self, ranks: Sequence[RankState]) -> None:
         is_first = not self._record.attached
@@ -277,57 +259,11 @@ class Supervisor:
             self._recipes.on_training()
         self._report_attachments(is_first)
 
-    def _judge(self, liveness: LivenessMonitor, monitor: AttemptMonitor, ranks: Sequence[RankState]) -> Outcome | None:
-        """Answer the questions of `liveness`, and return an outcome if its verdict ends the attempt."""
-        self._failure.observe(time.monotonic(), ranks)
-        if self._member is not None:
-            if (outcome := self._follow_roster(self._member, ranks)) is not None:
-                return outcome
-            liveness.on_lost_members(self._member.lost_members())
-        result = liveness.observe(time.monotonic(), ranks)
-        if isinstance(result, AskFailures | AskRanks | AskProgress):
-            if isinstance(result, AskFailures):
-                failures = jobs.query_failures(self._settings, result)
-                liveness.on_failures(time.monotonic(), result, failures)
-            elif isinstance(result, AskRanks):
-                liveness.on_ranks(result, jobs.query_remote_ranks(self._settings, result.members))
-            else:
-                liveness.on_progress(self._has_advanced(self._heads))
-            result = liveness.observe(time.monotonic(), monitor.read_ranks())  # a step may have finished meanwhile
-        if self._signals.termination is not None or not isinstance(result, Broken | Hung | NotStarted):
-            return None
-        if isinstance(result, NotStarted):
-            timeout = format_duration(result.timeout)
-            return Outcome(HANG_STATUS, f"no trainer attached within {timeout}, so the command was terminated")
-        if isinstance(result, Broken) and not result.members:
-            return Outcome(HANG_STATUS, f"{result.reason}, so the command was terminated")
-        members, job = result.members, result.members[0].job
-        if isinstance(result, Broken):
-            self._report(f"job {job} has stopped making steps, and {result.reason}.")
-            jobs.announce_end(self._settings, members, result.rank)
-            return Outcome(HANG_STATUS, f"job {job} could not continue and was terminated")
-        probes = monitor.probe(members)
-        self._failure.on_hang(time.monotonic(), stalled_ranks(members, probes))
-        conclusion, *places = diagnose(members, probes, result.remote)
-        step = "a step for" if any(rank.step > rank.resumed_step for rank in members) else "its first step within"
-        self._report(f"job {job} has not finished {step} {format_duration(result.timeout)}; {conclusion}")
-        for line in places:
-            self._report(line)
-        return Outcome(HANG_STATUS, f"job {job} hung and was terminated")
+    # ------------------------------------------------------------ 4. end the attempt
 
-    def _follow_roster(self, member: Member, ranks: Sequence[RankState]) -> Outcome | None:
-        """Return an outcome if another node or a drain has ended the attempt."""
-        job, epoch = max(((one.job, one.epoch) for one in ranks if one.epoch and one.is_attached), default=("", 0))
-        if (interruption := member.interruption(job, epoch)) is None:
-            return None
-        cause, is_planned = interruption
-        if not is_planned:  # otherwise all ranks are alive, and save their last step together
+    def _end(self, monitor: AttemptMonitor, outcome: Outcome, *, is_abandoned: bool) -> None:
+        if is_abandoned:
             self._announce_end()
-        return Outcome(128 + signal.SIGTERM, f"the command was terminated because {cause}")
-
-    # ------------------------------------------------------------ 3. end the attempt
-
-    def _end(self, monitor: AttemptMonitor, outcome: Outcome) -> None:
         monitor.terminate()
         if outcome.status or self._signals.termination is not None:
             self._announce_end()
@@ -343,35 +279,30 @@ class Supervisor:
         for rank in self._record.abandoned():
             jobs.announce_end(self._settings, [rank], rank.rank)
 
-    # ------------------------------------------------------------ 4. restart or stop
+    # ------------------------------------------------------------ 5. and 6. restart or stop
 
-    def _decide(
-        self,
-        outcome: Outcome,
-        duration: float,
-        heads: Mapping[str, HeadReply],
-        initial: Mapping[str, int],
-        *,
-        is_excused: bool = False,
-    ) -> Restart | Stop:
-        """Consult the policy and report its decision. `heads` precede the attempt, and `initial` steps the run."""
+    def _report_incident(self, evidence: Evidence) -> None:
+        if (incident := self._membership.incident) is not None and not incident.is_ongoing:
+            self._link.sync(self._membership)
+            for line in format_positions(evidence.ranks) if incident.kind == "hang" else ():
+                self._report(line)
+            if advice := self._membership.history.action.advice:
+                self._report(advice)
+
+    def _decide(self, outcome: Outcome, result: AttemptResult, initial: Mapping[str, int]) -> Restart | Stop:
+        """Consult the policy and report its decision. The `initial` steps precede the run."""
         options, record, terminated = self._options, self._record, self._signals.termination is not None
-        has_failed = bool(outcome.status) and not terminated
-        advanced = has_failed and not record.resumed and self._has_advanced(heads)  # only a spare needs these queries
-        unfinished = [job for job, head in self._heads.items() if not head.finished]
-        is_over = advanced and all(jobs.has_finished(self._settings, job) for job in unfinished)
-        committed = self._committed_steps() if has_failed else {}
+        committed = self._committed_steps() if result.status and not terminated else {}
         committed |= record.finished  # the daemon no longer lists these
-        result = AttemptResult(
-            outcome.status, terminated, record.resumed, committed, record.finished, duration=duration,
-            initial=None if record.attached else initial, advanced_in_cluster=advanced, finished_in_cluster=is_over,
-            is_excused=is_excused,
+        result = replace(
+            result, terminated=terminated, resumed=record.resumed, committed=committed, finished=record.finished,
+            initial=None if record.attached else initial, ended_at=time.monotonic(),
         )  # fmt: skip
         decision = self._policy.decide(result)
         if isinstance(decision, Restart):
             if self._warm is not None:
                 self._warm.note_failures(
-                    self._policy.failures, options.crash_loop_limit, attached=bool(record.attached)
+                    self._policy.failures, self._policy.crash_loop_limit, attached=bool(record.attached)
                 )
             limit = "" if options.max_restarts is None else f" of {options.max_restarts}"
             when = f"in {format_duration(decision.delay)}" if decision.delay else "now"
@@ -380,28 +311,12 @@ class Supervisor:
             self._report(f"{outcome.description}, but its job has finished on other nodes.")
         elif decision.reason:
             self._report(f"{outcome.description}. Not restarting: {decision.reason}.")
+            is_default = options.crash_loop_limit is None and not self._settings.unattended
+            if decision.is_crash_loop and is_default and self._membership.history.has_trained:
+                self._report("with --unattended, a job that has trained is retried for an hour, as an outage may end.")
         return decision
 
-    # ------------------------------------------------------------ 5. wait for the restart
-
-    def _wait(self, delay: float) -> None:
-        restart_at, announced = time.monotonic() + delay, False
-        ranks = self._record.ranks if self._member is None else ()  # with --nnodes, each attempt has a new port
-        wait = RankZeroWait(ranks, time.monotonic() + self._settings.rendezvous_timeout)
-        while wait.members and self._signals.termination is None:
-            node = wait.awaited_node(time.monotonic(), jobs.query_remote_ranks(self._settings, wait.members))
-            if node is None:
-                break
-            if not announced:
-                announced = True
-                self._report(f"waiting for the attempt to end on node {node}, which has rank 0.")
-            time.sleep(0.2)
-        if wait.members and self._warm is not None:
-            restart_at = max(restart_at, time.monotonic() + LAUNCHER_EXIT_TIME)
-        while self._signals.termination is None and time.monotonic() < restart_at:
-            time.sleep(0.05)
-
-    # ------------------------------------------------------------ 6. save the last step
+    # ------------------------------------------------------------ 7. save the last step
 
     def _save_jobs(self) -> str:
         """Make the last step of every job durable, once. Return what is lost, or "". Another Ctrl-C stops waiting."""
@@ -428,19 +343,6 @@ class Supervisor:
         return self._loss
 
     # ------------------------------------------------------------ queries and notices
-
-    def _expected_jobs(self) -> list[str]:
-        return sorted(self._record.attached or filter(None, [self._options.job]))
-
-    def _query_heads(self) -> Mapping[str, HeadReply]:
-        """Return how far each job has come in the cluster. If the daemon cannot tell, its previous answer stands."""
-        heads = {job: jobs.query_head(self._settings, job) or self._heads.get(job) for job in self._expected_jobs()}
-        self._heads = {job: head for job, head in heads.items() if head is not None}
-        return self._heads
-
-    def _has_advanced(self, since: Mapping[str, HeadReply]) -> bool:
-        """Return whether a job of this run has committed or finished on any node since those heads."""
-        return any(head != since.get(job, head) for job, head in self._query_heads().items())
 
     def _jobs(self) -> dict[str, int | None]:
         """Return the jobs of this run with their epochs. --job counts only if no trainer has reported."""
@@ -477,16 +379,12 @@ class Supervisor:
             self._notice_at = float("inf")
             if attached or report.refused:
                 return
-            if self._member is None and (
-                elsewhere := [
-                    job for job, head in self._heads.items() if jobs.query_head(self._settings, job) not in (None, head)
-                ]
-            ):
-                self._report(f"job {elsewhere[0]} is training on other nodes. This node waits as a spare.")
+            if job := self._membership.job_training_elsewhere():
+                self._report(f"job {job} is training on other nodes. This node waits as a spare.")
             else:
                 self._report(
                     f"no trainer has attached in the first {ATTACH_NOTICE_DELAY:g} s. Until one does, no checkpoints "
-                    "are saved and no hang is detected."
+                    "are saved."
                 )
                 if self._auto_attach is not None and not report.python_started:
                     self._report(report.summary())

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from baftd.launch.hang_detection import RemoteRank
+from baftd.launch._limits import Limits
 from baftd.launch.liveness import (
     AskFailures,
     AskProgress,
@@ -19,6 +19,7 @@ from baftd.launch.liveness import (
     Hung,
     LivenessMonitor,
     NotStarted,
+    RemoteRank,
 )
 from baftd.supervision.rank_state import Phase, RankState
 
@@ -41,7 +42,7 @@ def simulate(
     member_down: tuple[float, float] = (0, 0),
 ) -> tuple[float, Broken | Hung | NotStarted] | None:
     """Drive the state machine as `Supervisor` does, and return its first verdict with the time."""
-    monitor = LivenessMonitor(None, start_timeout, GRACE)
+    monitor = LivenessMonitor(Limits(None, start_timeout), GRACE)
     for now in (tick * TICK for tick in range(int(until / TICK))):
         since, back = member_down
         monitor.on_lost_members({"b": now - since} if since + LEASE <= now < back else {})
@@ -254,7 +255,7 @@ def test_a_broken_job_does_not_take_a_healthy_one_with_it() -> None:
     ],
 )
 def test_a_node_that_falls_silent_in_any_phase(ranks, as_member, otherwise) -> None:
-    assert simulate(ranks, member_down=(20, 999), until=350) == (as_member, Broken((), "node b is lost", 0))
+    assert simulate(ranks, member_down=(20, 999), until=350) == (as_member, Broken((), "node b is lost", 0, ["b"]))
     verdict = simulate(ranks, silent_since(20), until=350)
     assert (verdict and verdict[0]) == pytest.approx(otherwise, abs=1)
 
@@ -278,7 +279,7 @@ def test_a_members_daemon_may_restart_during_a_pause_on_any_node() -> None:
 
 
 def test_a_lost_node_that_has_no_ranks_is_not_asked_about_again() -> None:
-    monitor = LivenessMonitor(None, None, GRACE)
+    monitor = LivenessMonitor(Limits(), GRACE)
     monitor.observe(0, [rank()])
     assert monitor.observe(100, [rank()]) == AskFailures("gpt", 1, 102)
     monitor.on_failures(100, AskFailures("gpt", 1, 102), Failures(lost={"c": (50, 53)}))
@@ -291,7 +292,7 @@ def test_a_lost_node_that_has_no_ranks_is_not_asked_about_again() -> None:
 def test_the_start_timeout_runs_from_the_start_of_the_command() -> None:
     assert simulate(lambda now: [], start_timeout=30) == (30, NotStarted(30))
     verdict = simulate(lambda now: [rank(phase=Phase.STARTING)] if now > 20 else [], start_timeout=30)
-    assert verdict == (30, Hung([rank(phase=Phase.STARTING)], (), 30))
+    assert verdict == (30, Hung([rank(phase=Phase.STARTING)], 30))
 
 
 @pytest.mark.parametrize("fields", [{"step": 1}, {"phase": Phase.WAITING}, {"phase": Phase.FINISHED}])

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from baftd.launch.hang_detection import RemoteRank
+from baftd.checkpoint.model._incident import Action
+from baftd.launch.liveness import RemoteRank
 from baftd.launch.restart_policy import MAX_DELAY, AttemptResult, RankZeroWait, Restart, RestartPolicy, Stop
 from baftd.supervision.rank_state import RankState
 
@@ -128,3 +129,18 @@ def test_rank_zero_is_awaited_until_it_exits_or_trains_on(now: float, step: int 
     wait = RankZeroWait([RankState("gpt", "x", 1, 2, pid=100, epoch=1)], deadline=60)
     assert wait.awaited_node(0, [RemoteRank(0, "a", 7)]) == "a"
     assert wait.awaited_node(now, [] if step is None else [RemoteRank(0, "a", step)]) == node
+
+
+@pytest.mark.parametrize(
+    ("limit", "keeps_trying", "status", "minutes"),
+    [(None, True, 1, 60), (None, True, 127, 60), (3, True, 1, 2), (None, False, 1, 2)],
+)
+def test_a_crash_loop_lasts_an_hour_only_if_unattended_and_without_a_limit(limit, keeps_trying, status, minutes):
+    policy, action = RestartPolicy(None, limit, None), Action(keeps_trying=keeps_trying)
+    decisions = [policy.decide(AttemptResult(status, action=action, ended_at=1e6 + 60 * n)) for n in range(minutes + 1)]
+    assert decisions.pop().is_crash_loop
+    assert [one.delay for one in decisions] == [min(2**n, MAX_DELAY) for n in range(minutes)]
+
+
+def test_a_program_that_only_one_node_lacks_does_not_end_the_run():
+    assert isinstance(RestartPolicy(None, None, None).decide(AttemptResult(127, is_node_at_fault=True)), Restart)

@@ -4,62 +4,11 @@ import random
 
 import pytest
 from msgspec import msgpack
-from msgspec.structs import replace
 
-from baftd.checkpoint.model._roster import SAVING, Roster, RunReport
-from baftd.coordination._roster import Observation, advance, drain, readmit
+from baftd.checkpoint.model._roster import SAVING
+from baftd.coordination._roster import drain, readmit
 from baftd.errors import TryAgain, UsageError
-
-LEASE = 10
-
-
-class Run:
-    def __init__(self, nodes, fewest, most=None):
-        self.roster, self.nnodes = Roster(created_at=0), (fewest, most or fewest)
-        self.now, self.reports, self.silent, self.lost = 0, {}, {}, set()
-        self.join(nodes)
-        self.start()
-
-    def join(self, nodes, **fields):
-        for node in nodes:
-            self.reports[node] = RunReport(**{"instance": f"{node}{self.now}", "nnodes": self.nnodes, **fields})
-            self.silent[node] = 0
-            self.lost.discard(node)
-        self.turn()
-
-    def turn(self, seconds=1):
-        self.now += seconds
-        lost = self.lost & set(self.roster.members) & set(self.roster.nodes)
-        advance(self.roster, Observation(self.now, self.reports, self.silent, lost), LEASE)
-        self.roster = msgpack.decode(msgpack.encode(self.roster), type=Roster)
-
-    def report(self, nodes, state, **fields):
-        fields = {"run": self.roster.run, "generation": self.roster.generation, "failed_at": None, **fields}
-        for node in nodes:
-            if not self.silent[node]:
-                self.reports[node] = replace(self.reports[node], state=state, host=node, **fields)
-
-    def start(self, seconds=1):
-        self.report([node for node, one in self.reports.items() if one.state not in ("unhealthy", "left")], "ready")
-        self.turn(seconds)
-        if self.roster.phase != "running":
-            return None
-        self.report(self.roster.members, "running")
-        return "".join(self.roster.members)
-
-    def lose(self, nodes):
-        self.silent |= dict.fromkeys(nodes, LEASE)
-        self.lost |= set(nodes)
-        self.turn()
-
-    def end(self, first, steps=0):
-        self.report(self.roster.members, "ended", steps=steps, failed_at=self.now + 0.001, status=1)
-        self.report([first], "ended", steps=steps, failed_at=self.now, status=7)
-        self.turn()
-
-    def fail(self, first, steps=0):
-        self.end(first, steps)
-        return self.start()
+from tests.launch.roster_run import LEASE, Run
 
 
 def test_spares_take_the_ranks_that_they_prepared_for():
@@ -67,7 +16,7 @@ def test_spares_take_the_ranks_that_they_prepared_for():
     run.lose("c")
     run.lose("a")
     assert (run.roster.phase, run.roster.successors) == ("running", {"e": 2, "f": 0})
-    assert (run.fail("b"), run.roster.host, run.roster.blame.suspect) == ("fbed", "f", "")
+    assert (run.fail("b"), run.roster.host, run.roster.history.counts) == ("fbed", "f", {"lost": 1})
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -102,37 +51,6 @@ def test_only_the_last_node_moves_when_the_job_shrinks():
 def test_a_new_run_waits_for_more_nodes_before_it_starts_small():
     run = Run("ab", 2, 4)
     assert [run.start(2 * LEASE), run.start(LEASE)] == [None, "ab"]
-
-
-@pytest.mark.parametrize(
-    ("nodes", "failures", "members", "evicted"),
-    [
-        ("abc", "bab", "ab", ""),
-        ("ab", "bbb", "ab", ""),
-        ("abc", "bb", "ac", "b"),
-        ("abcd", "bbaa", "dc", "ba"),
-        ("abcd", "bbcccc", "ac", ""),
-    ],
-)
-def test_evictions(nodes, failures, members, evicted):
-    run = Run(nodes, 2)
-    assert [run.fail(node) for node in failures][-1] == members
-    assert "".join(run.roster.evicted) == evicted
-
-
-def test_a_replacement_that_breaks_much_later_is_evicted_too():
-    run = Run("abcd", 2)
-    assert [run.fail("b"), run.fail("b"), run.fail("c", steps=500), run.fail("c")] == ["ab", "ac", "ac", "ad"]
-    assert list(run.roster.evicted) == ["b", "c"]
-
-
-def test_useless_evictions_are_limited_and_undone():
-    run = Run("abcdefghij", 5)
-    assert [run.fail(node) for node in "aabbccdd"][-1] == "fghde"
-    run.end("d")
-    run.report("e", "quit", detail="crash loop")
-    run.turn()
-    assert (run.roster.result, run.roster.evicted) == ((1, 7, "crash loop"), {})
 
 
 def test_a_member_that_answers_probes_keeps_its_rank_for_longer():
@@ -207,4 +125,4 @@ def test_healthy_nodes_keep_their_ranks_and_the_roster_stays_small(seed):
         for node in gone:
             readmit(run.roster, node, 0)
         run.join(choose.choice([node, f"{attempt}-{i}"]) for i, node in enumerate(gone) if node in run.lost)
-    assert len(msgpack.encode(run.roster)) < 3000
+    assert len(msgpack.encode(run.roster)) < 5000

@@ -144,5 +144,5 @@ class History(Struct, kw_only=True, omit_defaults=True):
     """Each `Incident.place` at which the learned limit has ended an attempt."""
     bad_steps: dict[str, int] = {}
     """The latest `BadState.step` of each job."""
-    tried: list[str] = []
-    """The nodes that have been set aside since the first of `incidents`."""
+    tried: dict[str, int] = {}
+    """The nodes that have been set aside since the first of `incidents`, with their node ranks."""

@@ -41,7 +41,7 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     steps: int = 0
     """The number of steps that they had made when the attempt ended."""
     failed_at: float | None = None
-    """When its first process failed, unless the attempt was ended from outside."""
+    """When it had an error of its own. 0.4.0 uses this, `steps` and `detail` instead of `evidence`."""
     is_leaving: bool = False
     status: int = 0
     detail: str = ""
@@ -49,7 +49,7 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     holds: tuple[int, int] | None = None
     """The epoch and the node rank of the shards in the node's memory. The daemon adds this."""
     evidence: Evidence | None = None
-    """Present while something is wrong with the attempt, and once it has ended. 0.4.0 does not know this field."""
+    """Present while something is wrong with the attempt, and once it has ended."""
 
 
 class Eviction(Struct, kw_only=True):
@@ -64,16 +64,13 @@ class Eviction(Struct, kw_only=True):
 
 
 class Blame(Struct, kw_only=True):
-    """What the recent failures suggest about their cause."""
+    """What a daemon of 0.4.0 has stored instead of a `History`. It is only read, to be migrated."""
 
     suspect: str = ""
-    """The node that was the first to fail in the last attempt."""
     unconfirmed: dict[str, int] = {}
     """The nodes whose eviction has not helped yet, with their former node ranks."""
     is_script: bool = False
-    """Whether the failure has followed a node rank to another node."""
     horizon: int = 0
-    """An attempt that makes more steps has overcome the failure."""
 
 
 class Roster(Struct, kw_only=True):
@@ -113,11 +110,11 @@ class Roster(Struct, kw_only=True):
     """The spares that are next in line for the node rank of an unresponsive or unusable member."""
     cause: str = ""
     status: int = 0
-    """Why the newest attempt has ended, and the exit status of the command that failed first."""
+    """Why the newest attempt has ended, and the exit status of the command that has caused that."""
     is_planned: bool = False
     """Whether it was ended on purpose, by a drain or by a signal to one node."""
     is_excused: bool = False
-    """Whether its cause has been removed, so that it does not count toward a crash loop."""
+    """`Action.is_excused`, for a `baftd run` of 0.4.0."""
     blame: Blame = field(default_factory=Blame)
     incident: Incident | None = None
     """What is wrong with the newest attempt, or why it has failed."""

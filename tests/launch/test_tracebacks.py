@@ -1,4 +1,4 @@
-"""Which failure of an attempt counts as its first, and how its traceback is kept."""
+"""How the traceback of a failed attempt is kept."""
 
 from __future__ import annotations
 
@@ -7,64 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from baftd.launch._first_failure import FirstFailure
 from baftd.launch._tracebacks import MAX_FILES, keep_traceback
-from baftd.launch.hang_detection import stalled_ranks
-from baftd.supervision.rank_state import MAX_TRACEBACK, Phase, RankError, RankState
+from baftd.supervision.rank_state import MAX_TRACEBACK, RankError
 
-RANK = RankState("gpt", "a", 0, 4, pid=100, step=5, epoch=1)
 OWN = RankError(1.5, "rank 0 raised ValueError: bad", "the traceback")
-PEER = RankError(1.2, "rank 1 raised RuntimeError: [gloo/transport/tcp/pair.cc:553] Connection closed by peer", "other")
-
-
-def observe(*observations: list[RankState]) -> FirstFailure:
-    first = FirstFailure()
-    for now, ranks in enumerate(observations, 1):
-        first.observe(now, ranks)
-    return first
-
-
-@pytest.mark.parametrize(
-    ("fields", "at"),
-    [
-        ({"error": OWN}, 1.5),
-        ({"error": OWN, "step": 6}, 1.5),
-        ({"error": OWN, "is_signaled": True, "process_state": ""}, 1.5),
-        ({"process_state": ""}, 1),
-        ({"has_crashed": True, "phase": Phase.LEFT}, 1),  # an older trainer
-        ({"is_signaled": True, "process_state": ""}, None),
-        ({"error": PEER, "process_state": ""}, None),
-        ({"phase": Phase.FINISHED, "process_state": ""}, 9),
-    ],
-)
-def test_when_a_node_has_failed(fields, at) -> None:
-    first = observe([RANK], *[[replace(RANK, **fields)]] * 2)
-    first.on_exit(9, "the command exited with status 1")
-    assert first.at == at
-
-
-@pytest.mark.parametrize("observations", [[], [[RANK], [replace(RANK, process_state="")]]])
-def test_the_exit_counts_before_any_rank_and_for_an_abort(observations) -> None:
-    first = observe(*observations)
-    first.on_exit(9, "the command was killed by SIGABRT")
-    assert (first.at, first.summary) == (9, "the command was killed by SIGABRT")
-
-
-def test_a_cause_precedes_the_connection_errors_that_were_reported_before_it() -> None:
-    first = observe([replace(RANK, rank=1, pid=101, error=PEER), replace(RANK, error=OWN)])
-    assert (first.at, first.summary, first.errors) == (OWN.at, OWN.summary, [OWN, PEER])
-
-
-def test_a_failure_from_which_the_launcher_has_recovered_is_forgotten() -> None:
-    failed, successor = replace(RANK, error=OWN), replace(RANK, pid=200, attempt_id="b")
-    assert observe([failed], [failed, successor], [replace(failed, process_state=""), successor]).at is None
-
-
-@pytest.mark.parametrize(("state", "at"), [("T", 9), ("S", None)])
-def test_a_hang_counts_only_for_a_rank_that_stands_out(state, at) -> None:
-    first = FirstFailure()
-    first.on_hang(9, stalled_ranks([replace(RANK, process_state=state)], {}))
-    assert first.at == at
 
 
 def test_storage_is_bounded(tmp_path) -> None:

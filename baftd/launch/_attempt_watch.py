@@ -1,0 +1,155 @@
+"""Watch one running attempt: collect and share its evidence, and end it if it is broken, hung or has diverged."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable, Sequence
+from math import inf
+
+from msgspec.structs import replace
+
+from baftd.checkpoint.model._incident import Evidence
+from baftd.errors import Degraded
+from baftd.launch import jobs
+from baftd.launch._evidence import EvidenceCollector
+from baftd.launch._incident_link import IncidentLink
+from baftd.launch._limits import Limits
+from baftd.launch._membership import Membership
+from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
+from baftd.launch.monitor import AttemptMonitor, Outcome
+from baftd.settings import Settings, format_duration
+from baftd.supervision._actions import RULES
+from baftd.supervision.rank_state import RankState
+
+HANG_STATUS = 124
+"""The status of an attempt that hung or lost a rank, as for timeout(1)."""
+RENDEZVOUS_TIME = 240.0
+"""Seconds after which a command that has not attached may fail only because it has waited. JAX waits for 300."""
+
+
+class AttemptWatch:
+    """Feeds `LivenessMonitor`, which decides when the attempt ends, and `EvidenceCollector`.
+
+    Attributes:
+        collector: What the ranks have shown.
+        is_abandoned: Whether the ranks have no last step to save together, so that they need not wait for each other.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        limits: Limits,
+        grace: float,
+        membership: Membership,
+        link: IncidentLink,
+        report: Callable[[str], None],
+    ) -> None:
+        self.collector = EvidenceCollector(membership.shared_time)
+        self.is_abandoned = False
+        self._settings, self._limits, self._membership, self._link = settings, limits, membership, link
+        self._report = report
+        self._liveness = LivenessMonitor(limits, grace)
+        self._began = time.monotonic()
+        self._expired = ""
+        self._lost: Sequence[str] = ()
+        self._reported: set[tuple[str, float, bool]] = set()
+        link.bad_state = None
+
+    def evidence(self) -> Evidence:
+        """Return all that this node knows about the attempt."""
+        liveness = self._liveness
+        return replace(
+            self.collector.evidence(), is_late=liveness.is_slow and liveness.is_overdue, expired=self._expired,
+            lost=tuple(self._lost), bad_state=self._link.bad_state, start_seconds=liveness.start_seconds,
+            longest_gap=liveness.longest_gap, unattended=self._limits.unattended,
+        )  # fmt: skip
+
+    def wait(self, monitor: AttemptMonitor) -> Outcome:
+        """Wait for the attempt's outcome. Some of its processes may still be running."""
+        outcome = monitor.wait(lambda ranks: self._judge(monitor, ranks))
+        self.collector.observe(now := time.monotonic(), monitor.read_ranks(), is_overdue=self._liveness.is_overdue)
+        self.collector.on_end()
+        if monitor.has_verdict:
+            return outcome
+        if outcome.status:
+            has_waited = self._liveness.is_slow or now - self._began >= RENDEZVOUS_TIME
+            self.collector.on_exit(now, outcome.status, outcome.description, has_waited=has_waited)
+        if self._limits.unattended and not monitor.is_terminating:
+            self._link.sync(self._membership)
+            if not outcome.status and (bad := self._link.bad_state) is not None:
+                return Outcome(Degraded.exit_code, f"the command has succeeded, but job {bad.job} has diverged")
+        return outcome
+
+    def _judge(self, monitor: AttemptMonitor, ranks: Sequence[RankState]) -> Outcome | None:
+        self.collector.observe(time.monotonic(), ranks, is_overdue=self._liveness.is_overdue)
+        job, epoch = max(((one.job, one.epoch) for one in ranks if one.epoch and one.is_attached), default=("", 0))
+        if (interruption := self._membership.interruption(job, epoch)) is not None:
+            cause, is_planned = interruption
+            self.is_abandoned = not is_planned
+            return Outcome(128 + signal.SIGTERM, f"the command was terminated because {cause}")
+        if (verdict := self._ask_liveness(monitor, ranks)) is not None:
+            return None if monitor.is_terminating else self._apply(verdict)
+        self._probe(monitor)
+        self._compare()
+        if epoch and self._limits.unattended and (bad := self._link.bad_state) is not None and bad.is_lasting:
+            self.is_abandoned = True
+            return Outcome(Degraded.exit_code, f"job {bad.job} diverged and was terminated")
+        return None
+
+    def _ask_liveness(self, monitor: AttemptMonitor, ranks: Sequence[RankState]) -> Broken | Hung | NotStarted | None:
+        liveness = self._liveness
+        liveness.has_early_pause = monitor.has_early_pause
+        liveness.on_lost_members(self._membership.lost_members())
+        result = liveness.observe(time.monotonic(), ranks)
+        if isinstance(result, AskFailures | AskRanks | AskProgress):
+            if isinstance(result, AskFailures):
+                failures = jobs.query_failures(self._settings, result)
+                liveness.on_failures(time.monotonic(), result, failures)
+            elif isinstance(result, AskRanks):
+                liveness.on_ranks(result, jobs.query_remote_ranks(self._settings, result.members))
+            else:
+                liveness.on_progress(bool(self._membership.job_training_elsewhere()))
+            result = liveness.observe(time.monotonic(), monitor.read_ranks())  # a step may have finished meanwhile
+        return result if isinstance(result, Broken | Hung | NotStarted) else None
+
+    def _apply(self, verdict: Broken | Hung | NotStarted) -> Outcome:
+        if isinstance(verdict, NotStarted):
+            self._expired, timeout = "start", format_duration(verdict.timeout)
+            return Outcome(HANG_STATUS, f"no trainer attached within {timeout}, so the command was terminated")
+        members = verdict.members
+        if isinstance(verdict, Hung):
+            has_started = any(rank.step > rank.resumed_step for rank in members)
+            self._expired = "start" if not has_started else "fixed" if self._limits.hang_timeout else "learned"
+            step = "a step for" if has_started else "its first step within"
+            self._report(f"job {members[0].job} has not finished {step} {format_duration(verdict.timeout)}.")
+            return Outcome(HANG_STATUS, f"job {members[0].job} hung and was terminated")
+        self._lost = verdict.lost
+        if not members:
+            return Outcome(HANG_STATUS, f"{verdict.reason}, so the command was terminated")
+        self._report(f"job {members[0].job} has stopped making steps, and {verdict.reason}.")
+        jobs.announce_end(self._settings, members, verdict.rank)
+        return Outcome(HANG_STATUS, f"job {members[0].job} could not continue and was terminated")
+
+    def _probe(self, monitor: AttemptMonitor) -> None:
+        collector, liveness, now = self.collector, self._liveness, time.monotonic()
+        for rank, probe in monitor.read_probes(collector.awaited_ranks()):
+            if collector.on_probe(now, rank, probe, is_slow=liveness.is_slow):
+                liveness.on_movement()
+        if liveness.is_worth_probing:
+            monitor.request_probes(collector.ranks_to_probe(now))
+
+    def _compare(self) -> None:
+        """Share the evidence if something is wrong, and report what all nodes' evidence shows."""
+        membership, limits = self._membership, self._limits
+        is_wrong = self._liveness.is_slow or self.collector.has_failed or self._link.bad_state is not None
+        membership.share(self.evidence() if is_wrong else None)
+        self._link.poll(membership)
+        if (incident := membership.incident) is None or not (is_wrong and incident.is_ongoing):
+            return
+        self._liveness.is_tolerated |= incident.is_tolerated
+        if (key := (incident.kind, incident.at, bool(incident.suspects))) not in self._reported:
+            self._reported.add(key)
+            is_handled = limits.unattended or (incident.kind == "hang" and (limits.hang_timeout or inf) < inf)
+            action = RULES[incident.kind].unattended if incident.kind in RULES and not is_handled else ""
+            self._report(f"{incident.reason}." + f" With --unattended, baftd {action}." * bool(action))

@@ -1,0 +1,151 @@
+"""This node's part in a run without `--nnodes`, in which the launcher finds the other nodes, if there are any.
+
+Each node diagnoses an attempt by itself, from the evidence that the daemons pass on. No node can be replaced.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+
+from baftd.checkpoint.model._incident import Evidence, History, Incident
+from baftd.launch import jobs
+from baftd.launch._incident_link import IncidentLink
+from baftd.launch._membership import Membership, Start
+from baftd.launch._run_record import RunRecord
+from baftd.launch.restart_policy import AttemptResult, RankZeroWait
+from baftd.launch.signals import SignalInbox, signal_name
+from baftd.settings import Settings
+from baftd.supervision._actions import respond
+from baftd.supervision._diagnosis import diagnose, diagnose_ongoing
+from baftd.wire.messages.supervision import HeadReply
+
+LAUNCHER_EXIT_TIME = 1.0
+"""Seconds by which a launcher may outlive its ranks. A cold launcher takes longer than that to start."""
+MIN_COMPARE_INTERVAL, MAX_COMPARE_INTERVAL = 2.0, 30.0
+"""The other nodes are asked at growing intervals while a step is late."""
+REPORT_DELAY = 0.5
+"""Seconds within which another node reports the failure of one of its ranks."""
+
+
+class LauncherMembership(Membership):
+    """See `Membership`. `is_warm` tells whether attempts start from parked processes."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        record: RunRecord,
+        link: IncidentLink,
+        signals: SignalInbox,
+        report: Callable[[str], None],
+        *,
+        is_warm: bool,
+    ) -> None:
+        self._settings, self._record, self._link, self._signals, self._report = settings, record, link, signals, report
+        self._is_warm = is_warm
+        self._history = History()
+        self._incident: Incident | None = None
+        self._attempts = self._status = 0
+        self._began = self._compare_at = self._interval = 0.0
+        self._heads: Mapping[str, HeadReply] = {}
+        """How far each job had come in the cluster when that was last asked."""
+        self._first_heads: Mapping[str, HeadReply] = {}
+
+    @property
+    def history(self) -> History:
+        return self._history
+
+    @property
+    def incident(self) -> Incident | None:
+        return self._incident
+
+    def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:
+        if restarts := self._attempts:
+            self._wait_for_restart(delay)
+            if self._signals.termination is not None:
+                self._report(f"received {signal_name(self._signals.termination)}. Not restarting.")
+                return None
+        self._first_heads, self._began = self._query_heads(), time.monotonic()
+        self._attempts += 1
+        self.share(None)
+        return Start(restarts, restarts)
+
+    def _wait_for_restart(self, delay: float) -> None:
+        restart_at, announced = time.monotonic() + delay, False
+        wait = RankZeroWait(self._record.ranks, time.monotonic() + self._settings.rendezvous_timeout)
+        while wait.members and self._signals.termination is None:
+            node = wait.awaited_node(time.monotonic(), jobs.query_remote_ranks(self._settings, wait.members))
+            if node is None:
+                break
+            if not announced:
+                announced = True
+                self._report(f"waiting for the attempt to end on node {node}, which has rank 0.")
+            time.sleep(0.2)
+        if wait.members and self._is_warm:
+            restart_at = max(restart_at, time.monotonic() + LAUNCHER_EXIT_TIME)
+        while self._signals.termination is None and time.monotonic() < restart_at:
+            time.sleep(0.05)
+
+    def shared_time(self, monotonic: float) -> float:
+        return monotonic + time.time() - time.monotonic()
+
+    def share(self, evidence: Evidence | None) -> None:
+        previous, self._link.evidence = self._link.evidence, evidence
+        if evidence is None:
+            self._incident, self._compare_at, self._interval = None, 0.0, MIN_COMPARE_INTERVAL
+        elif any(rank.failure for rank in evidence.ranks):
+            if evidence != previous and len(evidence.ranks) < evidence.world:
+                self._link.sync(self)
+        elif time.monotonic() >= self._compare_at:
+            nodes = self._gather(evidence)
+            is_complete = sum(len(one.ranks) for one in nodes.values()) >= evidence.world
+            at = self._incident.at if self._incident else time.time()
+            self._incident = diagnose_ongoing(nodes, _node_ranks(nodes), self._history, at, is_complete=is_complete)
+            self._compare_at = time.monotonic() + self._interval
+            self._interval = min(1.5 * self._interval, MAX_COMPARE_INTERVAL)
+
+    def _gather(self, evidence: Evidence) -> dict[str, Evidence]:
+        self._link.evidence, is_enough = evidence, evidence.lost or len(evidence.ranks) >= evidence.world
+        return {**({} if is_enough else self._link.sync(self, ask_nodes=True)), self._link.node: evidence}
+
+    def job_training_elsewhere(self) -> str:
+        return self._advanced_job(self._heads)
+
+    def on_outcome(self, status: int, evidence: Evidence) -> None:
+        self._link.evidence, self._incident = evidence, None
+        if len(evidence.ranks) < evidence.world:
+            self._link.sync(self)
+
+    def conclude(self, status: int, evidence: Evidence, save: Callable[[], str]) -> AttemptResult:
+        self._status, duration = status, time.monotonic() - self._began
+        if not status or self._signals.termination is not None:
+            return AttemptResult(status)
+        if not self._record.resumed and self._advanced_job(self._first_heads):  # this node has waited as a spare
+            is_over = all(head.finished or jobs.has_finished(self._settings, job) for job, head in self._heads.items())
+            return AttemptResult(status, duration=duration, advanced_in_cluster=True, finished_in_cluster=is_over)
+        for delay in (0.0, REPORT_DELAY):
+            time.sleep(delay)
+            nodes = self._gather(evidence)
+            incident = self._incident = diagnose(nodes, _node_ranks(nodes), self._history, time.time())
+            if incident.kind != "unknown" or len(evidence.ranks) >= evidence.world:
+                break
+        if len(nodes) > 1 or incident.kind not in ("error", "unknown"):  # otherwise it adds nothing to the traceback
+            self._report(f"attempt {self._attempts} is over: {incident.reason}.")
+        return AttemptResult(status, action=respond(incident, nodes, self._history))
+
+    def exit_status(self) -> int:
+        return self._status
+
+    def _query_heads(self) -> Mapping[str, HeadReply]:
+        """Return how far each job has come in the cluster. If the daemon cannot tell, its previous answer stands."""
+        heads = {job: jobs.query_head(self._settings, job) or self._heads.get(job) for job in self._record.expected}
+        self._heads = {job: head for job, head in heads.items() if head is not None}
+        return self._heads
+
+    def _advanced_job(self, since: Mapping[str, HeadReply]) -> str:
+        """Return a job of this run that has committed or finished on any node since those heads, or ""."""
+        return next((job for job, head in self._query_heads().items() if head != since.get(job, head)), "")
+
+
+def _node_ranks(nodes: Mapping[str, Evidence]) -> dict[str, int]:
+    return {node: one.ranks[0].rank // len(one.ranks) if one.ranks else 0 for node, one in nodes.items()}

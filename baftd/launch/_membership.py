@@ -1,0 +1,76 @@
+"""How one `baftd run` agrees with the other nodes on its attempts.
+
+For each attempt, the supervisor calls `next_attempt`, then `share` and `interruption` while the command runs,
+`on_outcome` before it terminates the remaining processes, and `conclude` afterward. `Member` implements this with a
+roster, and `LauncherMembership` without one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from baftd.checkpoint.model._incident import Evidence, History, Incident
+from baftd.launch._launchers import Assignment
+from baftd.launch.restart_policy import AttemptResult
+
+
+@dataclass(frozen=True)
+class Start:
+    """An attempt in which this node takes part, with the number of earlier ones and of those that have failed."""
+
+    restarts: int
+    failures: int
+    assignment: Assignment | None = None
+
+
+class Membership(Protocol):
+    """This node's part in a run. The defaults apply if it has no roster."""
+
+    @property
+    def history(self) -> History:
+        """What the run has learned."""
+
+    @property
+    def incident(self) -> Incident | None:
+        """What is wrong with the newest attempt."""
+
+    @property
+    def was_replaced(self) -> bool:
+        """Whether the job has had an attempt since this node's last."""
+        return False
+
+    def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:
+        """Wait for at least `delay` seconds, and until this node is needed. Return None if it is to exit."""
+
+    def shared_time(self, monotonic: float) -> float:
+        """Convert a local time to a clock that all nodes share."""
+
+    def share(self, evidence: Evidence | None) -> None:
+        """Offer the evidence about a running attempt, or None if all is well."""
+
+    def interruption(self, job: str, epoch: int) -> tuple[str, bool] | None:
+        """Report the ranks' job and epoch. If the attempt must end, return why, and whether that is planned."""
+        return None
+
+    def lost_members(self) -> Mapping[str, float]:
+        """Return the attempt's lost nodes, with their seconds of silence."""
+        return {}
+
+    def job_training_elsewhere(self) -> str:
+        """Return a job that has advanced since the previous call, although this node's command only waits, or ""."""
+        return ""
+
+    def on_outcome(self, status: int, evidence: Evidence) -> None:
+        """Tell the other nodes how the attempt has ended here."""
+
+    def conclude(self, status: int, evidence: Evidence, save: Callable[[], str]) -> AttemptResult | None:
+        """Diagnose the attempt. Return its result, or None if this node has no say in what follows."""
+
+    def quit(self, reason: str) -> None:
+        """End the run."""
+        return
+
+    def exit_status(self) -> int:
+        """Return the status with which to exit once `next_attempt` has returned None."""

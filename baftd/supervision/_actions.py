@@ -1,0 +1,132 @@
+"""Decide what `baftd run` does about an incident, and what the run remembers of it. This module has no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from baftd.checkpoint.model._incident import Action, Evidence, History, Incident
+from baftd.supervision._diagnosis import failures_in_order, open_incidents
+
+MAX_INCIDENTS, MAX_PLACES = 8, 32
+SHARED_TRIALS = 2
+"""How often each spare is tried against a symptom that several nodes have had. It is probably no node's fault."""
+
+
+@dataclass(frozen=True)
+class Rule:
+    """The response to one kind of incident.
+
+    Attributes:
+        evicts_after: A suspect is replaced once it has ended this many attempts in a row. 0 stands for never.
+        is_excused: Whether the attempt is left out of a crash loop, unless the incident is recurring.
+        if_recurring: What an unattended run does when restarts do not help: "try spares", "retry" or "stop".
+        unattended: What the setting would do while the incident lasts.
+    """
+
+    evicts_after: int = 0
+    is_excused: bool = False
+    if_recurring: str = "retry"
+    unattended: str = ""
+
+
+RULES = {
+    "hang": Rule(evicts_after=2, if_recurring="try spares", unattended="restarts a job that hangs"),
+    "hardware": Rule(evicts_after=1),
+    "unhealthy": Rule(is_excused=True),
+    "error": Rule(evicts_after=2),
+    "shared_error": Rule(if_recurring="try spares"),
+    "lost": Rule(is_excused=True),
+    "diverged": Rule(is_excused=True, if_recurring="stop", unattended="goes back to the last good step"),
+    "unknown": Rule(if_recurring="try spares"),
+}
+
+
+def respond(
+    incident: Incident, evidence: Mapping[str, Evidence], history: History, *, spares: int = 0, surplus: int = 0
+) -> Action:
+    """Return the action for an incident that has ended an attempt, and add both to `history`.
+
+    Args:
+        incident: The diagnosis.
+        evidence: That of the members, in the order of their node ranks.
+        history: The history from which the incident was diagnosed.
+        spares: How many usable nodes have no node rank.
+        surplus: How many nodes the job can do without, if necessary by shrinking.
+    """
+    rule, earlier = RULES[incident.kind], open_incidents(history, incident.steps)
+    unattended, expired = any(one.unattended for one in evidence.values()), {one.expired for one in evidence.values()}
+    learn(evidence, history)
+    history.tried = history.tried if earlier else {}
+    new_place = incident.place if "learned" in expired and not incident.is_tolerated else None
+    action = Action(readmit=incident.cleared, keeps_trying=unattended and history.has_trained)
+
+    is_singled_out = len(incident.suspects) == 1 and not incident.is_shared
+    if rule.evicts_after == 1:
+        action = replace(action, evict=tuple(incident.suspects)[: surplus if incident.repeated else spares])
+    elif rule.evicts_after and is_singled_out:
+        if new_place is None or new_place[0]:  # rank 0 may have long work in several places
+            action = replace(action, evict=incident.repeated[:surplus])
+    elif incident.is_recurring and rule.if_recurring == "try spares" and action.keeps_trying:
+        trial = _choose_trial(incident, evidence, history, spares)
+        action = replace(action, set_aside=trial, readmit=(*incident.cleared, *history.tried))
+        history.tried |= {node: rank for rank, node in enumerate(evidence) if node in trial}
+
+    bad = next((one.bad_state for one in evidence.values() if one.bad_state), None)
+    if bad is not None and rule.if_recurring == "stop":
+        history.bad_steps[bad.job] = bad.step
+        if incident.is_recurring:
+            action = replace(action, stop=f"going back has not helped: {incident.reason}. {bad.advice}".rstrip(". "))
+        else:
+            action = replace(action, advice=f"going back to step {bad.good_step}, the last good one.")
+    elif new_place is not None:
+        history.places = [*history.places[1 - MAX_PLACES :], new_place]
+        advice = "if that was long work, such as an evaluation, wrap it in ckpt.paused(). From now on, it gets an hour."
+        action = replace(action, advice=advice)
+
+    # The limit of a start doubles each time, so trials must not prolong a run whose starts keep expiring.
+    is_replaced = bool(action.evict) or (bool(action.set_aside) and "start" not in expired)
+    history.action = replace(action, is_excused=is_replaced or (rule.is_excused and not incident.is_recurring))
+    history.incidents = [*(replace(one, reason="", cleared=()) for one in earlier[1 - MAX_INCIDENTS :]), incident]
+    history.counts[incident.kind] = history.counts.get(incident.kind, 0) + 1
+    return history.action
+
+
+def learn(evidence: Mapping[str, Evidence], history: History) -> None:
+    """Add the progress and the timing of an attempt to `history`, however it has ended."""
+    nodes = evidence.values()
+    has_trained = any(one.steps for one in nodes)
+    history.has_trained |= has_trained
+    history.slowest_start = max([history.slowest_start, *(one.start_seconds for one in nodes)])
+    # A node's gaps include the pauses of the other nodes.
+    gap = min((one.longest_gap for one in nodes if one.longest_gap), default=0.0)
+    history.longest_gap = max(history.longest_gap, gap)
+    if any(one.expired == "start" for one in nodes):
+        history.expired_starts += 1
+    elif has_trained:
+        history.expired_starts = 0
+
+
+def unproven_evictions(history: History) -> list[str]:
+    """Return the nodes to readmit if the run ends in a crash loop, which evicting them has not prevented."""
+    if history.action.stop:
+        return []
+    return [node for one in history.incidents if one.kind in ("error", "hang") for node in one.repeated]
+
+
+def _choose_trial(
+    incident: Incident, evidence: Mapping[str, Evidence], history: History, spares: int
+) -> tuple[str, ...]:
+    """Return the members that change places with spares. Earlier suspects go first, and then the first to fail."""
+    if not incident.suspects:
+        earlier = (node for one in reversed(history.incidents) for node in one.suspects if node in evidence)
+        ordered = dict.fromkeys([*earlier, *(one.node for one in failures_in_order(evidence)), *evidence])
+        stand_ins = {node for rank, node in enumerate(evidence) if rank in history.tried.values()}
+        candidates = tuple(node for node in ordered if node not in stand_ins)
+    elif len(history.tried) < SHARED_TRIALS * spares and len(incident.suspects) < max(2, len(evidence)):
+        candidates = incident.repeated
+    else:
+        return ()
+    return tuple(node for node in candidates if node not in history.tried)[:spares]

@@ -1,0 +1,224 @@
+"""From the nodes' evidence to an incident, and from that to the members of the next attempt."""
+
+import signal
+
+import pytest
+
+from baftd.checkpoint.model._incident import BadState, Evidence, Failure, History
+from baftd.checkpoint.model._roster import Blame, Eviction
+from baftd.coordination._roster import SECOND_CHANCE, drain
+from baftd.supervision._diagnosis import diagnose
+from tests.launch.roster_run import ERROR, FOLLOWS, Run, failed
+
+OTHER = failed("rank 1 raised RuntimeError: CUDA error: an illegal memory access was encountered")
+ECC = failed("rank 1 raised RuntimeError: CUDA error: uncorrectable ECC error encountered", "hardware")
+STALLS = {"stack": ("load (train.py:2)",), "is_still": True, "collectives": {"0": 5}, "place": (9, 2)}
+WAITS = {"stack": ("all_reduce (distributed_c10d.py:1)",), "is_still": True, "collectives": {"0": 6}, "place": (9, 5)}
+
+
+def died(number=0, **fields):
+    return failed("rank 1 (pid 7) died", "", signal=number, **fields)
+
+
+WATCHDOG = WAITS | died(signal.SIGABRT, has_waited=True)
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "kind", "suspects"),
+    [
+        (FOLLOWS, ERROR, "error", "b"),
+        (FOLLOWS, died(), "error", "b"),
+        (died(signal.SIGABRT, at=0), died(signal.SIGKILL), "error", "b"),
+        ({}, died(signal.SIGABRT), "error", "b"),
+        (STALLS, WAITS | died(signal.SIGSEGV, has_waited=True), "error", "b"),
+        (failed("rank 0 raised EOFError", at=2), ERROR, "error", "b"),
+        (OTHER, ECC, "hardware", "b"),
+        (ERROR, ERROR, "shared_error", "ab"),
+        (WATCHDOG, STALLS, "hang", "b"),
+        (WAITS | died(has_waited=True), STALLS, "hang", "b"),
+        (WAITS | failed("error code:507048", "peer", has_waited=True), STALLS, "hang", "b"),
+        (WAITS | failed("the timeout of an unknown library", has_waited=True), STALLS, "hang", "b"),
+        (WATCHDOG, WAITS, "hang", ""),
+        (FOLLOWS, FOLLOWS, "unknown", ""),
+        (died(), died(), "unknown", ""),
+        (died(signal.SIGTERM), died(signal.SIGABRT), "unknown", ""),
+    ],
+)
+def test_only_a_node_with_evidence_of_its_own_is_a_suspect(a, b, kind, suspects):
+    incident = Run("ab", 2).end("b", b, a)
+    assert (incident.kind, "".join(incident.suspects)) == (kind, suspects)
+
+
+@pytest.mark.parametrize(("has_waited", "suspects"), [(False, {"a": 0}), (True, {})])
+def test_a_command_whose_rendezvous_may_have_timed_out_is_no_suspect(has_waited, suspects):
+    failure = Failure(at=1, summary="the command exited with status 1", has_waited=has_waited)
+    evidence = {"a": Evidence(failure=failure), "b": Evidence()}
+    assert diagnose(evidence, {"a": 0, "b": 1}, History(), 0).suspects == suspects
+
+
+@pytest.mark.parametrize("symptom", [(ERROR, FOLLOWS), (STALLS, WATCHDOG)], ids=["error", "stall"])
+@pytest.mark.parametrize(
+    ("nodes", "failures", "members", "evicted"),
+    [("abc", "bab", "ab", ""), ("ab", "bbb", "ab", ""), ("abc", "bb", "ac", "b"), ("abcd", "bb" + 20 * "c", "ac", "")],
+)
+def test_two_failures_in_a_row_evict_a_node_unless_they_follow_its_rank(symptom, nodes, failures, members, evicted):
+    run = Run(nodes, 2)
+    assert [run.fail(node, *symptom) for node in failures][-1] == members
+    assert "".join(run.roster.evicted) == evicted
+
+
+@pytest.mark.parametrize(("nodes", "fewest", "members"), [("abc", 2, ["ac"]), ("ab", 1, ["ab", "a"])])
+def test_a_hardware_error_evicts_at_once_only_if_a_spare_waits(nodes, fewest, members):
+    run = Run(nodes, fewest, 2)
+    assert [run.fail("b", ECC) for _ in members] == members
+    assert run.roster.history.action.is_excused
+
+
+@pytest.mark.parametrize(("first", "second", "steps"), [(ERROR, OTHER, 0), (ECC, ECC, 0), (ERROR, ERROR, 500)])
+def test_a_broken_replacement_is_evicted_too(first, second, steps):
+    run = Run("abcd", 2)
+    run.fail("b", first, steps=5000)
+    if first is not ECC:
+        run.fail("b", first)
+        run.fail("c", second, steps=steps)
+    assert (run.fail("c", second), list(run.roster.evicted)) == ("ad", ["b", "c"])
+
+
+def test_a_bug_in_the_script_protects_no_other_node():
+    run = Run("abcd", 2)
+    for node in "bbc":
+        run.fail(node, steps=100)
+    assert "the script or its data is the cause" in run.roster.cause
+    assert [run.fail("a", OTHER), run.fail("a", OTHER)] == ["ac", "dc"]
+
+
+@pytest.mark.parametrize("later", ["a", "ac"])
+def test_the_same_error_on_other_nodes_readmits_a_node(later):
+    run = Run("abc", 2)
+    assert [run.fail("b", steps=500), run.fail("b")] == ["ab", "ac"]
+    assert (run.end(later).kind, run.roster.evicted) == ("shared_error", {})
+
+
+@pytest.mark.parametrize(("unattended", "steps", "expected"), [(True, 5, True), (True, 0, False), (False, 5, False)])
+def test_only_an_unattended_run_that_has_trained_waits_for_an_outage(unattended, steps, expected):
+    run = Run("abc", 2, unattended=unattended)
+    assert {run.fail("ab", steps=count) for count in (steps, 0, 0, 0)} == {"ab"}
+    assert (run.roster.history.action.keeps_trying, run.roster.history.action.is_excused) == (expected, False)
+
+
+def test_a_rack_that_keeps_a_shared_error_changes_places_with_spares():
+    run = Run("abcde", 3, unattended=True)
+    assert [run.fail("abc", steps=500), run.fail("bc")] == ["abc", "ade"]
+    assert (run.roster.evicted, sorted(run.roster.set_aside)) == ({}, ["b", "c"])
+
+
+def test_a_bug_that_follows_a_rank_becomes_a_crash_loop_despite_spares():
+    run, excused = Run("abcde", 2, unattended=True), []
+    for _ in range(40):
+        run.fail(run.roster.members[1], steps=1)
+        excused.append(run.roster.history.action.is_excused)
+    assert not any(excused[15:])
+    assert not run.roster.evicted
+
+
+@pytest.mark.parametrize("culprit", "abc")
+@pytest.mark.parametrize("unattended", [False, True])
+def test_trials_find_a_node_that_leaves_no_evidence(culprit, unattended):
+    run = Run("abcd", 3, unattended=unattended)
+    is_found = any(culprit not in run.fail("", steps=3) for _ in range(5))
+    assert (is_found, list(run.roster.set_aside), run.roster.evicted) == (unattended, [culprit] * unattended, {})
+
+
+def test_a_lost_node_is_always_excused_and_a_failed_health_check_once():
+    run, excused = Run("abcd", 2), []
+    for lost, health in (("b", ""), ("c", ""), ("", "no devices"), ("", "no devices")):
+        run.lose(lost)
+        run.fail("a", health=health)
+        excused.append(run.roster.history.action.is_excused)
+    assert (excused, run.roster.history.counts) == ([True, True, True, False], {"lost": 2, "unhealthy": 2})
+
+
+def test_a_crash_loop_undoes_evictions_except_for_hardware():
+    run = Run("abcde", 3)
+    assert [run.fail("a", ECC), run.fail("b"), run.fail("b")][-1] == "dec"
+    run.end("c", OTHER)
+    run.report("e", "quit", detail="crash loop")
+    run.turn()
+    assert (run.roster.result, list(run.roster.evicted)) == ((1, 7, "crash loop"), ["a"])
+
+
+@pytest.mark.parametrize(("unattended", "is_drained", "members"), [(1, 0, "ab"), (1, 1, None), (0, 0, None)])
+def test_an_evicted_node_is_tried_again_before_an_unattended_job_gives_up(unattended, is_drained, members):
+    run = Run("abc", 2, unattended=bool(unattended))
+    run.fail("b", steps=5)
+    run.fail("b")
+    if is_drained:
+        drain(run.roster, "b", run.now, force=False)
+    run.lose("c")
+    assert [run.fail(""), run.start(SECOND_CHANCE), run.start()] == [None, None, members]
+
+
+@pytest.mark.parametrize(("good_step", "stops"), [(19, True), (20, False)])
+def test_a_divergence_stops_the_run_only_if_it_has_not_passed_the_previous_one(good_step, stops):
+    run = Run("ab", 2, unattended=True)
+    for good in (19, good_step):
+        assert not run.roster.history.action.stop
+        run.fail("", others={}, bad_state=BadState(job="j", step=good + 1, good_step=good, reason="NaN"))
+    assert (bool(run.roster.history.action.stop), run.roster.status) == (stops, 5)
+
+
+def late(run, **ranks):
+    for node, rank in ranks.items():
+        run.report(node, "running", evidence=run.evidence(node, rank, is_late=True, steps=50))
+    run.turn()
+    return run.roster.incident
+
+
+def test_a_late_step_is_an_incident_once_no_node_can_be_paused():
+    run = Run("ab", 2)
+    assert late(run, a=WAITS) is None
+    assert late(run, b=STALLS | {"state": "paused"}) is None
+    incident = late(run, b=STALLS)
+    assert (incident.is_ongoing, incident.suspects, late(run)) == (True, {"b": 1}, incident)
+    run.report("ab", "running")
+    assert late(run) is None
+
+
+@pytest.mark.parametrize(
+    ("expired", "a", "b", "is_tolerated"),
+    [
+        ("learned", STALLS, WAITS, True),
+        ("learned", STALLS | {"place": (9, 2, 77)}, WAITS, True),
+        ("learned", STALLS | {"place": (9, 3)}, WAITS, False),
+        ("learned", STALLS | {"state": "stopped"}, WAITS, False),
+        ("learned", WAITS, STALLS, False),
+        ("fixed", STALLS, WAITS, False),
+    ],
+)
+def test_the_learned_limit_ends_a_rank_once_at_each_place(expired, a, b, is_tolerated):
+    run = Run("ab", 2, unattended=True)
+    run.fail("a", STALLS, WAITS, steps=50, expired=expired)
+    assert ("paused()" in run.roster.history.action.advice) == (expired == "learned")
+    assert late(run, a=a, b=b).is_tolerated == is_tolerated
+
+
+def test_long_work_of_rank_0_in_two_places_does_not_evict_its_node():
+    run = Run("abc", 2, unattended=True)
+    assert [run.fail("a", STALLS | {"place": (n,)}, WAITS, steps=50, expired="learned") for n in (1, 2)] == ["ab", "ab"]
+
+
+def test_a_supervisor_of_0_4_0_still_gets_a_broken_node_replaced():
+    run = Run("abc", 2)
+    for _ in range(2):
+        run.report("a", "ended", status=1)
+        run.report("b", "ended", status=7, failed_at=run.now, detail="rank 1 raised ValueError: bad")
+        run.turn()
+        members = run.start()
+    assert (members, run.roster.status, run.roster.is_excused) == ("ac", 7, True)
+
+
+def test_an_eviction_by_a_daemon_of_0_4_0_can_still_be_undone():
+    run = Run("abc", 2)
+    reason = f"it was the first to fail in two attempts in a row ({ERROR['failure'].summary})"
+    run.roster.evicted["c"], run.roster.blame = Eviction(reason=reason, generation=0), Blame(unconfirmed={"c": 1})
+    assert (run.end("b").cleared, run.roster.evicted) == (("c",), {})
