@@ -65,11 +65,12 @@ def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
         return compared(chosen, not_entered)
     if missing := set(range(world)) - {rank.rank for rank in ranks}:
         return Stall(sorted(missing), "exited, or on a node whose daemon does not answer", False)
-    if 0 < len(chosen := [rank for rank in active if rank.state == "blocked" and not _waits(rank)]) < len(active):
-        is_alone = all(rank.state == "blocked" for rank in busy) and all(rank.is_still for rank in chosen)
+    chosen = [rank for rank in active if rank.state == "blocked" and not (busy and _waits(rank))]
+    if 0 < len(chosen) < len(active):
+        is_alone = all(rank.state == "blocked" for rank in busy) and all(r.is_still and not _waits(r) for r in chosen)
         return compared(chosen, "blocked in the kernel, usually on a file system or a device", is_alone)
     silent = [rank for rank in active if rank.state == "silent"]
-    if 0 < len(busy) < len(silent):  # a wait can hold the GIL
+    if 0 < len(busy) <= len(silent):  # a wait can hold the GIL
         return stall(busy, "it runs Python code, while the other ranks are blocked in a native call")
     if silent and answered:
         return stall(silent, "no Python thread responds there, unlike on the other ranks")

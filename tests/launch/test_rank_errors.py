@@ -1,0 +1,85 @@
+"""What a rank's error points to. Accelerators' texts follow their sources and public reports."""
+
+from __future__ import annotations
+
+import pytest
+
+from baftd.supervision._errors import classify, signature
+
+NCCL = "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:94\n"
+ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
+ERRORS = {
+    "hardware": [
+        ECC,
+        "torch.AcceleratorError: CUDA error: uncorrectable NVLink error detected during the execution",
+        f"{NCCL}ncclUnhandledCudaError: Cuda failure 'uncorrectable ECC error encountered'",
+        "jax.errors.JaxRuntimeError: INTERNAL: CUDA_ERROR_ECC_UNCORRECTABLE",
+        "pynvml.NVMLError_GpuIsLost: GPU is lost",
+        "RuntimeError: HIP error: hipErrorECCNotCorrectable",
+        "RuntimeError: rtStreamSynchronize execute failed, reason=[hbm Multi-bit ECC error]",
+        "RuntimeError: ACL stream synchronize failed, error code:507053",
+        "RuntimeError: UCEError error occurs when execute",
+    ],
+    "peer": [
+        "RuntimeError: [third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer [127.0.0.1]:5525.",
+        f"{NCCL}ncclRemoteError: A call failed possibly due to a network error",
+        f"{NCCL}ncclSystemError: System call failed.\nLast error:\nsocketStartConnect: Connection refused",
+        "torch.distributed.DistBackendError: NCCL communicator was aborted on rank 2.",
+        "torch.distributed.DistBackendError: [Rank 2] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=9)",
+        "torch.distributed.DistStoreError: wait timeout after 600000ms",
+        "RuntimeError: ACL stream synchronize failed, error code:507048",
+        f"RuntimeError: HcclAllreduce, error code is 6\n{'advice ' * 200}\nEI0006: Getting socket times out.",
+        "RuntimeError: reason=[suspect device mem error], which may be a UCE ERROR",
+        "RuntimeError: Launch kernel failed, name:Default/AllReduce-op0",
+        "RuntimeError: \n- Kernel error:\nLaunch kernel failed: Default/grad_reducer-Reducer/AllReduce-op1",
+        "RuntimeError: Recv failed.",
+        "jax.errors.JaxRuntimeError: UNKNOWN: Gloo all-reduce failed: Read timeout",
+        "jax.errors.JaxRuntimeError: DEADLINE_EXCEEDED: Barrier timed out. Id: 3.",
+        "baftd.errors.Fenced: job j: another run has taken over.",
+        "baftd.errors.RankError: job j: 1 of 2 ranks called resume() within 600 s: rank 1 never connected.",
+        f"baftd.errors.BaftError: job j: rank 1 (pid 7 on node b) could not load its checkpoint: {ECC}",
+    ],
+    "own": [
+        "ConnectionResetError: [Errno 104] Connection reset by peer",
+        "requests.exceptions.ReadTimeout: Read timed out.",
+        "RuntimeError: CUDA error: an illegal memory access was encountered",
+        f"{NCCL}NCCL communicator was aborted on rank 0. Cuda failure 2 'out of memory'",
+        f"{NCCL}ncclSystemError: System call failed.\nLast error:\nCall to ibv_create_cq failed",
+        "RuntimeError: Launch kernel failed: Default/BroadcastTo-op0",
+        "IndexError: sample 507054 does not exist",
+        'OSError: Original Traceback (most recent call last):\n  File "a.py", line 1\n    # EI0002\nOSError',
+    ],
+}
+
+
+@pytest.mark.parametrize(("source", "error"), [(source, error) for source in ERRORS for error in ERRORS[source]])
+def test_the_exception_decides_and_quoted_source_does_not(source: str, error: str) -> None:
+    frames = '  File "train.py", line 9, in main\n    retry(step, on=("uncorrectable ECC error", DistStoreError))\n'
+    summary = " ".join(f"rank 3 raised {error}".split())[:500]
+    assert classify(summary, f"Traceback (most recent call last):\n{frames}{error}\n") == source
+
+
+def test_a_wrapped_error_keeps_its_source() -> None:
+    chain = f"{ECC}\n\nDuring handling of the above exception, another exception occurred:\n\n{ERRORS['peer'][0]}\n"
+    assert classify(f"rank 0 raised {ERRORS['peer'][0]}", chain) == "hardware"
+
+
+def test_signatures_ignore_ranks_files_devices_and_steps() -> None:
+    errors = [
+        "raised OSError: [Errno 5] Input/output error: '{name}'",
+        "raised OSError: [Errno 116] Stale file handle: '{name}'",
+        "raised ValueError: can't read /data/{name} or {name}.idx on node {name}",
+        "raised FloatingPointError: the loss of step {n} on cuda:{n} is not finite",
+        "raised torch.OutOfMemoryError: CUDA out of memory. Tried to allocate {n}.00 {unit}. GPU {n} has",
+        "raised RuntimeError: the call failed, error code:507011",
+        "raised RuntimeError: the call failed, error code is 507015",
+        "raised RuntimeError: the call failed, error code is 507018",
+        "(pid {n}) was killed by SIGKILL",
+        "(pid {n}) was killed by SIGSEGV",
+    ]
+    first, second = (
+        [signature(f"rank {n} " + error.format(n=n, name=name, unit=unit)) for error in errors]
+        for n, name, unit in [(3, "books", "MiB"), (17, "wiki", "GiB")]
+    )
+    assert first == second
+    assert len(set(first)) == len(errors)
