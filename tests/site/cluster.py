@@ -9,6 +9,7 @@ from baftd.errors import BaftError, TryAgain
 from baftd.settings import load_settings
 from baftd.wire.client import Connection
 from baftd.wire.messages import SaveRequest
+from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 from tests.site import launcher
 from tests.site.failures import ERRORS, OTHER_EFFECTS, Fault
@@ -18,6 +19,7 @@ from tests.site.log import Log
 from tests.site.loop import EventLoop
 from tests.site.oracle import Oracle
 from tests.site.spec import JOB
+from tests.site.system import replace
 
 RECOVERY_SECONDS = 900.0
 """The bound of the liveness invariant. It allows for one timeout of a collective."""
@@ -29,7 +31,9 @@ class Node:
     def __init__(self, site, name):
         self.site, self.name, self.powered = site, name, True
         self.hardware = Hardware(site.spec)
-        self.daemon = self.service = self.supervisor = None
+        self.daemon = self.service = self.supervisor = self.member = None
+        self.incidents = []
+        """Those that its `baftd run` has reported to the daemon, including ongoing ones."""
         self.is_broken = False
         """Whether its ranks raise an ECC error in their next step."""
         self.health_problem = ""
@@ -91,6 +95,13 @@ class Node:
         return self.request(SaveRequest(JOB))
 
 
+def _request(connection, message, *args, real=Connection.request, **options):
+    node = kernel.process.node
+    if isinstance(message, IncidentSync) and message.incident and message.incident not in node.incidents:
+        node.incidents.append(message.incident)
+    return real(connection, message, *args, **options)
+
+
 class Site:
     def __init__(self, spec, root, redis):
         self.spec, self.root, self.redis = spec, root, redis
@@ -106,6 +117,7 @@ class Site:
         self._booted = []
 
     def start(self):
+        replace(Connection, request=_request)
         (self.root / "durable").mkdir()
         for _ in range(self.spec.nodes):
             self.boot()
@@ -164,6 +176,17 @@ class Site:
     def members(self):
         """The nodes of the newest attempt, by node rank."""
         return [one.node for one in self.groups[-2].launchers]
+
+    @property
+    def roster(self):
+        """The newest roster that any `baftd run` has seen."""
+        known = (node.member.roster for node in self.nodes if node.member and node.member.roster)
+        return max(known, key=lambda roster: roster.revision)
+
+    @property
+    def attempt(self):
+        """The number of the newest attempt whose launchers have met."""
+        return self.groups[-1].attempt - 1
 
     @property
     def replaced_and_silent(self):

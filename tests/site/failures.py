@@ -36,6 +36,7 @@ ERRORS = {
 }
 OTHER_EFFECTS = {
     "segfault": "the process dies of SIGSEGV",
+    "stop": "the process gets SIGSTOP",
     "hang": "the training thread blocks before its collective",
     "freeze": "it blocks and holds the GIL, so that the process answers no probe and handles no signal",
     "dead_link": "all ranks enter the collective, which never completes",
@@ -66,8 +67,8 @@ class Fault:
     in_turn: bool = False
     """Whether it strikes one rank of each attempt, drawn from the seed."""
     seconds: float = 0.0
-    attempts: set[int] = field(default_factory=set)
-    """Those that it has struck."""
+    attempts: dict[int, str] = field(default_factory=dict)
+    """Those that it has struck, and on which node it struck first."""
 
     def strikes(self, node, group, rank, phase, step, steps_made):
         return (
@@ -78,5 +79,5 @@ class Fault:
             and (not self.in_turn or rank == group.unlucky_rank)
             and steps_made >= self.after
             and step % self.every == 0
-            and not (self.once and self.attempts - {group.attempt})
+            and not (self.once and self.attempts.keys() - {group.attempt})
         )

@@ -20,7 +20,7 @@ FIRST_PID = 1 << 22
 class Kernel:
     def __init__(self):
         self.now = 1000.0
-        self.random = random.Random(0)
+        self.seed, self.random = 0, random.Random(0)
         self.processes = {}
         self.thread = None
         self.errors = []
@@ -200,7 +200,7 @@ class Process:
         self.name, self.node = name, node
         self.pid = FIRST_PID + len(kernel.processes)
         self.parent = kernel.thread and kernel.process
-        self.status = None
+        self.status = self.exited_at = None
         self.stopped = self.frozen = False
         self.threads, self.handlers, self.postponed = {}, {}, []
         self.resources = {}
@@ -219,7 +219,7 @@ class Process:
     def exit(self, status):
         """End the process at once, wherever its threads are."""
         if self.alive:
-            self.status = status
+            self.status, self.exited_at = status, kernel.now
             while self.resources:
                 self.resources.popitem()[1]()
             self.exited.notify()

@@ -25,6 +25,8 @@ class Group:
         self.attempt, self.world, self.launchers, self.ranks = attempt, world, [], {}
         self.changed = WaitQueue()
         self.entered = [0] * world
+        self.start_seconds = 0.0
+        """What the slowest rank spends on importing and compiling."""
         self._completed = 0
         self._broken = self.fresh = self.has_dead_link = False
 
@@ -149,15 +151,16 @@ def supervise(site):
     replace(supervisor, Attempt=partial(_Attempt, site))
     replace(monitor, POLL_INTERVAL=monitor.OBSERVE_INTERVAL)  # the polls in between would only slow the run
     spec, settings = site.spec, kernel.process.node.trainer_settings
-    limit = spec.crash_loop_limit if "None" in supervisor.RunOptions.__annotations__["crash_loop_limit"] else 10
-    options = supervisor.RunOptions(["torchrun"], JOB, None, limit, None, spec.hang_timeout, False, spec.start_timeout)
+    options = supervisor.RunOptions(
+        ["torchrun"], JOB, None, spec.crash_loop_limit, None, spec.hang_timeout, False, spec.start_timeout
+    )
     daemon = SimpleNamespace(expedite=lambda: None)
 
     def report(text):
         site.log.add("run", text=text)
 
     with SignalInbox(settings.save_signal) as signals:
-        member = _join(site, settings, signals, report) if site.spec.nnodes else None
+        member = kernel.process.node.member = _join(site, settings, signals, report) if site.spec.nnodes else None
         directory = PrivateDirectory(settings)
         status = supervisor.Supervisor(options, settings, {}, directory, signals, daemon, report, None, member).run()
         if member is not None:

@@ -1,9 +1,10 @@
 """The table of scenarios, and the decorator that adds to it."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
-from tests.site import random_faults
+from tests.site import incident_costs, random_faults, random_incidents
 from tests.site.spec import Spec
 
 
@@ -14,7 +15,17 @@ class Scenario(NamedTuple):
     """Whether it is too expensive for CI."""
 
 
+MEASURED = {
+    "random_incidents": Scenario(random_incidents.random_spec, random_incidents.run, True),
+    **{
+        f"cost_of_{name}": Scenario(lambda random: incident_costs.SPEC, partial(incident_costs.run, name), True)
+        for name in incident_costs.FAULTS
+    },
+}
+"""The scenarios that print figures for `scripts/bench/incidents.py`."""
+
 SCENARIOS = {
+    **MEASURED,
     "random": Scenario(random_faults.random_spec, random_faults.inject),
     "random_members": Scenario(random_faults.random_member_spec, random_faults.inject_with_spares, True),
 }
@@ -24,17 +35,17 @@ EXPECTED_FAILURES = {}
 """For each scenario that shows a known defect, the text of its violation."""
 
 
-def scenario(*, nodes=(2,), fails_with="", full=False, **spec):
-    """Register a scenario for each number of nodes."""
+def scenario(*, name="", nodes=(2,), fails_with="", full=False, **spec):
+    """Register a scenario for each number of nodes, by default under the name of its function."""
 
     def register(function):
         for count in nodes:
-            name = function.__name__ + {max(nodes): "", 1: "_on_one_node"}.get(count, f"_on_{count}_nodes")
-            assert name not in SCENARIOS, f"two scenarios are named {name}"
+            key = (name or function.__name__) + {max(nodes): "", 1: "_on_one_node"}.get(count, f"_on_{count}_nodes")
+            assert key not in SCENARIOS, f"two scenarios are named {key}"
             fixed = Spec(nodes=count, **spec)
-            SCENARIOS[name] = Scenario(lambda random, fixed=fixed: fixed, function, full)
+            SCENARIOS[key] = Scenario(lambda random, fixed=fixed: fixed, function, full)
             if fails_with:
-                EXPECTED_FAILURES[name] = fails_with
+                EXPECTED_FAILURES[key] = fails_with
         return function
 
     return register

@@ -30,7 +30,12 @@ def measure(measurement, seed, redis_server, log=None, *, processes=False):
     result = run(json.dumps(asdict(measurement)), seed, redis_server, **how)
     if log:
         log.write_text(result.stdout)
+    return figures(result, f"{measurement} failed with seed {seed}:")
+
+
+def figures(result, failure):
+    """Return the figures that a run has printed. If it has failed, raise an error that begins with `failure`."""
     lines = result.stdout.splitlines()
     if result.returncode:
-        raise RuntimeError("\n".join([f"{measurement} failed with seed {seed}:", *lines[-40:]]))
+        raise RuntimeError("\n".join([failure, *lines[-40:]]))
     return json.loads(next(line for line in lines if line.startswith("figures ")).removeprefix("figures "))

@@ -6,6 +6,7 @@ from dataclasses import astuple, dataclass, field
 from tests.site.hardware import PIECE, Rates
 
 JOB = "job"
+UNATTENDED = {"unattended": "true"}
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,7 @@ class Spec:
     """The time that a rank takes to import its framework."""
     compile_seconds: float = 0.0
     """The time between a resume and the first step."""
-    library: str = "gloo"
+    library: str = "nccl"
     """A key of `failures.LIBRARIES`."""
     counts_collectives: bool = True
     """MindSpore and JAX do not."""

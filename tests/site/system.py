@@ -4,6 +4,7 @@ Files are real, so their modification times do not follow the virtual clock.
 """
 
 import _thread
+import dataclasses
 import fcntl
 import os
 import pathlib
@@ -23,6 +24,8 @@ from tests.site.loop import serial_hash
 
 UNIX_EPOCH = 1_700_000_000
 CORES = 128
+ZOMBIE_SECONDS = 0.1
+"""torchrun polls its workers this often, so `baftd run` only sometimes sees which signal has killed one."""
 
 
 def replace(owner, **values):
@@ -125,8 +128,10 @@ def _set_handler(number, handler):
 
 def _stat_fields(pid):
     process = kernel.processes.get(pid)
-    if process is None or not process.alive:
+    if process is None or (not process.alive and kernel.now > process.exited_at + ZOMBIE_SECONDS):
         return None
+    if not process.alive:  # with PF_EXITING, and its wait status
+        return [b"Z", *[b"1"] * 5, b"4", *[b"1"] * 42, b"%d" % max(-process.status, process.status << 8)]
     parent = process.parent.pid if process.parent and process.parent.alive else 1
     return [b"T" if process.stopped else b"S", b"%d" % parent, *[b"1"] * 50]
 
@@ -164,6 +169,18 @@ def separate_processes():
         (vars(sigterm), "_process", lambda: None),
         (vars(fork_hooks), "_sessions", weakref.WeakSet),
     ]
+
+
+def trust_file_systems():
+    """Save the real time that baftd spends on guarding against broken file systems, which the site does not have."""
+    from baftd.daemon.host.watcher import HostWatcher
+    from baftd.supervision import rank_file
+
+    def start(watcher, checks, real=HostWatcher.start):
+        real(watcher, [dataclasses.replace(one, interval=30) if "_dir" in one.dependency else one for one in checks])
+
+    replace(HostWatcher, start=start)
+    replace(rank_file, call_with_deadline=lambda key, function, timeout: function())
 
 
 def stabilize_hashes():

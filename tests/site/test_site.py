@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.site.runner import TIMEOUT, run
+from tests.site.registry import MEASURED
+from tests.site.runner import TIMEOUT, figures, run
 from tests.site.scenarios import EXPECTED_FAILURES, SCENARIOS
 from tests.support import bench
 
@@ -33,7 +34,9 @@ def marks(name):
         yield pytest.mark.full if SCENARIOS[name].full else pytest.mark.slow
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[*marks(name)]) for name in SCENARIOS if name != "random"])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[*marks(name)]) for name in SCENARIOS if name not in ("random", *MEASURED)]
+)
 def test_scenario(name, redis_server):
     check(name, 0, redis_server)
 
@@ -53,6 +56,24 @@ def test_random_faults(seed, redis_server):
 @pytest.mark.parametrize("seed", range(1, 40))
 def test_random_faults_with_spares(seed, redis_server):
     check("random_members", seed, redis_server)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(20))
+def test_random_incidents_need_no_person(seed, redis_server):
+    found = figures(run("random_incidents", seed, redis_server), "an invariant is violated:")
+    assert (found["incidents"], found["needed_a_person"], found["healthy_nodes_left_evicted"]) == (10, 0, 0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "goal"), [("crash", 15), ("lost", 25), ("broken", 25), ("hang", 180), ("nan", 120)])
+def test_cost_of_an_incident(name, goal, redis_server):
+    assert 0 < figures(run(f"cost_of_{name}", 0, redis_server), "an invariant is violated:")[f"{name}_extra_s"] <= goal
+
+
+@pytest.mark.full
+def test_the_incident_benchmark_runs():
+    assert [one["name"] for one in bench.quick("incidents", timeout=TIMEOUT)["figures"]] == ["crash_extra_s"]
 
 
 @pytest.mark.slow

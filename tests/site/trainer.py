@@ -63,7 +63,9 @@ def weights(spec, attempt, step, rank):
 
 def main(site, group, rank):
     spec, node = site.spec, kernel.process.node
-    kernel.sleep(spec.start_seconds * kernel.random.uniform(0.8, 1.2))
+    seconds = spec.start_seconds * kernel.random.uniform(0.8, 1.2)
+    group.start_seconds = max(group.start_seconds, seconds + spec.compile_seconds)
+    kernel.sleep(seconds)
     hooks = EngineHooks(throttle=int(spec.rates.copy / node.hardware.gb_per_byte))
     session = None
     try:
@@ -95,11 +97,14 @@ def _meet_faults(site, group, rank, phase, session=None, step=0, steps_made=0):
         raise expected(ERRORS["ecc" if process.node.is_broken else "bug"](rank))
     for fault in [one for one in site.faults if one.strikes(process.node, group, rank, phase, step, steps_made)]:
         if group.attempt not in fault.attempts:
-            fault.attempts.add(group.attempt)
+            fault.attempts[group.attempt] = process.node.name
             site.log.add("struck", effect=fault.effect, attempt=group.attempt, phase=phase, step=step)
         match fault.effect:
             case "segfault":
                 die(signal.SIGSEGV)
+            case "stop":
+                process.send_signal(signal.SIGSTOP)
+                kernel.sleep(0)
             case "hang" | "freeze":
                 process.frozen = fault.effect == "freeze"
                 wait_for(lambda: False, [])

@@ -20,7 +20,8 @@ from tests.site.scenarios import SCENARIOS
 def main(name, seed, directory, redis_socket):
     faulthandler.dump_traceback_later(TIMEOUT - 5, exit=True)  # a thread that never blocks stops the clock
     measurement = Measurement(**json.loads(name)) if name.startswith("{") else None
-    kernel.random.seed(int(seed))
+    kernel.seed = int(seed)
+    kernel.random.seed(kernel.seed)
     spec = measurement.spec if measurement else SCENARIOS[name].spec(kernel.random)
     print(spec)
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -30,6 +31,7 @@ def main(name, seed, directory, redis_socket):
     system.install()
     hardware.install(spec)
     system.separate_processes()
+    system.trust_file_systems()
     zeromq.install()
     tcp.install()
     redis.install()

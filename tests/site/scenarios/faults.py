@@ -94,7 +94,7 @@ def finished_job(site):
 # ---------------------------------------------------------------------- durable writes
 
 
-@scenario(nodes=[1, 2], start_seconds=0.3, settings={"durable_every": "40 steps"})
+@scenario(nodes=[1, 2], start_seconds=0.3, library="gloo", settings={"durable_every": "40 steps"})
 def restart_during_a_write(site):
     """The new epoch fences the write, which must be repeated long before the next one is due."""
     site.wait_until(lambda: site.committed["memory"] >= 40, "step 40")

@@ -1,0 +1,40 @@
+"""The training time that one incident costs an unattended job, beyond the start-up of one restart."""
+
+import json
+import signal
+
+from tests.site.kernel import kernel
+from tests.site.spec import REFERENCE, UNATTENDED, Spec
+
+SPEC = Spec(
+    **REFERENCE | {"shard_gb": 11, "step_seconds": 6.0}, nodes=3, nnodes=(3, 3), start_seconds=75, compile_seconds=108,
+    floats=True, health_check=False, settings=UNATTENDED,
+)  # fmt: skip
+SPARES = 2
+FAULTS = {
+    "crash": lambda site: site.send(signal.SIGKILL, site.ranks[9]),
+    "lost": lambda site: site.lose(site.members[1]),
+    "broken": lambda site: site.inject("ecc", site.members[1], local_rank=1),
+    "hang": lambda site: site.inject("hang", rank=9, once=True),
+    "nan": lambda site: site.inject("nan", once=True),
+}
+
+
+def run(name, site):
+    """Measure from the end of the last step before the fault until a later attempt is three sound steps further."""
+    site.wait_for_resume()
+    for _ in range(SPARES):
+        site.boot()
+    site.wait_for_commit("peer")
+    site.sleep(200)
+    last = site.step + 1
+    site.wait_until(lambda: site.step == last, "the end of a step")
+    assert site.attempt == 1, "the job restarted without a fault"
+    began, target, oracle = kernel.now, last + 3, site.oracle
+    site.sleep(kernel.random.uniform(0, SPEC.step_seconds))
+    FAULTS[name](site)
+    site.wait_until(
+        lambda: site.step >= target and oracle.lineage[target] > 1 and oracle.is_sound(target), "a recovery", 2000
+    )
+    lost = kernel.now - began - (target - last) * SPEC.step_seconds
+    print("figures", json.dumps({f"{name}_extra_s": round(lost - site.groups[-2].start_seconds, 1)}))
