@@ -511,7 +511,10 @@ class Checkpointer(LoopCheckpointer):
     def _identities(self) -> Iterable[tuple[int, ...]]:
         # Reading addresses from inside a launch would deadlock on that launch. Parameters cannot be reallocated there.
         inside = get_ident() != self._thread or in_launch_callback()
-        return self._launch_identities if inside else self._parameters.identities()
+        try:
+            return self._launch_identities if inside else self._parameters.identities()
+        except RuntimeError as error:  # of an earlier operation, such as a collective that has timed out
+            raise script_errors.defer(error) from error
 
     def _state_fingerprint(self) -> object:
         if self._addresses_current:

@@ -1,4 +1,4 @@
-"""Check that a rollback inside the process never leaves a checkpoint under the wrong step."""
+"""Check that a rollback or a failed launch inside the process never leaves a checkpoint under the wrong step."""
 
 from __future__ import annotations
 
@@ -74,6 +74,7 @@ def check_rollbacks_in_process() -> None:
     lowering_the_step_number_stops_training()
     reloading_weights_without_renumbering_resumes_exactly()
     custom_loop_cannot_go_back_silently()
+    a_failed_launch_reaches_the_script()
 
 
 def every_entry_point_refuses_in_process_recovery() -> None:
@@ -145,6 +146,24 @@ def custom_loop_cannot_go_back_silently() -> None:
         ckpt.step(0)  # as release 0.2.0 allows
         assert ckpt.steps == 5
     assert "counter went back from 3 to 1" in log.text
+
+
+def a_failed_launch_reaches_the_script() -> None:
+    """MindSpore reports it once, and the staging barrier is the first to wait. A collective times out like this."""
+    net = network()
+    optimizer = nn.Adam(net.trainable_params())
+    gradients = tuple(one * 1.0 for one in net.trainable_params())
+    with contextlib.closing(attach(net, optimizer, job="launch")) as ckpt:
+        ckpt.resume()
+        for _ in range(3):
+            optimizer(gradients)
+            ckpt._session.settle(20.0)
+            ckpt.step()
+        with pytest.raises(RuntimeError, match="Gather"):  # noqa: PT012
+            ops.gather(gradients[0], ms.Tensor([10**6]), 0)
+            optimizer(gradients)
+            ckpt.step()
+        assert ckpt._session.taken(4) is False
 
 
 def main() -> None:
