@@ -206,11 +206,11 @@ class RankFile:
         _write_atomically(self._path.with_suffix(".probe"), json.dumps(values).encode())
 
     def read_probe(self) -> Probe | None:
-        """Return the rank's answer once, or None if there is no new one or it cannot be read."""
-        is_pending = self.probe_requested
-        if (probe := self._take(self._expects_probe, ".probe", Probe)) is None:
+        """Return the answer to the last request once, or None if there is none or it cannot be read."""
+        is_answered = self._expects_probe and not self.probe_requested
+        if (probe := self._take(is_answered, ".probe", Probe)) is None:
             return None
-        self._expects_probe = is_pending
+        self._expects_probe = False
         lines = probe.lines or [int(line) for frame in probe.stack[::-1] for line in re.findall(r":(\d+)\)$", frame)]
         return replace(probe, lines=tuple(lines), lines_at_boundary=tuple(probe.lines_at_boundary))
 

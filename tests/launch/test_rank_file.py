@@ -52,7 +52,7 @@ def test_each_answer_to_a_probe_is_read_once(tmp_path: Path) -> None:
         assert file.read_probe() is None
         file.answer_probe(PROBE)
         file.request_probe()
-        assert [file.read_probe(), file.read_probe()] == [PROBE, None]
+        assert file.read_probe() is None, "that answer may be from an earlier step"
         file.answer_probe(PROBE)
         assert [file.read_probe(), file.read_probe()] == [PROBE, None]
 
@@ -67,12 +67,14 @@ def test_probes_work_with_released_launchers_and_trainers(tmp_path: Path) -> Non
             "collectives_at_boundary",
         ]
         file.request_probe()
+        file.answer_probe(Probe(PROBE.stack, {"0": 2}))
         assert file.read_probe() == Probe(PROBE.stack, {"0": 2}, lines=(30, 7))
 
 
 def test_a_broken_directory_gives_no_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(RankFile.create(tmp_path, RankIdentity(**IDENTITY))) as file:
         file.request_probe()
+        file.answer_probe(PROBE)
         (path := next(tmp_path.glob("*.rank")).with_suffix(".probe")).write_text("{")
         assert file.read_probe() is None
         path.unlink()
