@@ -81,7 +81,7 @@ class Checkpointer(LoopCheckpointer):
     """Checkpointer for a pytree. Create it with `attach`, and use it as a context manager.
 
     Call `resume(state)` once, and `step(state)` at the end of every step. Arrays are immutable, so the loop needs no
-    `fence()` or `paused()`.
+    `fence()`. Use `paused()` to keep a long evaluation from being taken for a hang.
     """
 
     def __init__(self, session: Session, extra: ExtraState) -> None:

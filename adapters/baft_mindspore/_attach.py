@@ -23,6 +23,7 @@ from baft_mindspore._layout.group import identify
 from baft_mindspore._layout.layout import RankLayout, rank_layout
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL
 from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
+from baft_mindspore._pauses import install_pauses
 from baft_mindspore._rollback import refuse_in_process_recovery
 from baft_mindspore._state.compiled import find_step, select_local
 from baft_mindspore._state.optimizers import check_optimizer
@@ -108,6 +109,7 @@ def attach(
                 ckpt.step()
     """
     refuse_in_process_recovery()
+    install_pauses()
     if not isinstance(network, nn.Cell):
         raise UsageError(
             f"invalid network: expected a mindspore.nn.Cell, got {type(network).__name__}.",

@@ -19,6 +19,7 @@ from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._launch.native import install_if_enabled
 from baft_mindspore._model_checkpoints import find_additions
 from baft_mindspore._model_patch import launches_whole_sinks, patch_model, start_inside_sink, suggest_sink_size
+from baft_mindspore._pauses import install_pauses
 from baft_mindspore._rollback import check_step_number, refuse_in_process_recovery
 from baft_mindspore._state import compile_cache, seeds
 from baft_mindspore._state._stop import describe_stop, is_binding
@@ -97,6 +98,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """
         refuse_in_process_recovery()  # not only in attach(): the recovery would hide an error inside Model.train
         super().__init__()
+        install_pauses()
         self.job = job
         self.ckpt: Checkpointer | None = None
         """The `Checkpointer` of the current run, with `counters`, `steps` and `save()`. None before and after the

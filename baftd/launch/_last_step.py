@@ -40,7 +40,8 @@ class ExpectedStep:
 
 
 def _result_of(rank: RankState) -> RankResult:
-    return rank.result or RankResult(rank.step, rank.step if rank.step > rank.resumed_step else 0)
+    is_required = rank.step > rank.resumed_step and not rank.chooses_saves
+    return rank.result or RankResult(rank.step, rank.step if is_required else 0)
 
 
 def _first(texts: Iterable[str]) -> str:

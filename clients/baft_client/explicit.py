@@ -29,6 +29,7 @@ from baft_client.source import Source
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.errors import Degraded, Fenced, UsageError
+from baftd.supervision.rank_file import Reporting
 from baftd.wire.messages import Grant, Seal
 
 __all__ = ["ExplicitSession"]
@@ -42,6 +43,8 @@ class ExplicitSession(Session):
 
     Any thread may call its methods, but only one at a time.
     """
+
+    _reporting = Reporting.SAVES
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Initialize the session. Use `attach` instead."""
@@ -129,10 +132,23 @@ class ExplicitSession(Session):
         self._handshake.close()
         if self._check is not None:
             self._check.await_commit()
+        self._enter_step(step)
         self._state.steps.current, self._reserved_at = step, self._clock()
         self._state.record_boundary(step)
         self._runner.report_problems()
         self._skips.raise_pending()
+        with self.run_reporter.waiting():
+            return self._take_slot(step, entries, aux_bytes, timeout)
+
+    def _enter_step(self, step: int) -> None:
+        if step > self._state.steps.current:
+            self._state.steps.current = step
+            if self._reporting is Reporting.SAVES:
+                self.run_reporter.stepped(step)
+
+    def _take_slot(
+        self, step: int, entries: Sequence[TensorEntry], aux_bytes: int, timeout: float
+    ) -> list[npt.NDArray[np.uint8]]:
         sources = [Source(entry, 0, None) for entry in entries]
         deadline = self._reserved_at + timeout
         while True:
@@ -211,5 +227,5 @@ class ExplicitSession(Session):
         """Release the reserved slot and abort `step` on all ranks. Does nothing if this rank has sealed it."""
         grant, self._grant = self._grant, None
         if self._state.phase == "training" and self._snapshots.last_sealed != step:
-            self._state.steps.current = max(self._state.steps.current, step)  # it may have failed before `reserve`
+            self._enter_step(step)  # it may have failed before `reserve`
             self._skips.skip(step, "aborted", reason, slot_owner=grant, expected=True, warn=False)

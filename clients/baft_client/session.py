@@ -67,7 +67,7 @@ from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import BaftError, UsageError
 from baftd.settings import Settings, load_settings
 from baftd.settings.isolation import isolate
-from baftd.supervision.rank_file import RankIdentity
+from baftd.supervision.rank_file import RankIdentity, Reporting
 from baftd.supervision.rank_state import Phase
 from baftd.system.procfs import start_time
 from baftd.telemetry import get_logger
@@ -127,6 +127,7 @@ class Session:
     """Glob patterns for auxiliary state that differs even after an exact resume. `baftd check` skips it."""
     fences_updates = _RankField[bool]()
     """Whether the adapter relies on `fence` alone to protect a snapshot. `baftd check` then verifies that."""
+    _reporting = Reporting.STEPS
 
     def __init__(
         self,
@@ -185,7 +186,8 @@ class Session:
             settings, self._state, self._link, self._snapshots, self._skips, self._on_demand.is_committed, clock
         )
         self.run_reporter = RunReporter(
-            RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
+            RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start),
+            self._reporting,
         )
         """Reports this rank's progress to `baftd run`."""
         self._state.is_waiting = self.run_reporter.is_waiting

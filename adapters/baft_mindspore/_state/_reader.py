@@ -11,6 +11,7 @@ import numpy as np
 from mindspore import Tensor, bfloat16
 
 from baft_client.adapter import rng
+from baft_client.process._pauses import pause_while, working
 from baft_mindspore._state import seeds
 from baft_mindspore._state._pipeline import Pipeline
 from baftd.telemetry import Logger
@@ -95,7 +96,9 @@ class Reader:
 
     def __next__(self) -> Any:
         if self._iterator is None:
-            self._seek()
+            with pause_while(working):  # MindSpore may skip until it yields the first batch
+                self._seek()
+                return next(self)
         batch = self._ahead.pop() if self._ahead else next(self._iterator, None)
         if self._replay is not None:
             self._replay.on_first_batch()

@@ -10,6 +10,7 @@ from threading import get_ident
 from typing import Any
 
 from baft_client.adapter import rng
+from baft_client.process._pauses import pause_while, reading
 from baft_mindspore._state import seeds
 from baft_mindspore._state._pipeline import Pipeline
 from baft_mindspore._state._reader import Cursor, Reader, report_reread
@@ -46,6 +47,7 @@ class DataPosition:
         self._cursors: dict[int, Cursor] = {}
         """The places after the last trained batch and those drawn since, by the job's batch count."""
         self._model_reader: Reader | None = None
+        self._first_sink = ExitStack()
         self._is_unrecorded = False
         """Whether the checkpoint is from baftd 0.4 or older, which trusted `set_init_step`."""
         self._may_loop_over_epochs = False
@@ -162,7 +164,8 @@ class DataPosition:
             return
         report_reread(pipeline, start + done, self._log)
         first, latest = Cursor(begin, begin, start, pipeline.size, *divmod(start, pipeline.size)), deque[Cursor]([], 1)
-        with closing(Reader(pipeline, first, {"num_epochs": epochs}, {}, latest.append, self._log)) as reader:
+        reader = Reader(pipeline, first, {"num_epochs": epochs}, {}, latest.append, self._log)
+        with closing(reader), pause_while(lambda: latest[0].trained if latest else begin):
             for _ in chain.from_iterable([reader] * (epochs - first.epoch)):
                 if latest[0].trained == self.trained:
                     reader.ends_epoch()
@@ -183,6 +186,8 @@ class DataPosition:
             stride = pipeline.stride(epoch) if pipeline.is_countable(position) else 0
             if not stride:
                 report_reread(pipeline, position, self._log)
+            if position:  # the first launch waits while MindSpore skips
+                self._first_sink.enter_context(pause_while(reading, at_once=False))
             dataset.set_init_step(position)
             undo.callback(dataset.set_init_step, start)
             if stride != pipeline.size:
@@ -204,6 +209,7 @@ class DataPosition:
 
     def release(self) -> None:
         """Let go of the iterator of a `Model.train` call that is over."""
+        self._first_sink.close()
         self._model_reader = None
 
     def _prepare(self, pipeline: Pipeline, start: int, begin: int, done: int, steps: int, undo: ExitStack) -> Cursor:
@@ -324,6 +330,7 @@ class DataPosition:
 
     def step(self, count: int) -> None:
         """Advance past the batches of `count` completed steps."""
+        self._first_sink.close()
         drawn, self._drawn, before = self._drawn, 0, self.trained - self._surplus
         if self._reader is not None and self._prefetch is None:
             self._detect_prefetch(drawn, count)

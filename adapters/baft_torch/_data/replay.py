@@ -17,6 +17,7 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader
 
+from baft_client.process._pauses import pause_while, reading, working
 from baft_torch._data.loader import components, inner_loader, is_map_style, workers_of
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree, walk_values
@@ -74,6 +75,7 @@ class LoaderReplay:
         # Random transforms in workers would fail the probe, and turn a quick seek into a replay.
         self._can_probe = not (is_map_style(loader) and workers_of(loader)) and not _holds_iterator(loader)
         self._after_seek = False
+        self._discarded = 0
 
     def fetch(self, iterator: Iterator[Any], index: int, probes: Probes, generators: dict[str, Any]) -> Any:
         """Return batch `index` of a pass over a seekable loader, or END. Record the fetch in `probes` if one is due."""
@@ -92,8 +94,12 @@ class LoaderReplay:
 
     def replay_pass(self, iterator: Iterator[Any], saved: SavedPass, *, may_end_early: bool = False) -> None:
         """Discard the saved number of batches from `iterator`, which is at the start of the pass."""
-        for problem in self._discard(iterator, saved, may_end_early=may_end_early):
-            self.inexact(problem)
+        with pause_while(self._progress):
+            for problem in self._discard(iterator, saved, may_end_early=may_end_early):
+                self.inexact(problem)
+
+    def _progress(self) -> float:
+        return self._discarded + reading()  # the first batch may have to fill a shuffle buffer
 
     def seek(self, state: Any, saved: SavedPass, probes: Probes) -> Iterator[Any]:
         """Return an iterator at the position of the loader's `state`. Replay instead if that may lose samples."""
@@ -160,7 +166,8 @@ class LoaderReplay:
             return None
         try:
             iterator = self._load_probe(probes["first"], saved.iter_rng)
-            problem = next(self._discard(iterator, saved), None)
+            with pause_while(self._progress):
+                problem = next(self._discard(iterator, saved), None)
         except Exception:  # noqa: BLE001  a loader may reject a state from before its first batch; a seek follows
             return None
         return iterator if problem is None and self._encoded_state() == encode(to_tree(state)) else None
@@ -177,6 +184,7 @@ class LoaderReplay:
                 if not may_end_early:
                     yield f"the epoch now has {index} batches, but {saved.batches} were fetched before the checkpoint"
                 return
+            self._discarded += 1
             if index == 0:
                 yield from _compare_first_batch(batch, saved.first_batch)
                 after_first = _rng.capture({})
@@ -250,8 +258,9 @@ def _compare_first_batch(batch: object, expected: int | None) -> Iterator[str]:
 def _continue_pass(loader: Any, state: Any) -> Iterator[Any]:
     if isinstance(state, dict) and state.get("_iterator_finished"):
         state = {**state, "_iterator_finished": False}  # otherwise a StatefulDataLoader would start the next pass
-    loader.load_state_dict(state)
-    return iter(loader)
+    with pause_while(working):  # a stream without a state of its own is read up to the position
+        loader.load_state_dict(state)
+        return iter(loader)
 
 
 def _holds_iterator(loader: Any) -> bool:

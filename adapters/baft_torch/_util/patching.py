@@ -9,6 +9,8 @@ from contextlib import ExitStack
 from functools import partial, update_wrapper
 from typing import Any
 
+from baft_client.process._pauses import call_paused
+
 __all__ = ["MethodHooks", "override_method", "patch_attribute", "patch_with_imports", "wrap_method"]
 
 
@@ -63,3 +65,9 @@ class MethodHooks(ExitStack):
     def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Apply `wrap_method` until `close()`."""
         self.callback(wrap_method(owner, name, wrapper))
+
+    def pause(self, owner: Any, *names: str) -> None:
+        """Report the calls of these methods as pauses until `close()`, as far as `owner` has them."""
+        for name in names:
+            if hasattr(owner, name):
+                self.wrap(owner, name, call_paused)

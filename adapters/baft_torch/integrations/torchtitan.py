@@ -8,6 +8,7 @@ Example:
 from __future__ import annotations
 
 import sys
+from contextlib import ExitStack
 from dataclasses import dataclass, fields
 from typing import Any, TypeVar
 
@@ -21,9 +22,12 @@ from torchtitan.tools import filesystem
 
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
+from baft_client.explicit import ExplicitSession
+from baft_client.process._pauses import call_paused, pause, pause_calls, pause_while, reading
 from baft_torch.integrations.dcp import CheckpointStore
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import UsageError
+from baftd.supervision.rank_file import Reporting
 from baftd.telemetry import get_logger
 
 __all__ = ["BaftCheckpointManager", "enable"]
@@ -63,6 +67,14 @@ def enable(config: _ConfigT, *, job: str, interval: int | None = None) -> _Confi
     return config
 
 
+class _SteppingSession(ExplicitSession):
+    _reporting = Reporting.STEPS_WITH_OWN_SAVES
+
+
+class _SteppingStore(CheckpointStore):
+    _session_type = _SteppingSession
+
+
 class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
     """Sends torchtitan's periodic checkpoints to baftd instead of the checkpoint folder.
 
@@ -89,6 +101,8 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
             check_job_name(config.job)
         self._job = config.job
         self._log = get_logger("torch").bind(job=config.job)
+        self._reported_step = 0
+        self._first_step = ExitStack()
         super().__init__(config, **kwargs)
         if config.enable and (problem := describe_overrides(self, _BYPASSED_METHODS, ("torchtitan",))):
             self._log.warning(NOT_SAVED, reason=f"{problem}. Add such state to the manager's `states`{NEW_JOB_NAME}")
@@ -97,7 +111,7 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
     def store(self) -> CheckpointStore:
         """The job's checkpoints. The first access connects, on all ranks together."""
         if self._store is None:
-            self._store = CheckpointStore(self._job)
+            self._store = _SteppingStore(self._job)
             if not self._store.has_durable_tier:
                 self._log.warning(
                     "no_durable_tier",
@@ -107,6 +121,12 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         return self._store
 
     def _load(self, step: int = -1) -> bool:
+        pause_calls(type(getattr(self.states.get("train_state"), "validator", None)), "validate")
+        if loaded := self._load_newest(step):  # the data loader skips to its position during the first step
+            self._first_step.enter_context(pause_while(reading, at_once=False))
+        return loaded
+
+    def _load_newest(self, step: int) -> bool:
         if not self._resumes_from_store(step):
             return bool(super()._load(step))
         if unknown := set(self.exclude_from_loading) - set(self.states):
@@ -146,8 +166,18 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         return any(name.startswith("optimizer.") for name in reader.read_metadata().state_dict_metadata)
 
     def _save(self, curr_step: int, last_step: bool = False) -> bool:
+        self._first_step.close()
+        if self._store is not None and curr_step > 0:
+            # With `load_only`, torchtitan may count from an earlier step than the job's.
+            self._reported_step = max(curr_step, self._reported_step + 1, self._store.resume_step + 1)
+            self._store._connection.session.run_reporter.stepped(self._reported_step)
         if not self._should_save(curr_step, last_step):
             return False
+        with pause():
+            self._write(curr_step, last_step)
+        return True
+
+    def _write(self, curr_step: int, last_step: bool) -> None:
         self.maybe_wait_for_saving()
         # The export comes first: a run that resumes at the last step would not write it again.
         if last_step or curr_step == 0:
@@ -159,14 +189,14 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
                     save(self.states, storage_writer=writer)
                 else:
                     self.save_future = async_save(self.states, storage_writer=writer, process_group=self.pg)
-        return True
 
     def _close(self) -> None:
+        self._first_step.close()
         store, self._store = self._store, None
         try:
             # torchtitan also calls close() while it handles an exception. Finishing frees the in-memory checkpoints.
             if store is not None and sys.exc_info()[0] is None:
-                self.maybe_wait_for_saving()
+                call_paused(self.maybe_wait_for_saving)
                 if store.has_durable_tier and not self.load_only:
                     store.finish()
         finally:

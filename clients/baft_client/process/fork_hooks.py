@@ -16,12 +16,15 @@ from typing import Protocol
 
 from baft_client.process import sigterm
 from baft_client.process.exit_reason import UNFINISHED_EXIT, current_error, describe_error
+from baft_client.process.run_reporter import RunReporter
 
 __all__ = ["active_sessions", "register", "unregister"]
 
 
 class ManagedSession(sigterm.Terminable, Protocol):
     """The session methods that the hooks call."""
+
+    run_reporter: RunReporter
 
     def abandon_in_child(self) -> None:
         """Release inherited resources in a forked child."""
@@ -38,6 +41,11 @@ _finalized_pid = 0
 def active_sessions() -> list[ManagedSession]:
     """Return the active sessions of this process."""
     return list(_sessions)
+
+
+def has_attached() -> bool:
+    """Return whether this process, or the one that forked it, has ever had a session."""
+    return _hooked
 
 
 def register(session: ManagedSession) -> None:

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import mindformers
 import mindspore
-from mindformers.core.callback.callback import TrainCallBack
+from mindformers.core.callback.callback import CheckpointMonitor, EvalCallBack, TrainCallBack
 from mindformers.tools.register import MindFormerModuleType, MindFormerRegister
 from mindspore import Model
 
+from baft_client.process._pauses import pause_calls
 from baft_mindspore._callback import BaftCallback
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._util.framework import disable_dataset_warmup
@@ -85,6 +86,11 @@ class BaftCheckpoint(BaftCallback):
         if note := check_mindformers(mindformers.__version__, mindspore.__version__):
             self._log.warning("untested_versions", note=note)
         _internals.install_model_class(_ResumableModel)
+        pause_calls(EvalCallBack, "_execute_eval")
+        pause_calls(CheckpointMonitor, "save_checkpoint", "save_checkpoint_network", "_save_megatron_ckpt_file_format")
+        pause_calls(
+            getattr(mindformers.core.callback.callback, "StressTestModelMonitor", None), "check_stress_test_model"
+        )
         self._config: Any = None
         self._intervals_are_saved = False
 

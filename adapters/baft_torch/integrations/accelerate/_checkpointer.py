@@ -20,6 +20,7 @@ from baft_torch._state.extra import ExtraState
 from baft_torch._state.models import ModelTree
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unwrap import unwrap_optimizers
+from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.accelerate._prepared import Prepared
 from baft_torch.integrations.deepspeed import DeepSpeedCheckpointer
 from baft_torch.integrations.deepspeed._engine import check_supported
@@ -27,6 +28,8 @@ from baft_torch.integrations.deepspeed._partitions import partitions_of
 from baftd.errors import ModelMismatch, UsageError
 
 __all__ = ["AccelerateCheckpointer", "AccelerateDeepSpeedCheckpointer"]
+
+_SAVERS = ("save", "save_state", "save_model", "get_state_dict")
 
 
 class _PreparedCheckpointer(Checkpointer):
@@ -91,7 +94,9 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
         state = TrainingState(models, optimizers.optimizers, stable)
         super().__init__(session, state, optimizers, None, extras)
         self._load_hook = prepared.accelerator.register_load_state_pre_hook(self._before_load_state)
-        self._local_sgd_patches = prepared.counters.follow_local_sgd(self._fence_nothrow)
+        self._patches = MethodHooks()
+        self._patches.enter_context(prepared.counters.follow_local_sgd(self._fence_nothrow))
+        self._patches.pause(prepared.accelerator, *_SAVERS)
         self._report_additions()
 
     def resume(
@@ -184,7 +189,7 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
 
     def _detach(self) -> None:
         self._load_hook.remove()
-        self._local_sgd_patches.close()
+        self._patches.close()
         super()._detach()
 
 
@@ -200,6 +205,7 @@ class AccelerateDeepSpeedCheckpointer(_PreparedCheckpointer, DeepSpeedCheckpoint
         partitions = partitions_of(engine)
         partitions.user_layout = layout
         super().__init__(session, engine, partitions, None, prepared.extra, stable)
+        self._patches.pause(prepared.accelerator, *_SAVERS)
         self._report_additions()
 
     def step(self, count: int = 1) -> None:

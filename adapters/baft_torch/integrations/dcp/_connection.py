@@ -59,7 +59,15 @@ class Connection:
     """One rank's connection to a job. It outlives sessions: reading a newer step or other ranks' shards starts one."""
 
     def __init__(
-        self, job: str, group: Any, settings: Settings | None, *, fresh: bool, takeover: bool, timeout: float
+        self,
+        job: str,
+        group: Any,
+        settings: Settings | None,
+        *,
+        fresh: bool,
+        takeover: bool,
+        timeout: float,
+        session_type: type[ExplicitSession],
     ) -> None:
         """Connect and open the newest checkpoint. All ranks of `group` must call this."""
         self.timeout = timeout
@@ -76,7 +84,7 @@ class Connection:
         self._lock = threading.Lock()
         self._group = group
         identity = identify(group)
-        self.session = ExplicitSession.attach(job, **identity._asdict(), settings=settings, framework="torch-dcp")
+        self.session = session_type.attach(job, **identity._asdict(), settings=settings, framework="torch-dcp")
         try:
             if identity.incarnation is None and self.session.world > 1:
                 raise RankError(
@@ -111,7 +119,7 @@ class Connection:
         old, self.checkpoint, self._save = self.session, None, None
         old.raise_if_fenced()
         old.close()
-        self.session = ExplicitSession.attach(
+        self.session = type(old).attach(
             old.job, rank=old.rank, world=old.world, settings=old.settings, framework="torch-dcp",
             incarnation=hashlib.sha256(old.incarnation.encode()).hexdigest()[:32],
         )  # fmt: skip

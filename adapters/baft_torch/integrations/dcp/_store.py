@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any
 
+from baft_client.explicit import ExplicitSession
+from baft_client.process._pauses import pause
 from baft_client.session import SAVE_TIMEOUT
 from baft_torch.integrations.dcp._connection import Connection
 from baft_torch.integrations.dcp._reader import BaftStorageReader
@@ -22,6 +25,8 @@ class CheckpointStore:
     Create one on every rank, after `init_process_group`, and keep it for the whole run. As a context manager it calls
     `finish` on a normal exit and `close` after an exception.
     """
+
+    _session_type = ExplicitSession
 
     def __init__(
         self,
@@ -50,7 +55,9 @@ class CheckpointStore:
             NothingRestorable: The job had made progress, but none of its checkpoints can be restored.
             UsageError: An argument is invalid, or the job's checkpoint was not saved through DCP.
         """
-        self._connection = Connection(job, group, settings, fresh=fresh, takeover=takeover, timeout=timeout)
+        self._connection = Connection(
+            job, group, settings, fresh=fresh, takeover=takeover, timeout=timeout, session_type=self._session_type
+        )
         self.job = job
         self.resume_step = self._connection.last_step
         """The step of the checkpoint that this run found at its start, or 0 if there is none. Equal on all ranks."""
@@ -93,6 +100,10 @@ class CheckpointStore:
         if durable and not self.has_durable_tier:
             raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
         return BaftStorageWriter(self._connection, step, durable=durable)
+
+    def paused(self) -> AbstractContextManager[None]:
+        """Return a context manager for long work between saves, such as an evaluation, which is then not a hang."""
+        return pause()
 
     def finish(self) -> None:
         """Wait for a running save and for all ranks, make the newest checkpoint durable, and free the memory.

@@ -119,6 +119,7 @@ class DeepSpeedCheckpointer(Checkpointer):
         self._patches.wrap(engine, "save_checkpoint", self._save_checkpoint)
         self._patches.wrap(engine, "load_checkpoint", self._load_checkpoint)
         self._patches.wrap(engine, "offload_states", self._offload_states)
+        self._patches.pause(engine, "save_checkpoint", "save_16bit_model")
         if hasattr(engine, "_zero3_consolidated_16bit_state_dict"):
             self._patches.wrap(engine, "_zero3_consolidated_16bit_state_dict", self._gather_weights)
         if state.accelerator is not None:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from baft_client.session import check_pin
 from baft_torch import Checkpointer
-from baft_torch.integrations.lightning._fit import FitHooks, FitOptions
+from baft_torch._util.patching import MethodHooks
+from baft_torch.integrations.lightning._fit import FitHooks, FitOptions, pause_other_work
 from baft_torch.integrations.lightning._support import PACKAGES, check_trainer
 from baftd.errors import UsageError
 
@@ -77,6 +78,7 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
             resume={"fresh": fresh, "takeover": takeover, "reshard": reshard, "timeout": timeout, "keep": keep},
         )
         self._fit: FitHooks | None = None
+        self._pauses = MethodHooks()
         self._completed_fits = 0
 
     @property
@@ -107,6 +109,7 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
         """Validate the Trainer and start tracking its loaders, which `configure_optimizers` may already create."""
         self._remove_hooks()
         if stage != "fit" or trainer.fast_dev_run or trainer.limit_train_batches == 0:
+            pause_other_work(trainer, self._pauses)
             return
         if sum(isinstance(callback, BaftCallback) for callback in trainer.callbacks) > 1:
             raise UsageError("the Trainer has more than one BaftCallback.", hint="Pass only one.")
@@ -133,9 +136,10 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
         self._remove_hooks()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_fit": None}
+        return {**vars(self), "_fit": None, "_pauses": MethodHooks()}
 
     def _remove_hooks(self) -> None:
+        self._pauses.close()
         fit, self._fit = self._fit, None
         if fit is not None:
             fit.remove()

@@ -24,7 +24,7 @@ from baft_torch.integrations.lightning._support import lightning_of, overrides
 from baftd.errors import BaftError, UsageError
 from baftd.telemetry import get_logger
 
-__all__ = ["FitHooks", "FitOptions"]
+__all__ = ["FitHooks", "FitOptions", "pause_other_work"]
 
 SetUp: TypeAlias = Callable[[Callable[[], object], Callable[[], object]], bool]
 """Runs a set-up action. If that fails, it raises, or calls the second function and returns False."""
@@ -33,6 +33,13 @@ SetUp: TypeAlias = Callable[[Callable[[], object], Callable[[], object]], bool]
 def _set_up_or_raise(action: Callable[[], object], undo: Callable[[], object]) -> bool:
     action()
     return True
+
+
+def pause_other_work(trainer: Any, hooks: MethodHooks) -> None:
+    """Report as pauses what the Trainer does besides its fit loop."""
+    hooks.pause(trainer, "_run_sanity_check", "save_checkpoint")
+    for loop in (trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
+        hooks.pause(loop, "run")
 
 
 @dataclass(frozen=True)
@@ -76,6 +83,7 @@ class FitHooks:
     def install(self) -> None:
         """Attach to the daemon when the fit loop starts, which is after Lightning has loaded `ckpt_path`."""
         self._hooks.wrap(self._trainer.fit_loop, "run", self._run)
+        pause_other_work(self._trainer, self._hooks)
 
     def remove(self) -> None:
         """Remove all hooks."""

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
-from megatron.core import parallel_state
+from megatron.core import dist_checkpointing, parallel_state
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED
+from baft_client.process._pauses import pause
 from baft_client.session import Session
 from baft_client.source import Resumed
 from baft_torch._checkpointer import Checkpointer
@@ -20,9 +22,9 @@ from baft_torch._device.device_reads import DeviceReads
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.unwrap import unwrap_optimizers
-from baft_torch._util.patching import patch_attribute
+from baft_torch._util.patching import patch_attribute, patch_with_imports
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
-from baft_torch.integrations.megatron._pipeline import ScheduleObserver
+from baft_torch.integrations.megatron._pipeline import ScheduleObserver, pause_evaluations
 from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState
 from baftd.checkpoint.serialization.state_tree import decode, encode, validate
 from baftd.errors import UsageError
@@ -78,8 +80,11 @@ class MegatronCheckpointer(Checkpointer):
             )
         self._saved_elsewhere(lambda: [parts.wrapper])
         self._prepare_grads = parts.wrapper.prepare_grads
-        self._unpatch_optimizer = patch_attribute(parts.wrapper, "prepare_grads", self._on_optimizer_step)
+        self._patches = ExitStack()
+        self._patches.callback(patch_attribute(parts.wrapper, "prepare_grads", self._on_optimizer_step))
         try:
+            self._patches.callback(patch_with_imports(dist_checkpointing, "save", pause()(dist_checkpointing.save)))
+            pause_evaluations(self._patches)
             if parallel_state.get_pipeline_model_parallel_world_size() > 1:
                 self._schedule_observer = ScheduleObserver(session, self.waits, state.models.stages)
         except BaseException:
@@ -161,7 +166,7 @@ class MegatronCheckpointer(Checkpointer):
     def _detach(self) -> None:
         if self._schedule_observer is not None:
             self._schedule_observer.detach()
-        self._unpatch_optimizer()
+        self._patches.close()
         super()._detach()
 
     # ------------------------------------------------------------ step boundary

@@ -4,20 +4,34 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import wraps
+from contextlib import ExitStack, nullcontext
+from functools import partial, wraps
 from time import monotonic_ns
 from typing import Any
 
 from megatron.core import parallel_state
 from megatron.core.pipeline_parallel import p2p_communication, schedules
 
+from baft_client.process._pauses import pause
 from baft_client.session import Session
 from baft_torch._observe.waits import WaitTracker
 from baft_torch._util.patching import patch_with_imports
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 
-__all__ = ["ScheduleObserver"]
+__all__ = ["ScheduleObserver", "pause_evaluations"]
+
+
+def pause_evaluations(undo: ExitStack) -> None:
+    """Report a schedule that runs with `forward_only` as a pause, until `undo` is closed."""
+
+    def run(schedule: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with pause() if kwargs.get("forward_only") else nullcontext():
+            return schedule(*args, **kwargs)
+
+    for name, schedule in list(vars(schedules).items()):
+        if name.startswith("forward_backward_"):
+            undo.callback(patch_with_imports(schedules, name, wraps(schedule)(partial(run, schedule))))
 
 
 class ScheduleObserver:

@@ -190,4 +190,4 @@ def _ids(*objects: Any) -> set[int]:
 
 def _is_third_party(function: FunctionType) -> bool:
     module = function.__globals__.get("__name__", "")  # functools.wraps() replaces `__module__`
-    return module.partition(".")[0] not in ("transformers", "torch", "baft_torch")
+    return module.partition(".")[0] not in ("transformers", "torch", "baft_torch", "baft_client")

@@ -34,6 +34,8 @@ class BaftCallback(TrainerCallback):  # type: ignore[misc]
         self._hooks = MethodHooks()
         self._hooks.wrap(trainer, "train", self._train)
         self._hooks.wrap(trainer, "_inner_training_loop", self._training_loop)
+        self._hooks.pause(trainer, "evaluate", "predict", "save_model", "_save_checkpoint")
+        self._hooks.pause(trainer.callback_handler, "on_save")
 
     @property
     def job(self) -> str:
