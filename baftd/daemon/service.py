@@ -280,7 +280,7 @@ class Service:
             context, self.clients, self.trainers.shards, self.leader, rank_failures, self.job,
             lambda job: job in self.jobs, self.manager,
         ).handle  # fmt: skip
-        self.supervisors = SupervisorHandler(context, self.jobs, rank_failures)
+        self.supervisors = SupervisorHandler(context, self.jobs, rank_failures, requester)
         self.rosters = RosterHandler(context)
         self.rosters.listeners.append(self._on_roster)
         self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)

@@ -18,6 +18,7 @@ def describe_run(roster: Roster) -> RunStatus:
         node: f"{one.reason}; {'it can be shut down' if one.has_moved else 'its shards have not moved yet'}"
         for node, one in roster.evicted.items()
     }
+    reasons = roster.set_aside | reasons
     nodes = [
         NodeRole(node, role, rank, reasons.get(node, "")[:4000])
         for node, (role, rank) in roster.roles().items()

@@ -57,7 +57,8 @@ def job_health(status: StatusReply, name: str) -> Literal["degraded", "warning",
     has_faults = status.faults or status.peer_faults or status.coordinator_away is not None
     if "degraded" in severities or (has_faults and (job is not None or state in RUNNING_STATES)):
         return "degraded"
-    if "warning" in severities or state == "failed":
+    incident = status.progress[name].incident if state else None
+    if "warning" in severities or state == "failed" or (incident is not None and incident.is_ongoing):
         return "warning"
     if not state and job is not None:  # a daemon before 0.3.0 reports only its own ranks
         return "healthy" if any(client.state == "training" for client in job.clients) else ""

@@ -207,7 +207,7 @@ def test_options_reach_baftd_run(script: Path, options: list[str], expected: obj
     check_conflicts(run.command[1:], {})
     assert (run.job, run.nnodes, run.health_check) == expected
     assert run.command[-2:] == ["train.py", "a $b; 'c'"]
-    assert run.hang_timeout
+    assert (run.setting_unattended, run.hang_timeout) == ("true", None)
 
 
 @pytest.mark.parametrize("script", [SBATCH, ARRAY])

@@ -180,7 +180,7 @@ def test_the_socket_path_must_fit(machine: Machine) -> None:
 
 def test_every_setting_is_described_typed_and_reads_back(machine: Machine) -> None:
     settings = machine.load()
-    assert [entry.name for entry in dataclasses.fields(Settings)][:-1] == list(SETTINGS)
+    assert [entry.name for entry in dataclasses.fields(Settings) if entry.name != "origins"] == list(SETTINGS)
     for name, setting in SETTINGS.items():
         assert setting.help
         assert setting.kind

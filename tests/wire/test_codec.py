@@ -56,7 +56,7 @@ def _example(info: Any) -> object:
         return "0" * 32
     if isinstance(info, inspect.LiteralType):
         return info.values[0]
-    if isinstance(info, inspect.ListType):
+    if isinstance(info, inspect.ListType | inspect.VarTupleType):
         return [_example(info.item_type)]
     if isinstance(info, inspect.TupleType):
         return [_example(item) for item in info.item_types]

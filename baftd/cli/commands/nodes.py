@@ -21,6 +21,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Print the nodes of each job."""
     from msgspec import to_builtins
 
+    from baftd.inspection._incidents import incident_title, select_incident
     from baftd.inspection._roles import describe_run
     from baftd.wire.messages._roster import RosterReply, RosterRequest
 
@@ -29,7 +30,9 @@ def run(arguments: argparse.Namespace) -> int:
         raise BaftError(f"job {arguments.job} has not run with --nnodes.", hint="`baftd nodes` lists those that have.")
     if arguments.json:
         jobs = {
-            job: to_builtins(describe_run(one)) | {"events": [{"at": at, "text": text} for _, at, text in one.events]}
+            job: to_builtins(describe_run(one))
+            | {"events": [{"at": at, "text": text} for _, at, text in one.events]}
+            | {"incident": to_builtins(select_incident(one))}
             for job, one in reply.rosters.items()
         }
         print_json("nodes", {"jobs": jobs})
@@ -39,6 +42,8 @@ def run(arguments: argparse.Namespace) -> int:
     for job, roster in sorted(reply.rosters.items()):
         status, nnodes = describe_run(roster), ":".join(map(str, sorted(set(roster.nnodes))))
         print_wrapped(f"{job}   {status.state}, attempt {status.attempt}, --nnodes {nnodes}   {status.detail}")
+        if incident := select_incident(roster):
+            print_wrapped(f"{incident_title(incident, reply.now)}: {incident.reason}", indent=2)
         if rows := [(n.name, n.role, "" if n.node_rank is None else str(n.node_rank), n.reason) for n in status.nodes]:
             print_table(("node", "role", "node rank", "reason"), rows, right=["node rank"])
         for _, at, text in roster.events:

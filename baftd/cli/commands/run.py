@@ -16,6 +16,7 @@ import re
 import shutil
 import sys
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.help import Parser, mark_advanced
@@ -34,7 +35,7 @@ _MAX_NODES = 4096
 _EXIT_STATUS = """\
 The command is not restarted after SIGTERM, SIGINT, SIGHUP or SIGQUIT. The exit status is the
 command's, 128+N if signal N killed it, 124 after a hang or a lost rank, 126 or 127 if it cannot be
-executed, and 5 if it succeeded but its last step could not be made durable."""
+executed, and 5 if it succeeded but its last step could not be made durable, or if a divergence recurs."""
 
 
 def add_arguments(parser: Parser) -> None:
@@ -62,9 +63,8 @@ def add_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--crash-loop-limit",
         type=partial(integer_argument, positive=True),
-        default=3,
         metavar="N",
-        help="stop after N failures in a row that committed no newer step [3]",
+        help="stop after N failures in a row that committed no newer step [3; unattended, an hour]",
     )
     parser.add_argument(
         "--restart-delay",
@@ -77,13 +77,13 @@ def add_arguments(parser: Parser) -> None:
         "--hang-timeout",
         type=_hang_timeout,
         metavar="DURATION",
-        help="restart a job that has not finished a step for this long [off]",
+        help="restart a job that has not finished a step for this long [off; unattended, learned]",
     )
     parser.add_argument(
         "--start-timeout",
         type=_hang_timeout,
         metavar="DURATION",
-        help="restart a command that has not finished its first step after this long [off]",
+        help="restart a command that has not finished its first step after this long [off; unattended, learned]",
     )
     parser.add_argument(
         "--auto-attach",
@@ -233,9 +233,9 @@ def _nnodes(text: str) -> tuple[int, int]:
     return int(match[1]), int(match[2] or match[1])
 
 
-def _hang_timeout(text: str) -> float | None:
+def _hang_timeout(text: str) -> float:
     if text.strip().lower() == "off":
-        return None
+        return inf
     if (seconds := duration_argument(text)) < 1:
         raise argparse.ArgumentTypeError(f"{text!r} is too short: expected at least 1 s, or off")
     return seconds

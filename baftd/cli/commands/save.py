@@ -55,6 +55,8 @@ def run(arguments: argparse.Namespace) -> int:
         print_line(f"Job {reply.job} is not running, so no new snapshot was taken.")
     where = "in memory" if reply.tier == "memory" else f"durable in {reply.path}" if reply.path else "durable"
     print_line(f"Step {reply.step} (fencing epoch {reply.epoch}) of job {reply.job} is {where}.")
+    if reply.fallback:
+        print_line(f"It is marked as diverged. {reply.fallback}")
     if reply.pin:
         print_line(f"It is pinned as {reply.pin}.")
     if reply.note:

@@ -219,6 +219,8 @@ def _headline(reply: StatusReply, name: str, state: str, step: int, world: int) 
 
 def _progress_lines(progress: JobProgress, node: str, name: str) -> Iterator[str]:
     """Yield when the job last finished a step, how its last attempt failed, and where it runs."""
+    from baftd.inspection._incidents import incident_title
+
     if progress.step_age is not None:
         usual = f"; steps take {seconds(progress.step_seconds)}" if progress.step_seconds else ""
         yield f"last step {format_age(progress.step_age)} ago{usual}"
@@ -229,6 +231,8 @@ def _progress_lines(progress: JobProgress, node: str, name: str) -> Iterator[str
         yield f"the last attempt failed in rank {failure.rank} on {failure.node} at step {failure.step}: {cause}"
     elif progress.state == "failed":
         yield "the last attempt failed; see the job's output"
+    if (incident := progress.incident) is not None:
+        yield f"{incident_title(incident, time.time())}: {incident.reason}"
     if progress.run is not None:
         yield from _role_lines(progress.run.nodes, node)
     elif progress.state in health.RUNNING_STATES and node not in progress.nodes:

@@ -20,6 +20,7 @@ from baftd.checkpoint.commit.events import (
 )
 from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.daemon.job._bad_state import find_bad_state
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 
@@ -104,6 +105,9 @@ class CoordinatorHandler:
             job.recorder.on_finish()
             job.durable.on_finished(event)
             if event.tier == "durable":
+                self._context.incidents.finished.pop(job.name, None)
+                if bad := find_bad_state(job, in_memory=False):
+                    self._context.incidents.finished[job.name] = job.machine.history.epoch, bad
                 self._release(job)
 
     def _on_committed(self, job: LocalJob, event: CheckpointCommitted) -> None:

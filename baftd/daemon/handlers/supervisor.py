@@ -6,9 +6,12 @@ import asyncio
 import contextlib
 from collections.abc import Mapping
 
+from baftd.checkpoint.model._incident import BadState
 from baftd.checkpoint.model.ids import FencingToken, check_job_name
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
+from baftd.daemon.job._bad_state import BadStateWatch
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime._fanout import ask_nodes, live_peers
 from baftd.daemon.runtime.context import DaemonContext
@@ -38,10 +41,17 @@ REQUEST_TIMEOUT = 1.0
 class SupervisorHandler:
     """Handles `SupervisorRequest`."""
 
-    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob], notifier: RankFailureNotifier) -> None:
+    def __init__(
+        self,
+        context: DaemonContext,
+        jobs: Mapping[str, LocalJob],
+        notifier: RankFailureNotifier,
+        requester: SnapshotRequester,
+    ) -> None:
         self._context = context
         self._jobs = jobs
         self._notifier = notifier
+        self._bad_states = BadStateWatch(requester)
         self._peers: list[str] = []
 
     async def handle(self, peer: Peer, message: SupervisorRequest) -> None:
@@ -70,7 +80,7 @@ class SupervisorHandler:
     async def _sync(self, message: IncidentSync) -> IncidentSyncReply:
         context, name = self._context, check_job_name(message.job)
         context.incidents.post(message)
-        reply = IncidentSyncReply(node=context.node)
+        reply = IncidentSyncReply(node=context.node, bad_state=await self._bad_state(name, message.epoch))
         if message.ask_nodes and context.coordinator.is_multi_node:
             with contextlib.suppress(Unreachable, asyncio.TimeoutError):  # The last known nodes will do.
                 self._peers = await asyncio.wait_for(live_peers(context), REQUEST_TIMEOUT / 4)
@@ -79,6 +89,15 @@ class SupervisorHandler:
             answers = await ask_nodes(context, self._peers, request, CapacityReply, REQUEST_TIMEOUT)
             reply.others = {node: one.evidence for node, one in answers.replies.items() if one.evidence is not None}
         return reply
+
+    async def _bad_state(self, name: str, epoch: int) -> BadState | None:
+        job = self._jobs.get(name)
+        if job is not None and epoch and not any(one.is_present for one in job.clients.of_job(name)):
+            await job.wait_until(lambda: not job.verifier.is_busy, REQUEST_TIMEOUT / 2)  # for the last snapshot
+        if job is not None and not job.closed and job.token is not None:
+            return self._bad_states.check(job) if job.token.epoch == epoch else None
+        finished_in, bad = self._context.incidents.finished.get(name, (0, None))
+        return bad if finished_in == epoch else None
 
     async def _head(self, name: str, *, ask_peers: bool) -> HeadReply:
         if not self._context.coordinator.is_multi_node:

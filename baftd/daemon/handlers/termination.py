@@ -229,7 +229,7 @@ class TerminationHandler:
                 break
         if pending.done():
             return True
-        if exits_at is not None and may_exit():
+        if exits_at is not None and may_exit() and not job.divergence.problem:  # A restart skips a diverged step.
             job.durable.final_writes[pending] = exits_at
             pending.add_done_callback(job.durable.final_writes.pop)
             context.loop.call_later(exits_at - context.clock(), pending.cancel)

@@ -1,6 +1,6 @@
 """The daemon's Prometheus metrics. They are computed from memory, so a scrape never waits for Redis, peers or storage.
 
-`MAX_JOBS` and `MAX_STRAGGLERS` limit the labels that have no fixed set of values.
+`MAX_JOBS`, `MAX_STRAGGLERS` and `MAX_SUSPECTS` limit the labels that have no fixed set of values.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from baftd import __version__
+from baftd.checkpoint.model._incident import KINDS
 from baftd.checkpoint.model.membership import describe_settings_mismatch
 from baftd.checkpoint.model.metadata import TierName
 from baftd.daemon.http.readiness import ReadinessProbe
@@ -25,6 +26,7 @@ from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKET
 from baftd.daemon.runtime.faults import DEPENDENCIES, FAULT_KINDS
 from baftd.daemon.status.summary import private_rss_bytes
 from baftd.daemon.status.tracker import MAX_JOBS, PROBLEM_KINDS
+from baftd.inspection._incidents import incident_status, select_incident
 from baftd.inspection._roles import ROLES, RUN_STATES, describe_run
 from baftd.wire.messages.progress import RESTART_PHASES, RunStatus
 
@@ -32,7 +34,7 @@ __all__ = ["METRICS", "MetricSpec", "MetricsExporter"]
 
 JOB_LABEL = "training_job"
 """Prometheus reserves `job` for the name of the scrape configuration."""
-MAX_STRAGGLERS = 8
+MAX_STRAGGLERS = MAX_SUSPECTS = 8
 MAX_AGE = 0.5
 """Seconds for which a response is reused, which bounds the CPU time that scrapers can take from commits."""
 
@@ -69,6 +71,10 @@ METRICS = (
     MetricSpec("baftd_job_node_rank", "gauge", "This node's node rank, while it has one"),
     MetricSpec("baftd_job_nodes", "gauge", "Nodes of the job that have this role", ("role",)),
     MetricSpec("baftd_job_run_state", "gauge", "1 for the run's state under --nnodes, 0 for the others", ("state",)),
+    MetricSpec("baftd_job_incident", "gauge", "1 while an incident of this kind is ongoing", ("kind",)),
+    MetricSpec("baftd_job_incident_time_seconds", "gauge", "Unix time of the ongoing or last incident", ("kind",)),
+    MetricSpec("baftd_job_incident_suspect", "gauge", "1 for each suspect of that incident", ("node_name",)),
+    MetricSpec("baftd_job_incidents_total", "counter", "Attempts of this run that an incident has ended", ("kind",)),
     MetricSpec("baftd_job_straggler_seconds", "gauge", "Extra compute time per step of a slow node", ("node_name",)),
     MetricSpec("baftd_job_problem", "gauge", "1 while the job has a problem of this kind", ("kind",)),
     MetricSpec("baftd_job_step", "gauge", "Newest step that the last attempt has trained or resumed from"),
@@ -173,10 +179,27 @@ class MetricsExporter(Collector):
                 self._collect_counts(samples, record)
         here, rosters = self._context.node, self._activity.rosters.rosters
         jobs = [job for job, one in rosters.items() if here in one.roles()]
-        for job in sorted(jobs, key=lambda job: rosters[job].phase == "over")[:MAX_JOBS]:
+        jobs = sorted(jobs, key=lambda job: rosters[job].phase == "over")[:MAX_JOBS]
+        for job in jobs:
             samples.job = job
             self._collect_run(samples, describe_run(rosters[job]))
+        for job in sorted({*jobs, *(record.name for record in records if record.state != "inactive")}):
+            samples.job = job
+            self._collect_incident(samples, job)
         return list(samples)
+
+    def _collect_incident(self, samples: _Samples, job: str) -> None:
+        roster, (reported, counts) = self._activity.rosters.rosters.get(job), self._context.incidents.read(job)
+        incident = select_incident(roster, [incident_status(reported)])
+        if roster is not None and incident == select_incident(roster):
+            counts = roster.history.counts
+        for kind in KINDS:
+            samples.add("baftd_job_incident", bool(incident and incident.is_ongoing and incident.kind == kind), kind)
+            samples.add("baftd_job_incidents_total", counts.get(kind, 0), kind)
+        if incident is not None:
+            samples.add("baftd_job_incident_time_seconds", incident.at, incident.kind)
+            for node in incident.suspects[:MAX_SUSPECTS]:
+                samples.add("baftd_job_incident_suspect", 1, node)
 
     def _collect_run(self, samples: _Samples, run: RunStatus) -> None:
         own = next((one for one in run.nodes if one.name == self._context.node), None)

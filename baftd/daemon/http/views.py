@@ -5,12 +5,14 @@ Fields are copied one by one, so that nothing is published by accident, and all 
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.runtime.activity import JobActivity
+from baftd.inspection._incidents import incident_title
 from baftd.inspection.health import RUNNING_STATES, Issue, daemon_issues, job_health, job_issues, node_issues
 from baftd.wire.messages import JobStatus, ListReply, NodeStatus, StatusReply
 
@@ -103,6 +105,11 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "step": progress.failure.step,
         "error": redact(progress.failure.error),
     }
+    incident = progress.incident and {
+        "title": incident_title(progress.incident, time.time()),
+        "reason": redact(progress.incident.reason),
+        "is_ongoing": progress.incident.is_ongoing,
+    }
     tiers = {tier: {"step": one.step, "saved_at": one.saved_at} for tier, one in record.checkpoints.items()}
     roles = sorted(
         progress.run.nodes if progress.run else (), key=lambda one: (one.name != status.node, one.role == "member")
@@ -117,6 +124,7 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "state": progress.state,
         "health": job_health(status, record.name),
         "failure": failure,
+        "incident": incident,
         "step_age": progress.step_age,
         "nodes": progress.nodes[:MAX_NODES],
         "issues": _issues_view(job_issues(status, record.name), redact),

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -57,6 +58,8 @@ RETRY_DELAY = 1.0
 """Seconds before a call that the coordinator has not accepted is sent again."""
 EXPEDITE_DURATION = 60.0
 """Seconds for which writes are unthrottled after another node reports that its trainers are waiting."""
+MAX_REPLACED = 3
+"""Writes in a row that a divergence may replace. A script that keeps repairing itself must not starve the tier."""
 NEARLY_DONE = 0.1
 """The remaining fraction at which a write is finished first, although it delays a preempted job's last step."""
 
@@ -128,6 +131,8 @@ class DurableWriter:
         self._expedited_until = -inf
         self._active_finalizations = 0
         self._full_write_reason = ""
+        self.recent: deque[CheckpointId] = deque(maxlen=job.context.settings.durable_keep + 1)
+        """The newest checkpoints that this daemon has seen become durable, without those marked by then."""
         self.meter = WriteMeter()
 
     @property
@@ -168,12 +173,21 @@ class DurableWriter:
         call = self.requests.want(token, step)
         await self._submit(call and replace(call, replace=self._may_replace(token, step)))
 
+    async def request_last_finite(self, token: FencingToken, step: int) -> None:
+        """Request the step before a divergence in place of an older write. After the next commit, it is too late."""
+        head, since = self._job.machine.history.head, self.recent[-1].step if self.recent else 0
+        replaced = sum(mark.start > since for mark in head.divergences) if head else 0
+        self.expedite()
+        call = self.requests.want(token, step)
+        await self._submit(call and replace(call, replace=replaced < MAX_REPLACED))
+
     def _may_replace(self, token: FencingToken, step: int) -> bool:
         """Return True if this node has much of an older step left to write, and no caller has asked for that one."""
         job = self._job
         done, total = self._context.workers.write_progress.totals(job.name)
         return (
             total - done > max(NEARLY_DONE * total, UNTHROTTLED_BYTES)
+            and not job.machine.history.divergence(CheckpointId(token.epoch, step))
             and not job.end_of(token).has_lost_node  # A lost node may have written its part of the older step.
             and not any(one.reason is Reason.SAVE and one.step < step for one in self.requests.waiting)
         )
@@ -217,6 +231,7 @@ class DurableWriter:
     def advance(self) -> None:
         """Pass the job's state to `requests` and execute its commands. Call this after each change of either."""
         job, context, now = self._job, self._context, self._context.clock()
+        self._remember(job.machine.last_view.durable if job.machine.last_view else None)
         joined = job.machine.is_joined and not job.closed
         for command in self.requests.advance(job.machine.token, job.machine.last_view, now, joined=joined):
             if isinstance(command, Repeat):
@@ -474,9 +489,14 @@ class DurableWriter:
         self._partially_finalized = None
         if self._finalized != checkpoint:
             self._finalized = None
+        self._remember(checkpoint)  # A job that finishes gets no further view.
         self.requests.on_written(checkpoint)
         self._job.counters.add("durable_written")
         self._job.log.info("durable", step=checkpoint.step, epoch=checkpoint.epoch, path=self.path_of(checkpoint))
+
+    def _remember(self, durable: CheckpointId | None) -> None:
+        if durable and durable not in reversed(self.recent) and not self._job.machine.history.divergence(durable):
+            self.recent.append(durable)
 
     def retain(self, event: ApplyRetention) -> None:
         """Delete expired checkpoints. If nodes share the directory, only the one that has finalized does."""

@@ -89,6 +89,9 @@ class _Attempt:
     """The recent deduplicated steps, by number and plan."""
     quarantine: Difference | None = None
     """The difference for which the coordinator has quarantined steps since the last commit."""
+    refused: tuple[int, int] = (0, 0)
+    reason: str = ""
+    """The first and the last step of the newest series whose replicas differed, and how."""
     has_requested_durable: bool = False
     naming: asyncio.Task[None] | None = None
 
@@ -143,6 +146,19 @@ class EqualityMonitor:
 
     # ------------------------------------------------------------------ differences
 
+    @property
+    def refused(self) -> tuple[int, int, str] | None:
+        """The first and the last step whose replicas have differed since the newest commit, and the reason."""
+        attempt = self._attempt
+        reason = self._describe(attempt.quarantine) if attempt.quarantine else attempt.reason
+        return (*attempt.refused, reason) if attempt.refused[1] > self._job.committed_step else None
+
+    def _record_refused(self, step: int, reason: str) -> None:
+        first, last = self._attempt.refused
+        if first <= self._job.committed_step:
+            first, self._attempt.reason = step, reason
+        self._attempt.refused = first, max(last, step)
+
     def on_difference(self, difference: Difference) -> bool:
         """Handle a difference in tensors that were to be deduplicated. Return True if they are now saved per rank."""
         committed = {
@@ -155,6 +171,8 @@ class EqualityMonitor:
         reason = self._describe(difference)
         if is_allowed:
             reason = f"{describe_per_rank(self.state.per_rank)} from the next snapshot on"
+        else:
+            self._record_refused(difference.step, reason)
         if mark := self.state.record_difference(difference, reason):
             self._cast_doubt(mark)
         self._store()
@@ -338,6 +356,7 @@ class EqualityMonitor:
         attempt, ranks = self._attempt, {rank for rank, _ in event.ranks}
         if attempt.token is None or event.checkpoint.epoch != attempt.token.epoch or len(ranks) != 2:
             return
+        self._record_refused(event.checkpoint.step, event.reason)
         if attempt.quarantine is None and (attempt.naming is None or attempt.naming.done()):
             work = self._name_remote(attempt, attempt.token, event)
             attempt.naming = self._job.context.tasks.start(work, f"replicas of {self._job.name}")

@@ -153,7 +153,7 @@ class LocalJob:
         self.equality = EqualityMonitor(self, self.durable.request)
         self.salvager = SnapshotSalvager(self)
         self.divergence = DivergenceMonitor(
-            context, machine, self.files, self.apply, self.annotate, self.wait_until, self.durable.request
+            context, machine, self.files, self.apply, self.annotate, self.wait_until, self.durable.request_last_finite
         )
         self._recording_commit: asyncio.Task[None] | None = None
         self._trees: tuple[bytes, ...] = ()

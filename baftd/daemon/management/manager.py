@@ -134,7 +134,7 @@ class CheckpointManager:
         if request.pin:
             await self._forward_pin(PinRequest(request.job, reply.step, reply.epoch, request.pin), None)
         self._context.log.info("saved", job=reply.job, step=reply.step, tier=reply.tier, path=reply.path or None)
-        return structs.replace(reply, pin=request.pin)
+        return structs.replace(reply, pin=request.pin, fallback=await self.saver.describe_fallback(reply))
 
     async def _forward_pin(self, request: PinRequest, trainer: Client | None) -> PinReply:
         """Send a pin to the first reachable node, so that concurrent moves of a label reach all stores in one order."""

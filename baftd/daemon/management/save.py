@@ -209,6 +209,26 @@ class JobSaver:
             path = stored.path if stored is not None else ""
         return SaveReply(name, checkpoint.step, checkpoint.epoch, "durable", path)
 
+    async def describe_fallback(self, saved: SaveReply) -> str:
+        """Return `SaveReply.fallback`."""
+        context, name = self._context, saved.job
+        view = await required_view(context, name)
+        if not any(one.token.epoch == saved.epoch and one.divergence(saved.step) for one in view.lineage):
+            return ""
+        catalog, history = await read_catalog(context, name), await context.coordinator.history(name)
+        good = [one for one in catalog.checkpoints if history.valid(one) and not history.divergence(one)]
+        newest = max(
+            (one for one in good if catalog.is_durable(one) or one in (view.last_finite, view.peer)), default=None
+        )
+        if newest is None:
+            return "The job has no good step, so start it again under a new name."
+        subject = f"The last good step, {newest.step}, is"
+        if not catalog.is_durable(newest):
+            advice = f" To keep it, run `baftd restore --job {name}` and then `baftd save --job {name}`."
+            return f"{subject} only in memory." + advice * (context.tier is not None)
+        path = (await self._durable_reply(name, newest)).path
+        return f"{subject} durable{f' in {path}' if path else ''}."[:4000]
+
 
 def _ranks(replies: _Replies) -> list[RankSnapshotState]:
     return [rank for reply in replies.values() for rank in reply.ranks]

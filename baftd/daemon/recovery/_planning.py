@@ -10,6 +10,7 @@ from dataclasses import replace
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.recovery.availability import RestoreRefused, find_unavailable_step, restore_command
 from baftd.checkpoint.recovery.planner import RestorePlan, restorable
+from baftd.daemon.job._bad_state import find_bad_state
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
@@ -89,6 +90,9 @@ class Restorer(Surveyor):
             is_automatic = spec.step is None and spec.at_most is None
             if is_automatic and not durable_errors and _never_committed(history, survey, bool(missing)):
                 warning = "the previous run ended before it committed a checkpoint, so training starts over"
+                return RestorePlan(None, None, 0, spec.world or 0, {}, (warning,), history.highest_step)
+            if is_automatic and not survey.is_partial and _goes_back_to_start(job, history):
+                warning = "the previous run had no finite checkpoint, so training starts over"
                 return RestorePlan(None, None, 0, spec.world or 0, {}, (warning,), history.highest_step)
             message = f"{error.message} Missing nodes: {missing}." if missing else error.message
             alternative = ""
@@ -183,6 +187,15 @@ def _unreadable_tier_error(message: str, problem: str, alternative: str = "") ->
     return NothingRestorable(
         f"{message} The durable tier could not be read: {problem}", hint=f"{hint} {alternative}".rstrip()
     )
+
+
+def _goes_back_to_start(job: LocalJob, history: History) -> bool:
+    """Return True if `baftd run` is rolling back an attempt that started at step 0 and never had a good step."""
+    head, bad = history.head, find_bad_state(job)
+    if head is None or head.parent is not None or bad is None or bad.good_step:
+        return False
+    was_never_finite = all(mark.stop is None and mark.last_finite is None for mark in head.divergences)
+    return was_never_finite and job.context.incidents.has_rolled_back(job.name)
 
 
 def _never_committed(history: History, survey: JobSurvey, nodes_missing: bool) -> bool:

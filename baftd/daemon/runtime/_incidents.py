@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from baftd.checkpoint.model._incident import Evidence, Incident
+from baftd.checkpoint.model._incident import BadState, Evidence, Incident
 from baftd.wire.messages._incidents import IncidentSync
 
 RUN_TIMEOUT = 30.0
@@ -21,6 +21,8 @@ class IncidentBoard:
         self._clock = clock
         self._reports: dict[str, tuple[float, IncidentSync]] = {}
         self._evidence: dict[tuple[str, int], tuple[float, Evidence]] = {}
+        self.finished: dict[str, tuple[int, BadState]] = {}
+        """The epoch and the bad state of each job that has finished with one, and has left this node's memory."""
 
     def post(self, message: IncidentSync) -> None:
         """Replace a job's report."""
@@ -37,6 +39,10 @@ class IncidentBoard:
         """Return this node's evidence about an attempt."""
         until, evidence = self._evidence.get((job, epoch), (0.0, None))
         return evidence if self._clock() < until else None
+
+    def has_rolled_back(self, job: str) -> bool:
+        """Return whether the job's latest `baftd run` has ended an attempt because of a bad state."""
+        return "diverged" in self.read(job)[1]
 
     def read(self, job: str) -> tuple[Incident | None, dict[str, int]]:
         """Return a job's ongoing or last incident, and `History.counts`."""

@@ -15,14 +15,23 @@ from baftd.checkpoint.model.membership import NodeLease
 from baftd.daemon.job._liveness import RUNNING, STALL_TIMEOUT, judge_attempt
 from baftd.daemon.status._stragglers import find_stragglers
 from baftd.daemon.status._survival import find_survival
+from baftd.inspection._incidents import select_incident
 from baftd.inspection._roles import describe_run
 from baftd.wire.messages.progress import JobProgress, JobReport
 
 __all__ = ["STALL_TIMEOUT", "summarize_job", "with_roster"]
 
+_HUNG = "the job makes no steps; see its incident. If it is waiting on purpose, wrap that in `ckpt.paused()`."
+
 
 def summarize_job(
-    reports: Mapping[str, JobReport], node: str, *, is_complete: bool, leases: Sequence[NodeLease] = ()
+    reports: Mapping[str, JobReport],
+    node: str,
+    *,
+    is_complete: bool,
+    leases: Sequence[NodeLease] = (),
+    roster: Roster | None = None,
+    now: float = 0.0,
 ) -> JobProgress:
     """Combine the nodes' reports of one job.
 
@@ -31,14 +40,23 @@ def summarize_job(
         node: The node that asks. Its own problems are reported separately.
         is_complete: Whether all other nodes have reported their jobs.
         leases: The cluster's nodes, if they are known.
+        roster: The job's roster, if it has one.
+        now: The Unix time.
     """
+    incident = select_incident(roster, (report.incident for report in reports.values()))
     attempt, state, alive, stall, warning = judge_attempt(reports, is_complete=is_complete, leases=leases)
     if not attempt:
         step = max(((one.epoch, one.step) for one in reports.values()), default=(0, 0))[1]
-        return JobProgress(state=state, step=step, alive=alive)
+        return JobProgress(state=state, step=step, alive=alive, incident=incident)
     problems = [f"on {name}: {one.problem}" for name, one in sorted(attempt.items()) if one.problem and name != node]
     has_own_problem = node in attempt and bool(attempt[node].problem)
     failures = [report.failure for report in attempt.values() if report.failure is not None]
+    # Only the incident names suspects. The rank that exits first or is furthest behind may only have waited.
+    if incident is not None:
+        blamed = incident.suspects if incident.kind in ("error", "shared_error", "hardware") else ()
+        failures = [one for one in failures if one.node in blamed or now - one.age > incident.at + STALL_TIMEOUT]
+        if incident.is_ongoing and incident.kind == "hang":
+            stall, warning = stall and _HUNG, ""
     return JobProgress(
         state="stalled" if stall else state,
         nodes=sorted(attempt),
@@ -53,6 +71,7 @@ def summarize_job(
         stragglers=find_stragglers(attempt) if state == "training" else [],
         epoch=max(report.epoch for report in attempt.values()),
         alive=alive,
+        incident=incident,
     )
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import statistics
+import time
 from collections.abc import Coroutine, Mapping, Sequence
+from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
@@ -172,9 +174,8 @@ class StatusReporter:
         reports = self._activity.cluster_reports()
         by_job = {name: reports.get(name, {}) for name in [*reports, *rosters.rosters]}
         is_complete, leases = self._activity.peers.is_complete, self._activity.nodes
-        found = {
-            name: summarize_job(by_job[name], here, is_complete=is_complete, leases=leases) for name in sorted(by_job)
-        }
+        summarize = partial(summarize_job, node=here, is_complete=is_complete, leases=leases, now=time.time())
+        found = {name: summarize(by_job[name], roster=rosters.rosters.get(name)) for name in sorted(by_job)}
         found |= {name: with_roster(found[name], roster, rosters.now) for name, roster in rosters.rosters.items()}
         # A commit needs the daemons of all ranks, so it proves that the job does without a node that was down by then.
         ages = {job: min((one.commit_age or inf for one in by_job[job].values()), default=inf) for job in found}

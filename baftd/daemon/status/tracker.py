@@ -25,6 +25,7 @@ from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
 from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
 from baftd.daemon.status.shared_memory import SharedMemoryReader
 from baftd.errors import BaftError
+from baftd.inspection._incidents import incident_status
 from baftd.wire.messages._roster import RosterReply
 from baftd.wire.messages.progress import AttemptFailure, ComputeTime, JobReport, Straggler
 
@@ -143,6 +144,7 @@ class ActivityTracker:
             commit_age=now - record.committed_at if record.committed_at else None,
             placement=placement_report(job) if job is not None and is_running else None,
             compute=list(_compute_times(job)) if job is not None and record.state == "training" else [],
+            incident=incident_status(self._context.incidents.read(record.name)[0]),
             present=present,
             has_lost_rank=has_lost_rank,
             has_lost_node=job is not None and job.end.has_lost_node,

@@ -91,6 +91,16 @@ class NodeRole(Struct, frozen=True):
     reason: Text
 
 
+class IncidentStatus(Struct, frozen=True):
+    """The public part of a job's ongoing or last `Incident`."""
+
+    kind: Text
+    reason: Text
+    suspects: list[Text]
+    at: float
+    is_ongoing: bool
+
+
 class RunStatus(Struct, frozen=True):
     """The newest run of a job under `baftd run --nnodes`."""
 
@@ -157,6 +167,8 @@ class JobReport(Struct, frozen=True, kw_only=True):
     """Whether this node has learned that a rank of the attempt has exited."""
     has_lost_node: bool = False
     """Whether the coordinator has given up on a daemon of the attempt, which may only have been stopped."""
+    incident: IncidentStatus | None = None
+    """What this node's `baftd run` reports."""
 
 
 class JobProgress(Struct, frozen=True, kw_only=True):
@@ -188,3 +200,4 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     """The attempt's fencing epoch."""
     alive: bool | None = None
     """Whether replacing the attempt takes `takeover=True` or `--force`. Releases before 0.5.0 send None."""
+    incident: IncidentStatus | None = None

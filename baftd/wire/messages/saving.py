@@ -66,3 +66,5 @@ class SaveReply(Message, tag="save_reply"):
     """Why less was done than requested."""
     divergence: Text | None = None
     """Why a restart would skip this step, or "". None for a running job, and from daemons up to 0.4.0."""
+    fallback: Text = ""
+    """If a restart would skip this step, a sentence on the last good one."""

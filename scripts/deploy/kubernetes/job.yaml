@@ -53,7 +53,7 @@ spec:
             - --job=torch-ddp
             - --nnodes=2
             - --join-timeout=10m
-            - --hang-timeout=10m
+            - --unattended
             - --
             - torchrun
             - --nproc-per-node=1

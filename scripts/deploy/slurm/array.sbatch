@@ -47,7 +47,7 @@ if [[ ${SLURM_TOPOLOGY_ADDR_PATTERN:-} == *.node ]] && ! grep -qs '^ *domain *='
 fi
 
 # On an evicted node this keeps running, so the slots stay while the other nodes need them.
-baftd run --hang-timeout 30m "$@" &
+baftd run --unattended "$@" &
 wait $!
 status=$?
 while kill -0 $! 2>/dev/null; do wait $!; done # the trap interrupts wait

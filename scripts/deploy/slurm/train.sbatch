@@ -69,7 +69,7 @@ clean_up() {
     rm -rf "$secrets"
 }
 
-options=(--job=train "--nnodes=${SLURM_JOB_NUM_NODES:-}" --hang-timeout=30m --join-timeout=10m)
+options=(--job=train "--nnodes=${SLURM_JOB_NUM_NODES:-}" --unattended --join-timeout=10m)
 while [[ ${1:-} == --* ]]; do
     [[ $1 =~ =|^--(warm-restart|auto-attach)$ ]] || die "write $1 as $1=VALUE"
     options+=("$1")

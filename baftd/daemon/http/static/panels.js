@@ -41,6 +41,10 @@ function failure({ rank, node, step, error }) {
   return html("p", { class: "issue bad" }, text, exception(error));
 }
 
+function incident({ title, reason, is_ongoing: isOngoing }) {
+  return html("p", { class: isOngoing ? "issue warning" : "issue" }, `${sentence(title)}:`, exception(reason));
+}
+
 function issue({ severity, text }) {
   const parts = sentence(text).split(/`([^`]+)`/); // every second part is a command
   const content = parts.map((part, index) => (index % 2 ? html("code", {}, part) : part));
@@ -117,7 +121,8 @@ export function renderJob(job, { daemon, now }) {
     job.ended_at && `ended ${dateTime(job.ended_at)}`,
   ];
   update(byId("job-head"), html("h2", {}, job.name), stateBadge(job.state), muted(facts.filter(Boolean).join(" · ")));
-  update(byId("job-issues"), job.failure && failure(job.failure), job.issues.map(issue));
+  const causes = [job.incident && incident(job.incident), job.failure && failure(job.failure)];
+  update(byId("job-issues"), ...causes, job.issues.map(issue));
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
   const local = isRemote(job, daemon) ? [] : [restartsTile(job, now), goodputTile(job)];
   update(byId("tiles"), tiers, overheadTile(job, daemon), local);

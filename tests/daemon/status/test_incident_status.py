@@ -1,0 +1,141 @@
+"""Every view of a job shows the same incident, and daemons pass evidence between their `baftd run` processes."""
+
+import json
+import time
+
+import pytest
+from msgspec.structs import replace
+
+from baftd.checkpoint.model._incident import Evidence, History, Incident, RankEvidence
+from baftd.checkpoint.model._roster import Roster, RunReport
+from baftd.daemon.runtime._incidents import RUN_TIMEOUT, IncidentBoard
+from baftd.daemon.status.progress import summarize_job
+from baftd.inspection._incidents import incident_status, select_incident
+from baftd.inspection._roles import describe_run
+from baftd.wire.messages._incidents import IncidentSync
+from baftd.wire.messages._roster import RosterSync
+from baftd.wire.messages.progress import AttemptFailure, JobReport, RankReport
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import wait_until
+from tests.compat.release import V040, start_release
+from tests.compat.test_upgrades import make_cluster
+from tests.support.prometheus import get, scrape_until
+
+PAST = Incident(kind="error", reason="KeyError:`<b>`", suspects={"b": 1}, at=100.0)
+HANG = Incident(kind="hang", reason="rank-1-stalled", suspects={"b": 1}, at=200.0, is_ongoing=True)
+EVIDENCE = Evidence(ranks=(RankEvidence(rank=1, stack=("f (a.py:1)",), collectives={"0": 4}),), world=2)
+
+
+def test_only_an_ongoing_incident_lapses():
+    now = 0.0
+    board = IncidentBoard(lambda: now)
+    board.post(IncidentSync("hung", 1, HANG))
+    board.post(IncidentSync("failed", 1, PAST, {"error": 1}))
+    assert board.read("hung") == (HANG, {})
+    now = RUN_TIMEOUT + 1
+    assert (board.read("hung"), board.read("failed")) == ((None, {}), (PAST, {"error": 1}))
+
+
+@pytest.mark.parametrize(
+    ("phase", "current", "reported", "shown"),
+    [
+        ("running", HANG, PAST, HANG),
+        ("running", None, HANG, PAST),
+        ("over", HANG, HANG, PAST),
+        ("over", None, HANG, HANG),
+    ],
+)
+def test_the_roster_decides_unless_a_later_run_has_none(phase, current, reported, shown):
+    roster = Roster(created_at=0, phase=phase, incident=current, history=History(incidents=[PAST]))
+    assert select_incident(roster, [None, incident_status(reported)]) == incident_status(shown)
+
+
+def test_a_spare_that_was_set_aside_has_a_reason():
+    roster = Roster(created_at=0, phase="running", nodes={"c": "x"}, set_aside={"c": "a trial"})
+    assert [(one.role, one.reason) for one in describe_run(roster).nodes] == [("spare", "a trial")]
+
+
+def test_status_names_no_other_suspect():
+    def summarize(incident, now=110.0):
+        reports = {
+            node: JobReport(
+                job="j", state="training", world=2, ranks=[RankReport(rank=rank, step=rank, since_step=900)],
+                failure=AttemptFailure(rank=rank, node=node, step=1, age=20 - rank), incident=incident_status(incident),
+            )
+            for rank, node in enumerate("ab")
+        }  # fmt: skip
+        return summarize_job(reports, "a", is_complete=True, now=now)
+
+    assert "rank 0 on a" in summarize(None).stall
+    hung = summarize(HANG)
+    assert (hung.state, hung.failure, "on a" in hung.stall) == ("stalled", None, False)
+    assert summarize(PAST).failure.node == "b"
+    assert summarize(PAST, now=1000.0).failure.node == "a"  # that of a later attempt
+
+
+def assert_shown(node, incident):
+    def page():
+        return [job["incident"] for job in json.loads(get(f"{url}api/overview")[1])["jobs"]]
+
+    url = node.daemon.status().http_url
+    assert incident.reason in node.baftd("status").out
+    shown = json.loads(node.baftd("status", "--json").out)["progress"]["job"]["incident"]
+    assert shown == {name: getattr(incident, name) for name in ("kind", "reason", "at", "is_ongoing")} | {
+        "suspects": ["b"]
+    }
+    wait_until(lambda: any(one and one["reason"] == incident.reason for one in page()), "the page shows it")
+    metrics = scrape_until(node.daemon, lambda one: one.value("job_incident_time_seconds", kind=incident.kind))
+    assert metrics.value("job_incident", kind=incident.kind) == incident.is_ongoing
+    assert metrics.value("job_incident_suspect", node_name="b") == 1
+    assert metrics.value("job_incidents_total", kind="error") == 2
+    return shown
+
+
+@pytest.mark.slow
+def test_all_views_agree(node_zygote):
+    with Cluster(2, zygote=node_zygote, http_listen="127.0.0.1:0") as cluster:
+        first, second = cluster["node-a"], cluster["node-b"]
+        cluster.launch(["node-a", "node-b"], steps=50, wait_at=3).wait_committed(1)
+        first.daemon.request(IncidentSync("job", 1, HANG, {"error": 2}))
+        assert HANG.reason in second.baftd("status").out
+        assert_shown(first, HANG)
+
+        roster = Roster(
+            created_at=1,
+            tag="t",
+            events=[(1, time.time(), "began")],
+            history=History(incidents=[replace(PAST, at=300.0)], counts={"error": 2}),
+        )
+        first.daemon.request(RosterSync("job", RunReport(instance="x", nnodes=(2, 2)), roster.revision, roster))
+        shown = assert_shown(second, roster.history.incidents[0])
+        assert json.loads(second.baftd("nodes", "--json").out)["jobs"]["job"]["incident"] == shown
+        assert PAST.reason in second.baftd("nodes").out
+
+
+@pytest.mark.slow
+def test_evidence_passes_between_nodes_that_answer(node_zygote):
+    with Cluster(3, zygote=node_zygote) as cluster:
+        first, second = cluster["node-a"].daemon, cluster["node-b"].daemon
+
+        def others(epoch):
+            return first.request(IncidentSync("unknown", epoch, ask_nodes=True)).others
+
+        second.request(IncidentSync("unknown", 1, evidence=EVIDENCE))
+        second.request(IncidentSync("unknown", 0))
+        cluster["node-c"].freeze()
+        wait_until(lambda: others(1) == {"node-b": EVIDENCE}, "the evidence arrives")
+        cluster["node-c"].thaw()
+        assert not others(2)
+        second.request(IncidentSync("unknown", 1))
+        assert not others(1)
+        assert not first.status().progress
+
+
+@pytest.mark.full
+@pytest.mark.timeout(400)
+def test_a_daemon_of_0_4_0_has_no_evidence(node_zygote, tmp_path):
+    with start_release(V040, tmp_path) as old, make_cluster(node_zygote, [node_zygote, node_zygote, old]) as cluster:
+        cluster["node-b"].daemon.request(IncidentSync("job", 1, evidence=EVIDENCE))
+        question = IncidentSync("job", 1, ask_nodes=True)
+        wait_until(lambda: cluster["node-a"].daemon.request(question).others == {"node-b": EVIDENCE}, "an answer")
+        assert not cluster["node-c"].daemon.status().incompatible

@@ -1,0 +1,142 @@
+"""Unattended jobs whose weights turn NaN, or whose replicas begin to differ."""
+
+from tests.site.hardware import Rates
+from tests.site.registry import scenario
+from tests.site.scenarios.membership import SMALL, printed, statuses
+from tests.site.spec import JOB, UNATTENDED
+
+EVERY_STEP = UNATTENDED | {"interval": "1 step"}
+TWO_SLOTS = EVERY_STEP | {"slots": "2", "durable_dir": "off"}
+FLOATS = SMALL | {"floats": True, "settings": EVERY_STEP}
+REPLICAS = FLOATS | {"ranks_per_node": 2, "data_parallel": True}
+SLOW_WRITES = FLOATS | {"rates": Rates(disk=0.02), "settings": EVERY_STEP | {"durable_every": "5 steps"}}
+
+
+def expect_rollback(site, effect, step, within=60, **conditions):
+    """Spoil `step` once. Return the step that the job resumes from, which must be the announced one."""
+    site.inject(effect, every=step, once=True, **conditions)
+    site.wait_until(lambda: site.step >= step, "the bad step")
+    ranks = list(site.ranks.values())
+    site.wait_until(lambda: not any(rank.alive for rank in ranks), "the end of the attempt", within)
+    site.wait_for_resume(within=15)
+    resumed = site.oracle.resumes[site.attempt].step
+    assert all(printed(site, node, f"going back to step {resumed},") for node in site.nodes)
+    return resumed
+
+
+def expect_stop(site, good):
+    assert set(statuses(site)) == {5}
+    assert len(site.oracle.resumes) == 2
+    assert all(printed(site, node, "going back has not helped") for node in site.nodes)
+    assert not good or site.log.find("durable", step=good)
+
+
+@scenario(nodes=[1, 2], **FLOATS, step_seconds=6)
+def transient_nan(site):
+    from baftd.inspection.health import job_health
+    from baftd.wire.messages import StatusRequest
+
+    assert expect_rollback(site, "nan", 4) == 3
+    site.wait_for_commit("peer" if site.spec.nodes > 1 else "memory")
+    replies = [node.request(StatusRequest(remains=True)) for node in site.nodes]
+    (incident,) = {repr(reply.progress[JOB].incident) for reply in replies}
+    assert "non-finite" in incident
+    assert {job_health(reply, JOB) for reply in replies} == {"healthy"}
+
+
+@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01}, step_seconds=0.2, full=True)
+def transient_nan_with_short_steps(site):
+    assert expect_rollback(site, "nan", 15, within=10) == 14
+
+
+@scenario(nnodes=(2, 2), **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, step_seconds=6, full=True)
+def transient_nan_with_rare_snapshots(site):
+    assert expect_rollback(site, "nan", 40) == 20
+
+
+@scenario(nodes=[1], **FLOATS | {"settings": TWO_SLOTS}, step_seconds=6)
+def nan_leaves_no_slot_for_another_snapshot(site):
+    assert expect_rollback(site, "nan", 4) == 3
+
+
+@scenario(nodes=[1, 2], **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, steps=39)
+def script_repairs_its_nan(site):
+    from tests.site.trainer import _spoiled
+
+    site.inject("nan", every=20)
+    site.wait_until(lambda: site.step == 23, "three more steps")
+    _spoiled.clear()
+    assert set(statuses(site)) == {0}
+    assert site.log.find("diverged")
+    assert site.attempt == 1
+
+
+@scenario(nnodes=(2, 2), **FLOATS, steps=5)
+def nan_in_the_last_step(site):
+    assert expect_rollback(site, "nan", 5) == 4
+    assert statuses(site) == [0, 0]
+
+
+@scenario(nodes=[1, 2], **SLOW_WRITES, steps=8, full=True)
+def nan_in_the_last_step_during_a_write(site):
+    assert expect_rollback(site, "nan", 8, within=40) == 7
+    assert set(statuses(site)) == {0}
+
+
+@scenario(nnodes=(2, 2), **FLOATS, steps=12)
+def nan_in_the_first_step(site):
+    assert expect_rollback(site, "nan", 1) == 0
+    assert statuses(site) == [0, 0]
+
+
+@scenario(nodes=[1, 2], **FLOATS, steps=2, full=True)
+def job_finishes_without_a_good_step(site):
+    assert expect_rollback(site, "nan", 1) == 0
+    assert set(statuses(site)) == {0}
+
+
+@scenario(nnodes=(2, 2), **SLOW_WRITES, full=True)
+def rollback_waits_for_no_write(site):
+    assert expect_rollback(site, "nan", 8, within=30) == 7
+
+
+@scenario(nnodes=(2, 2), **SLOW_WRITES)
+def nan_recurs_during_a_write(site):
+    site.inject("nan", every=8)
+    expect_stop(site, 7)
+    assert all(printed(site, node, "The last good step, 7, is durable") for node in site.nodes)
+
+
+@scenario(nodes=[1], **SLOW_WRITES | {"settings": {"interval": "1 step", "durable_every": "5 steps"}}, steps=16)
+def last_finite_step_replaces_an_older_write(site):
+    site.inject("nan", every=8)
+    assert (statuses(site), site.attempt) == ([5], 1)
+    assert printed(site, site.nodes[0], "The last good step, 7, is durable")
+
+
+@scenario(**FLOATS, full=True)
+def nan_recurs_in_the_first_step(site):
+    site.inject("nan")
+    expect_stop(site, 0)
+
+
+@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01, "settings": TWO_SLOTS}, step_seconds=0.2, full=True)
+def nan_leaves_no_slot_with_short_steps(site):
+    assert expect_rollback(site, "nan", 15, within=10) == 14
+
+
+def replicas_differ_once(site):
+    assert expect_rollback(site, "differ", 6, rank=site.spec.world - 1) == 5
+
+
+def replicas_keep_differing(site):
+    site.inject("differ", every=6, rank=site.spec.world - 1)
+    expect_stop(site, 5)
+    assert all(printed(site, node, f"step 5 of job {JOB} is durable") for node in site.nodes)
+
+
+for copies, deduplicate in (("full", "never"), ("deduplicated", "always")):
+    spec = REPLICAS | {"settings": EVERY_STEP | {"deduplicate": deduplicate}}
+    scenario(name=f"{copies}_replicas_differ_once", nnodes=(2, 2), **spec)(replicas_differ_once)
+    scenario(name=f"{copies}_replicas_differ_at_the_end", **spec, steps=6, full=True)(replicas_differ_once)
+    scenario(name=f"{copies}_replicas_keep_differing", nodes=[1, 2], **spec, full=True)(replicas_keep_differing)
