@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from baftd.checkpoint.model._incident import RankEvidence
 from baftd.supervision.rank_state import WAIT_FRAME
 
-__all__ = ["Stall", "find_stall"]
+__all__ = ["Stall", "find_stall", "is_waiting"]
 
 _WAIT = re.compile(
     r"(\w*_)?(all_?reduce|all_?gather|reduce_?scatter|all_?to_?all|barrier|synchronize|block_until_ready|asnumpy)\w* "
@@ -40,7 +40,7 @@ def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
     def compared(chosen: Sequence[RankEvidence], why: str, is_plausible: bool = True) -> Stall:
         numbers = {rank.rank for rank in chosen}
         others = [rank for rank in answered if rank.rank not in numbers]
-        are_held = any(rank.is_still for rank in others) and all(rank.is_still or _waits(rank) for rank in others)
+        are_held = any(rank.is_still for rank in others) and all(rank.is_still or is_waiting(rank) for rank in others)
         # Of ranks in different places, some may wait for the rest.
         places = {rank.stack for rank in chosen if rank.is_still and rank.state != "blocked"}
         return stall(chosen, why, is_plausible and are_held and len(places) <= 1 and len(chosen) + len(others) == world)
@@ -59,15 +59,17 @@ def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
 
     answered = [rank for rank in active if rank.state != "silent" and (rank.stack or rank.collectives)]
     absent, ahead = _compare_counts(answered)
-    busy = [rank for rank in answered if not _waits(rank) and rank.rank not in ahead]
+    busy = [rank for rank in answered if not is_waiting(rank) and rank.rank not in ahead]
     not_entered = "did not enter a collective that other ranks have entered"
     if chosen := [rank for rank in busy if rank.rank in absent]:
         return compared(chosen, not_entered)
     if missing := set(range(world)) - {rank.rank for rank in ranks}:
         return Stall(sorted(missing), "exited, or on a node whose daemon does not answer", False)
-    chosen = [rank for rank in active if rank.state == "blocked" and not (busy and _waits(rank))]
+    chosen = [rank for rank in active if rank.state == "blocked" and not (busy and is_waiting(rank))]
     if 0 < len(chosen) < len(active):
-        is_alone = all(rank.state == "blocked" for rank in busy) and all(r.is_still and not _waits(r) for r in chosen)
+        is_alone = all(rank.state == "blocked" for rank in busy) and all(
+            r.is_still and not is_waiting(r) for r in chosen
+        )
         return compared(chosen, "blocked in the kernel, usually on a file system or a device", is_alone)
     silent = [rank for rank in active if rank.state == "silent"]
     if 0 < len(busy) <= len(silent):  # a wait can hold the GIL
@@ -77,7 +79,7 @@ def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
 
     last = {rank.rank for rank in _least_advanced(answered or active)}
     behind = [rank for rank in busy if rank.rank in last]
-    if 0 < len(busy) < len(answered) and any(rank.state != "paused" and _waits(rank) for rank in answered):
+    if 0 < len(busy) < len(answered) and any(rank.state != "paused" and is_waiting(rank) for rank in answered):
         return compared(
             behind or busy, "other ranks wait in a collective or for a device, and it does not", bool(behind)
         )
@@ -97,7 +99,8 @@ def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
     return None
 
 
-def _waits(rank: RankEvidence) -> bool:
+def is_waiting(rank: RankEvidence) -> bool:
+    """Return whether a rank is paused, or visibly waits in a collective or for its device."""
     return rank.state == "paused" or any(frame == WAIT_FRAME or _WAIT.match(frame) for frame in rank.stack[:4])
 
 
@@ -130,7 +133,7 @@ def _least_advanced(ranks: Sequence[RankEvidence]) -> list[RankEvidence]:
             if len(set(lines)) > 1:
                 start = boundary[depth] if depth < len(boundary) and ranks[0].lines[:depth] == boundary[:depth] else 0
                 # Lines above the boundary belong to the loop's next iteration, as does a wait in the boundary's line.
-                order = [(line < start + _waits(rank), line) for rank, line in zip(ranks, lines, strict=True)]
+                order = [(line < start + is_waiting(rank), line) for rank, line in zip(ranks, lines, strict=True)]
                 first = min(order)
                 return [rank for rank, position in zip(ranks, order, strict=True) if position == first]
     return ranks
