@@ -24,6 +24,8 @@ from baftd.supervision.rank_state import RankState
 
 HANG_STATUS = 124
 """The status of an attempt that hung or lost a rank, as for timeout(1)."""
+MIN_LATE_START = 60.0
+"""Seconds before a slow start is an incident. A restart has a checkpoint to load, unlike the first start."""
 RENDEZVOUS_TIME = 240.0
 """Seconds after which a command that has not attached may fail only because it has waited. JAX waits for 300."""
 
@@ -59,10 +61,11 @@ class AttemptWatch:
     def evidence(self) -> Evidence:
         """Return all that this node knows about the attempt."""
         liveness = self._liveness
+        is_due = bool(liveness.start_seconds) or time.monotonic() - self._began >= MIN_LATE_START
         return replace(
-            self.collector.evidence(), is_late=liveness.is_slow and liveness.is_overdue, expired=self._expired,
-            lost=tuple(self._lost), bad_state=self._link.bad_state, start_seconds=liveness.start_seconds,
-            longest_gap=liveness.longest_gap, unattended=self._limits.unattended,
+            self.collector.evidence(), is_late=is_due and liveness.is_slow and liveness.is_overdue,
+            expired=self._expired, lost=tuple(self._lost), bad_state=self._link.bad_state,
+            start_seconds=liveness.start_seconds, longest_gap=liveness.longest_gap, unattended=self._limits.unattended,
         )  # fmt: skip
 
     def wait(self, monitor: AttemptMonitor) -> Outcome:

@@ -20,13 +20,14 @@ from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.launch._step_clock import RankKey, rank_key
 from baftd.launch.signals import signal_name
 from baftd.supervision._errors import classify
+from baftd.supervision._stalls import is_waiting
 from baftd.supervision.rank_state import Phase, Probe, RankError, RankState
 
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 0.5, 5.0
 """Between these limits, a rank is probed at a tenth of the time since its last step."""
 PROBE_TIMEOUT = 2.0
-MIN_WAIT = 1.0
-"""Seconds at one place after which a rank has been blocked there."""
+MIN_WAIT, MIN_HIDDEN_WAIT = 1.0, 60.0
+"""Seconds at one place after which a rank was blocked there. The second is for a death at what may be a computation."""
 
 
 @dataclass
@@ -111,6 +112,7 @@ class EvidenceCollector:
             return
         elif rank.has_died or rank.has_crashed or (number and rank.is_attached):
             error = RankError(last_alive, f"{who} {f'was killed by {signal_name(number)}' if number else 'died'}")
+            has_waited &= is_waiting(self._describe(watch)) or watch.answered_at >= watch.moved_at + MIN_HIDDEN_WAIT
             has_waited |= is_overdue or watch.is_silent(last_alive)
         else:
             return

@@ -203,6 +203,7 @@ class _Case:
         if new.kind == "unhealthy":
             return replace(new, is_recurring=any((one.kind, one.suspects) == (new.kind, suspects) for one in earlier))
         previous = [one for one in self._history.incidents[-1:] if one.kind != "lost"]
+        previous = [one for one in previous if not one.is_shared or (earlier and one.signature == new.signature)]
         repeated = tuple(node for one in previous for node in one.suspects if node in suspects)
         if suspects:
             is_recurring = bool(repeated) and new.steps <= FEW_STEPS

@@ -23,13 +23,13 @@ def observe(*observations):
     return collector
 
 
-def probed(*answers):
+def probed(*answers, function="barrier"):
     """Return a collector whose rank has answered with these lines, one second apart. None is no answer."""
     collector = observe([RANK])
     for now, lines in enumerate(answers, 2):
         collector.observe(now, [RANK])
         if collector.ranks_to_probe(now) and lines:
-            collector.on_probe(now, RANK, Probe([f"main (train.py:{lines[-1]})"], lines=lines), is_slow=True)
+            collector.on_probe(now, RANK, Probe([f"{function} (train.py:{lines[-1]})"], lines=lines), is_slow=True)
     return collector
 
 
@@ -89,6 +89,13 @@ def test_during_the_termination_an_error_counts_and_a_death_does_not(error, erro
 def test_a_rank_has_waited_if_it_fails_where_it_was_blocked(answers, fields, has_waited):
     collector = probed(*answers)
     collector.observe(9, [replace(DEAD, **fields)])
+    assert collector.evidence().ranks[0].failure.has_waited == has_waited
+
+
+@pytest.mark.parametrize(("seconds", "has_waited"), [(10, False), (70, True)])
+def test_a_death_during_a_computation_is_not_taken_for_a_watchdog(seconds, has_waited):
+    collector = probed(*[(7,)] * seconds, function="compile")
+    collector.observe(99, [DEAD])
     assert collector.evidence().ranks[0].failure.has_waited == has_waited
 
 

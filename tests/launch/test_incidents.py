@@ -106,6 +106,12 @@ def test_only_an_unattended_run_that_has_trained_waits_for_an_outage(unattended,
     assert (run.roster.history.action.keeps_trying, run.roster.history.action.is_excused) == (expected, False)
 
 
+@pytest.mark.parametrize(("error", "steps"), [(OTHER, 0), (ERROR, 5000)])
+def test_an_outage_is_no_first_strike_against_its_nodes(error, steps):
+    run = Run("abc", 2)
+    assert [run.fail("ab"), run.fail("b", error, steps=steps)] == ["ab", "ab"]
+
+
 def test_a_rack_that_keeps_a_shared_error_changes_places_with_spares():
     run = Run("abcde", 3, unattended=True)
     assert [run.fail("abc", steps=500), run.fail("bc")] == ["abc", "ade"]
