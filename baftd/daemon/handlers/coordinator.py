@@ -106,7 +106,7 @@ class CoordinatorHandler:
             job.durable.on_finished(event)
             if event.tier == "durable":
                 self._context.incidents.finished.pop(job.name, None)
-                if bad := find_bad_state(job, in_memory=False):
+                if bad := find_bad_state(job, has_finished=True):
                     self._context.incidents.finished[job.name] = job.machine.history.epoch, bad
                 self._release(job)
 

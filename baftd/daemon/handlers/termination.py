@@ -17,6 +17,7 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.durable.persist import newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job._attempt_end import ACTIONS
+from baftd.daemon.job._bad_state import find_bad_state
 from baftd.daemon.job._durable_requests import Outcome, Reason, Request
 from baftd.daemon.job._liveness import is_alive_here
 from baftd.daemon.job.local_job import LocalJob
@@ -54,6 +55,11 @@ def _waits_for_write(job: LocalJob, client: Client, step: int) -> bool:
     """Return True if a durable write holds the slot that the rank needs for `step`."""
     is_blocked = job.machine.allocator.lacks_slot(client.rank) and not _snapshot_progress(job, step)
     return is_blocked and bool(job.durable.writes) and not job.verifier.is_busy
+
+
+def _is_rollback(job: LocalJob) -> bool:
+    """Return whether that cause applies. The notice of `baftd run` can arrive while the trainers are waiting."""
+    return job.end.expects_restart and find_bad_state(job) is not None
 
 
 class TerminationHandler:
@@ -144,7 +150,7 @@ class TerminationHandler:
         if must_wait and job.end_of(token).needs("snapshot", **causes):
             await context.coordinator.require(job.name)
             await self._wait_for_commit(job, client, token, step)
-        if durable:
+        if durable and job.end_of(token).needs("persist", **causes, rollback=_is_rollback(job)):
             step = max(known, self._persistable_step(job, client)) if job.token == token else 0
             if step > 0:
                 pending = await job.durable.begin_wait(Request(Reason.EXIT, token, step, client.rank))
@@ -163,7 +169,8 @@ class TerminationHandler:
         reached, progress_at, fallback = _snapshot_progress(job, step), context.clock(), 0
 
         def is_pending() -> bool:
-            return job.token == token and not job.closed and committed_step(job) < step
+            is_needed = job.end.needs("snapshot", signal=True, rollback=_is_rollback(job))
+            return is_needed and job.token == token and not job.closed and committed_step(job) < step
 
         while is_pending() and not await self._has_lost_node(job):
             now, stages = context.clock(), _snapshot_progress(job, step)
@@ -229,7 +236,7 @@ class TerminationHandler:
                 break
         if pending.done():
             return True
-        if exits_at is not None and may_exit() and not job.divergence.problem:  # A restart skips a diverged step.
+        if exits_at is not None and may_exit() and not _is_rollback(job):
             job.durable.final_writes[pending] = exits_at
             pending.add_done_callback(job.durable.final_writes.pop)
             context.loop.call_later(exits_at - context.clock(), pending.cancel)

@@ -29,6 +29,8 @@ ACTIONS: dict[str, Actions] = {
     "restart": Actions(persist=True, deadline=300.0),
     # SIGTERM has followed the death of a rank, so it announces a restart, for which memory is enough.
     "rank_died": Actions(snapshot=False, persist=False),
+    # `baftd run` ends an attempt whose state is bad. It goes back to the last good step, or saves that itself.
+    "rollback": Actions(snapshot=False, persist=False),
     # Memory stays intact, and the restart needs the link. The snapshot has `deadline` seconds, and at least 3 steps.
     "drain": Actions(snapshot=True, replicate=False, persist=False, deadline=300.0),
     # Any other SIGTERM to a trainer is a preemption. The trainer's `exit_wait` is the deadline.

@@ -23,8 +23,8 @@ MAX_WAIT = 50.0
 """Seconds for a job that reports no steps, such as one that only saves, and as many again for a slow snapshot."""
 
 
-def find_bad_state(job: LocalJob, *, in_memory: bool = True) -> BadState | None:
-    """Describe what is wrong with the current attempt. Unless `in_memory`, only a durable step can be the good one."""
+def find_bad_state(job: LocalJob, *, has_finished: bool = False) -> BadState | None:
+    """Describe what is wrong with the current attempt. Once it `has_finished`, only durable steps are left."""
     history, view = job.machine.history, job.view
     if history.head is None or view is None:
         return None
@@ -37,9 +37,12 @@ def find_bad_state(job: LocalJob, *, in_memory: bool = True) -> BadState | None:
     elif difference := job.equality.refused:
         step, _, reason = difference
         advice = "Then start the job again."
+    elif has_finished and (mark := history.head.divergence(job.committed_step)):  # Another node saw the difference.
+        step, reason, advice = job.committed_step + 1, str(mark), "Check the devices, and start the job again."
     else:
         return None
-    kept = filter(None, (*job.durable.recent, *((view.last_finite, view.peer) if in_memory else ())))
+    in_memory = () if has_finished else (view.last_finite, view.peer, *view.persisting)
+    kept = filter(None, (*job.durable.recent, *in_memory))
     good = max((one.step for one in kept if history.valid(one) and not history.divergence(one)), default=0)
     return BadState(job=job.name, step=step, good_step=good, reason=reason[:2000], advice=advice, is_lasting=True)
 

@@ -97,6 +97,7 @@ class EarlyVerifier:
         newest, is_lost, replicated = {}, self._has_lost_node(job), job.view.peer if job.view else None
         for rank, table in job.machine.tables.items():
             held = {one.shard.checkpoint: one for one in table.verified_slots() if one.shard is not None}
+            held = {step: slot for step, slot in held.items() if not job.machine.history.divergence(step)}
             safe = [
                 step
                 for step, slot in held.items()

@@ -78,8 +78,8 @@ def assert_shown(node, incident):
         return [job["incident"] for job in json.loads(get(f"{url}api/overview")[1])["jobs"]]
 
     url = node.daemon.status().http_url
-    assert incident.reason in node.baftd("status").out
-    shown = json.loads(node.baftd("status", "--json").out)["progress"]["job"]["incident"]
+    assert incident.reason in node.baftd("status").output
+    shown = json.loads(node.baftd("status", "--json").output)["progress"]["job"]["incident"]
     assert shown == {name: getattr(incident, name) for name in ("kind", "reason", "at", "is_ongoing")} | {
         "suspects": ["b"]
     }
@@ -97,7 +97,7 @@ def test_all_views_agree(node_zygote):
         first, second = cluster["node-a"], cluster["node-b"]
         cluster.launch(["node-a", "node-b"], steps=50, wait_at=3).wait_committed(1)
         first.daemon.request(IncidentSync("job", 1, HANG, {"error": 2}))
-        assert HANG.reason in second.baftd("status").out
+        assert HANG.reason in second.baftd("status").output
         assert_shown(first, HANG)
 
         roster = Roster(
@@ -108,8 +108,8 @@ def test_all_views_agree(node_zygote):
         )
         first.daemon.request(RosterSync("job", RunReport(instance="x", nnodes=(2, 2)), roster.revision, roster))
         shown = assert_shown(second, roster.history.incidents[0])
-        assert json.loads(second.baftd("nodes", "--json").out)["jobs"]["job"]["incident"] == shown
-        assert PAST.reason in second.baftd("nodes").out
+        assert json.loads(second.baftd("nodes", "--json").output)["jobs"]["job"]["incident"] == shown
+        assert PAST.reason in second.baftd("nodes").output
 
 
 @pytest.mark.slow

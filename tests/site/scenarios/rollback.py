@@ -29,6 +29,10 @@ def expect_stop(site, good):
     assert len(site.oracle.resumes) == 2
     assert all(printed(site, node, "going back has not helped") for node in site.nodes)
     assert not good or site.log.find("durable", step=good)
+    site.repair()
+    for node in site.nodes:
+        node.start_job()
+    assert site.wait_for_resume().step == good
 
 
 @scenario(nodes=[1, 2], **FLOATS, step_seconds=6)
@@ -54,12 +58,13 @@ def transient_nan_with_rare_snapshots(site):
     assert expect_rollback(site, "nan", 40) == 20
 
 
-@scenario(nodes=[1], **FLOATS | {"settings": TWO_SLOTS}, step_seconds=6)
+@scenario(nodes=[1], **FLOATS | {"settings": TWO_SLOTS}, step_seconds=6, steps=15)
 def nan_leaves_no_slot_for_another_snapshot(site):
     assert expect_rollback(site, "nan", 4) == 3
+    assert statuses(site) == [0]
 
 
-@scenario(nodes=[1, 2], **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, steps=39)
+@scenario(nodes=[1], **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, steps=39)
 def script_repairs_its_nan(site):
     from tests.site.trainer import _spoiled
 
@@ -83,13 +88,13 @@ def nan_in_the_last_step_during_a_write(site):
     assert set(statuses(site)) == {0}
 
 
-@scenario(nnodes=(2, 2), **FLOATS, steps=12)
+@scenario(nnodes=(2, 2), **FLOATS, steps=12, full=True)
 def nan_in_the_first_step(site):
     assert expect_rollback(site, "nan", 1) == 0
     assert statuses(site) == [0, 0]
 
 
-@scenario(nodes=[1, 2], **FLOATS, steps=2, full=True)
+@scenario(nodes=[1, 2], **FLOATS, steps=2)
 def job_finishes_without_a_good_step(site):
     assert expect_rollback(site, "nan", 1) == 0
     assert set(statuses(site)) == {0}
@@ -100,7 +105,7 @@ def rollback_waits_for_no_write(site):
     assert expect_rollback(site, "nan", 8, within=30) == 7
 
 
-@scenario(nnodes=(2, 2), **SLOW_WRITES)
+@scenario(nnodes=(2, 2), **SLOW_WRITES, full=True)
 def nan_recurs_during_a_write(site):
     site.inject("nan", every=8)
     expect_stop(site, 7)
@@ -120,23 +125,37 @@ def nan_recurs_in_the_first_step(site):
     expect_stop(site, 0)
 
 
-@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01, "settings": TWO_SLOTS}, step_seconds=0.2, full=True)
+@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01, "settings": TWO_SLOTS}, step_seconds=0.2, steps=100, full=True)
 def nan_leaves_no_slot_with_short_steps(site):
-    assert expect_rollback(site, "nan", 15, within=10) == 14
+    assert expect_rollback(site, "nan", 15, within=15) == 14  # After SIGTERM, the rank waits 5 s for a slot.
+    assert statuses(site) == [0]
+
+
+def last_equal_step(site):
+    """Return the newest durable step that is beyond doubt. Deduplicated steps may only have been sampled."""
+    first = max((one.fields["first"] for one in site.log.find("steps_in_doubt")), default=6)
+    return max(one.fields["step"] for one in site.log.find("durable") if one.fields["step"] < first)
 
 
 def replicas_differ_once(site):
-    assert expect_rollback(site, "differ", 6, rank=site.spec.world - 1) == 5
+    resumed = expect_rollback(site, "differ", 6, within=26, rank=site.spec.world - 1)
+    assert resumed == min((one.fields["first"] for one in site.log.find("steps_in_doubt")), default=6) - 1
+    assert not site.log.find("last_step_not_committed")
+    assert set(statuses(site)) == {0}
 
 
 def replicas_keep_differing(site):
     site.inject("differ", every=6, rank=site.spec.world - 1)
-    expect_stop(site, 5)
-    assert all(printed(site, node, f"step 5 of job {JOB} is durable") for node in site.nodes)
+    statuses(site)
+    good = last_equal_step(site)
+    text = f"The last good step, {good}," if site.log.find("steps_in_doubt") else f"step 5 of job {JOB}"
+    assert all(printed(site, node, f"{text} is durable") for node in site.nodes)
+    expect_stop(site, good)
 
 
 for copies, deduplicate in (("full", "never"), ("deduplicated", "always")):
     spec = REPLICAS | {"settings": EVERY_STEP | {"deduplicate": deduplicate}}
-    scenario(name=f"{copies}_replicas_differ_once", nnodes=(2, 2), **spec)(replicas_differ_once)
+    scenario(name=f"{copies}_replicas_differ_once", nodes=[1], **spec, steps=15)(replicas_differ_once)
+    scenario(name=f"{copies}_replicas_differ_once", nnodes=(2, 2), **spec, steps=15, full=True)(replicas_differ_once)
     scenario(name=f"{copies}_replicas_differ_at_the_end", **spec, steps=6, full=True)(replicas_differ_once)
     scenario(name=f"{copies}_replicas_keep_differing", nodes=[1, 2], **spec, full=True)(replicas_keep_differing)
