@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-__all__ = ["classify", "signature"]
+__all__ = ["classify", "signature", "without_stacks"]
 
 _RELAYED = (
     r"baftd\.errors\.(Fenced|TryAgain)\b",
@@ -38,7 +38,7 @@ _SOURCES = (("peer", _RELAYED), ("hardware", _HARDWARE), ("own", _OWN), ("peer",
 
 _FRAME = re.compile(r'^([ |]*)(?:File "|(?:# )?In file ).*\n(\1  .*\n)*', re.MULTILINE)
 """A frame of Python's or MindSpore's, with the source lines that it quotes."""
-_NESTED_TRACEBACK = re.compile(r"(Traceback \(most recent call last|- The Function Call Stack|- C\+\+ Call Stack).*")
+_NESTED_TRACEBACK = re.compile(r"Traceback \(most recent call last.*")
 _VARIABLE = re.compile(
     r"""(?<!\w)('[^']*'|"[^"]*")|\bnode \S+"""
     r"|(?<!\S)(?<!Errno )(?<!code )(?<!code is )(?<!status )(?!code:)\S*(\d|/|\w\.\w)\S*"
@@ -47,14 +47,20 @@ _VARIABLE = re.compile(
 _SIGNATURE_WORDS = 12
 
 
+def without_stacks(message: str) -> str:
+    """Return a message in one line, without the rules and call stacks that MindSpore adds to it."""
+    return " ".join(re.sub(r"(?s)-{52}(\s- (The Function|C\+\+) Call Stack.*)?", "", message).split())
+
+
 def classify(summary: str, traceback: str) -> str:
     """Return "hardware" for a broken device, "peer" if the rank only waited or followed another, and else "own"."""
-    text = _NESTED_TRACEBACK.sub("", summary) + "\n" + _FRAME.sub("", traceback)
+    text = _NESTED_TRACEBACK.sub("", without_stacks(summary)) + "\n" + _FRAME.sub("", traceback)
     return next((source for source, patterns in _SOURCES if re.search("|".join(patterns), text)), "own")
 
 
 def signature(summary: str) -> str:
     """Return a short text that is equal for the same error on other ranks, files, devices and steps."""
-    text = re.sub(r"^rank \d+ (\(pid \d+\) )?(raised (\w+\.)*)?", "", _NESTED_TRACEBACK.sub("", summary))
+    text = _NESTED_TRACEBACK.sub("", without_stacks(summary))
+    text = re.sub(r"^rank \d+ (\(pid \d+\) )?(raised (\w+\.)*)?", "", text)
     words = re.findall(r"\w+", re.sub(r"\b([KMGT]i?B|bytes)\b", "", _VARIABLE.sub("", text)))
     return " ".join(words[:_SIGNATURE_WORDS])[:120]

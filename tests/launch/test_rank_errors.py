@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from baftd.supervision._errors import classify, signature
+from baftd.supervision._errors import classify, signature, without_stacks
 
 NCCL = "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:94\n"
 ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
@@ -62,6 +62,11 @@ def test_the_exception_decides_and_quoted_source_does_not(source: str, error: st
 def test_a_wrapped_error_keeps_its_source() -> None:
     chain = f"{ECC}\n\nDuring handling of the above exception, another exception occurred:\n\n{ERRORS['peer'][0]}\n"
     assert classify(f"rank 0 raised {ERRORS['peer'][0]}", chain) == "hardware"
+
+
+def test_mindspores_call_stack_is_left_out_of_a_summary() -> None:
+    parts = ["RuntimeError:", "- Kernel error:", "Launch failed", "- C++ Call Stack: (For developers)", "op.cc:671"]
+    assert without_stacks(f"\n{'-' * 52}\n".join(parts)) == "RuntimeError: - Kernel error: Launch failed"
 
 
 def test_signatures_ignore_ranks_files_devices_and_steps() -> None:

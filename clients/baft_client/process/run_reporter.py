@@ -18,6 +18,7 @@ from baft_client.process import _stack
 from baft_client.process._empty_loop import EmptyLoop
 from baft_client.process.exit_reason import current_error, describe_error
 from baftd.deadline import call_with_deadline
+from baftd.supervision._errors import without_stacks
 from baftd.supervision.rank_file import (
     AUDITED_SUFFIX,
     DIRECTORY_VARIABLE,
@@ -135,7 +136,7 @@ class RunReporter:
             return
         what = f"left: {reason or 'no reason given'}" if error is None else f"raised {describe_error(error)}"
         trace = "" if error is None else "".join(traceback.format_exception(error))[-MAX_TRACEBACK:]
-        record = RankError(now, " ".join(f"rank {file.identity.rank} {what}".split())[: 500 - len(note)] + note, trace)
+        record = RankError(now, without_stacks(f"rank {file.identity.rank} {what}")[: 500 - len(note)] + note, trace)
         try:
             call_with_deadline("rank error", partial(file.set_error, record), FLAG_TIMEOUT)
         except OSError as problem:
