@@ -34,11 +34,11 @@ def kill_processes(node: Node) -> None:
 
 @contextmanager
 def running(
-    nodes: list[Node], framework: str, job: str, *options: str
+    nodes: list[Node], framework: str, job: str, *options: str, script: str = program.__file__
 ) -> Iterator[dict[Node, subprocess.Popen[bytes]]]:
     """Start the same command on all nodes, with the variables that srun would set."""
     command = [sys.executable, "-m", "baftd.cli.main", "run", "--job", job, "--nnodes", "2", *options, "--"]
-    command += [*LAUNCHERS.get(framework, "python").split(), program.__file__, framework, job]
+    command += [*LAUNCHERS.get(framework, "python").split(), script, framework, job]
     with ExitStack() as stack:
         runs = {}
         for index, node in enumerate(nodes):
