@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from baftd.checkpoint.model._incident import Evidence, History, Incident
+from baftd.errors import Degraded
 from baftd.launch import jobs
 from baftd.launch._incident_link import IncidentLink
 from baftd.launch._membership import Membership, Start
@@ -131,6 +132,7 @@ class LauncherMembership(Membership):
                 break
         if len(nodes) > 1 or incident.kind not in ("error", "unknown"):  # otherwise it adds nothing to the traceback
             self._report(f"attempt {self._attempts} is over: {incident.reason}.")
+        status = Degraded.exit_code if incident.kind == "diverged" else status
         return AttemptResult(status, action=respond(incident, nodes, self._history))
 
     def exit_status(self) -> int:
