@@ -242,4 +242,5 @@ class Site:
                 self.wait_for_commit("durable")
         for node in list(self.nodes):
             self.lose(node)
-        self.oracle.check_durable_tier(settings)
+        if settings.durable_place:
+            self.oracle.check_durable_tier(settings)

@@ -199,3 +199,13 @@ def ranks_that_abort_together_are_no_suspects(site):
         recover(site, attempt, within=40)
     expect(site, *[("unknown",)] * 2)
     expect_suspects(site)
+
+
+@variants("roster")
+def outage_counts_against_no_node(site):
+    node = train(site)
+    site.inject("no_data", once=True)
+    recover(site, 2, within=40)
+    site.inject("illegal_access", node, once=True)
+    recover(site, 3, within=40)
+    expect(site, ("shared_error", "n0", "n1"), ("error", "n1"))

@@ -107,7 +107,6 @@ def drain_without_a_durable_tier(site):
     first, _, spare = _start(site)
     _drain(site, first, spare)
     site.wait_until(lambda: site.step == 25, "the last step")
-    site.oracle.check_durable_tier = lambda settings: None
 
 
 @scenario(**PAIR, full=True)
