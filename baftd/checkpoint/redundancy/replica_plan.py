@@ -15,17 +15,17 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from itertools import islice
-from typing import Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
-import numpy as np
-
-from baftd.checkpoint.planning.assignment import Assignment
 from baftd.checkpoint.redundancy.placement import (
     HolderRing,
     PlacementCandidate,
     assign_parity_groups,
     choose_from_rings,
 )
+
+if TYPE_CHECKING:  # The daemon imports this module, and starts without NumPy.
+    from baftd.checkpoint.planning.assignment import Assignment
 
 __all__ = ["NodeRanges", "Redundancy", "ReplicaPlan"]
 
@@ -202,6 +202,8 @@ class ReplicaPlan:
 
 def _mask_of(positions: Sequence[int]) -> int:
     """Return the integer with the bits at the ascending `positions` set."""
+    import numpy as np
+
     bits = np.zeros(positions[-1] + 1, np.uint8)
     bits[list(positions)] = 1
     return int.from_bytes(np.packbits(bits, bitorder="little").tobytes(), "little")
@@ -209,6 +211,8 @@ def _mask_of(positions: Sequence[int]) -> int:
 
 def _positions_of(mask: int) -> list[int]:
     """Return the positions of the bits that are set."""
+    import numpy as np
+
     data = np.frombuffer(mask.to_bytes(-(-mask.bit_length() // 8), "little"), np.uint8)
     positions: list[int] = np.flatnonzero(np.unpackbits(data, bitorder="little").view(np.bool_)).tolist()
     return positions
