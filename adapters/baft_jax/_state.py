@@ -18,10 +18,10 @@ import jax
 import numpy as np
 
 from baft_client import Source
+from baft_client.adapter._sampling import sample_elements
 from baft_client.adapter.watch import array_addresses
 from baft_jax._leaves import VALUE_TYPES, ArraySpec, describe, is_key, leaf_names
 from baft_jax._sharing import find_shared
-from baftd.checkpoint.serialization._fingerprints import SAMPLE_ROWS
 from baftd.errors import UnsupportedTensor, UsageError
 
 __all__ = ["StepState"]
@@ -147,7 +147,7 @@ class StepState:
             values = (jax.device_put(part, may_alias=False) if transfer else part for part, transfer in parts)
         else:
             values = jax.device_get(
-                [_sample_on_device(x) if transfer else _sample(np.asarray(x)) for x, transfer in parts]
+                [_sample_on_device(x) if transfer else sample_elements(np.asarray(x)) for x, transfer in parts]
             )
         return (np.ascontiguousarray(value).reshape(-1).view(np.uint8).data for value in values)
 
@@ -202,11 +202,7 @@ class _TreeShape:
         self.others = [index for index, is_jax in enumerate(self.is_jax) if not is_jax]
 
 
-def _sample(array: Any) -> Any:
-    return array.reshape(-1)[:: max(1, (array.size - 1) // (SAMPLE_ROWS - 1))]
-
-
-_sample_on_device = jax.jit(_sample)
+_sample_on_device = jax.jit(sample_elements)
 
 
 def _find_repeats(arrays: list[Any]) -> list[int]:
