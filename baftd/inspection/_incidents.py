@@ -12,7 +12,9 @@ from baftd.wire.messages.progress import IncidentStatus
 
 def incident_status(incident: Incident | None) -> IncidentStatus | None:
     """Leave out the fields that only the diagnosis needs."""
-    return incident and IncidentStatus(
+    if incident is None:
+        return None
+    return IncidentStatus(
         incident.kind, incident.reason[:4000], sorted(incident.suspects), incident.at, incident.is_ongoing
     )
 

@@ -290,7 +290,8 @@ class StatusReporter:
             is_alone = view.has_own_commit and len(job.planner.ranks) == world
             peer = None if is_alone and not view.is_replicated_by_current_attempt else view.peer
             for tier, newest in (("memory", in_memory), ("peer", peer), ("durable", view.durable)):
-                if newest is not None and (recoverable is None or newest.step <= recoverable.goes_on):
+                is_skipped = newest is not None and job.machine.history.divergence(newest)  # rather than lost
+                if newest is not None and (recoverable is None or is_skipped or newest.step <= recoverable.goes_on):
                     committed[tier] = newest.step
         pacing = pacing_status(job)
         # A seal reports the host's time, which does not show how long a device waited.

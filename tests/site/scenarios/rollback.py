@@ -25,10 +25,13 @@ def expect_rollback(site, effect, step, within=60, **conditions):
 
 
 def expect_stop(site, good):
+    from baftd.wire.messages import StatusRequest
+
     assert set(statuses(site)) == {5}
     assert len(site.oracle.resumes) == 2
     assert all(printed(site, node, "going back has not helped") for node in site.nodes)
     assert not good or site.log.find("durable", step=good)
+    assert site.nodes[0].request(StatusRequest(remains=True)).jobs[0].committed
     site.repair()
     for node in site.nodes:
         node.start_job()
