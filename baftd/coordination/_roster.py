@@ -290,7 +290,7 @@ class _Turn:
         self._readmit(action.readmit)
         for node in (node for node in action.evict if node not in roster.evicted):
             what = "ended two attempts in a row" if node in incident.repeated else "is broken"
-            reason = f"it {what} ({incident.reason[:500]})"
+            reason = f"it {what} ({'it stalled' if incident.kind == 'hang' else incident.reason[:500]})"
             roster.evicted[node] = Eviction(reason=reason, generation=roster.generation)
             self._log(f"node {node} is evicted: it {what}. After a repair, run `baftd readmit {node}`.")
         if action.set_aside:

@@ -118,14 +118,14 @@ class AttemptWatch:
 
     def _apply(self, verdict: Broken | Hung | NotStarted) -> Outcome:
         if isinstance(verdict, NotStarted):
-            self._expired, timeout = "start", format_duration(verdict.timeout)
+            self._expired, timeout = "start", format_duration(round(verdict.timeout, 1))
             return Outcome(HANG_STATUS, f"no trainer attached within {timeout}, so the command was terminated")
         members = verdict.members
         if isinstance(verdict, Hung):
             has_started = any(rank.step > rank.resumed_step for rank in members)
             self._expired = "start" if not has_started else "fixed" if self._limits.hang_timeout else "learned"
             step = "a step for" if has_started else "its first step within"
-            self._report(f"job {members[0].job} has not finished {step} {format_duration(verdict.timeout)}.")
+            self._report(f"job {members[0].job} has not finished {step} {format_duration(round(verdict.timeout, 1))}.")
             return Outcome(HANG_STATUS, f"job {members[0].job} hung and was terminated")
         self._lost = verdict.lost
         if not members:
