@@ -22,7 +22,9 @@ def test_only_damaged_chunks_of_a_local_replica_are_transferred(node_zygote: Zyg
     with Cluster(2, zygote=node_zygote, durable_every="1000000 steps") as cluster:
 
         def transferred() -> list[float]:
-            return [cluster[node].daemon.status().counters["bulk_fetched"] for node in (A, B)]
+            """Leave out replication, which starts again right after the resume."""
+            statuses = [cluster[node].daemon.status() for node in (A, B)]
+            return [one.counters["bulk_fetched"] - one.jobs[0].counters["copy_bytes_kept"] for one in statuses]
 
         attempt = cluster.launch([A, B], steps=5, stuck_at=3, seal_first=True, **LARGE)
         wait_until(lambda: all(cluster.committed(node, tier="peer") == 3 for node in (A, B)), "replicas", timeout=60)
@@ -34,5 +36,9 @@ def test_only_damaged_chunks_of_a_local_replica_are_transferred(node_zygote: Zyg
         for rank in attempt.ranks:
             resumed = rank.wait_for("resumed", 60)
             assert (resumed["step"], resumed["digest"]) == (3, state_digest(3, rank.rank, **LARGE))
-        intact, damaged = (after - start for after, start in zip(transferred(), before, strict=True))
-        assert intact < damaged < size / 2
+
+        def is_partial() -> bool:
+            intact, damaged = (after - start for after, start in zip(transferred(), before, strict=True))
+            return 0 <= intact < damaged < size / 2
+
+        wait_until(is_partial, "only the damaged chunks, once a replica is in both counters", timeout=60)
