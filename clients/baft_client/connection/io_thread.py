@@ -391,7 +391,7 @@ class IoThread:
             self._context.term()
             self._context = None
         for request in [*self._requests.values(), *self._take_requests()]:
-            request.error = self.unreachable(f"no answer to {_kind(request.message)} (the session is closed)")
+            request.error = Unreachable(f"no answer to {_kind(request.message)} before the session was closed.")
             request.done.set()
 
     def _take_requests(self) -> list[_Request]:
