@@ -59,7 +59,8 @@ def test_the_flag_needs_no_value(flags, command, is_on):
 
 def test_off_differs_from_an_absent_option():
     arguments = parse("--hang-timeout off python")
-    assert (arguments.hang_timeout, arguments.start_timeout, arguments.crash_loop_limit) == (inf, None, None)
+    assert (arguments.hang_timeout, arguments.start_timeout, arguments.given_limit) == (inf, None, None)
+    assert parse("--crash-loop-limit 3 python").given_limit == 3
 
 
 @pytest.fixture(scope="module")

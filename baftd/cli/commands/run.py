@@ -38,6 +38,15 @@ command's, 128+N if signal N killed it, 124 after a hang or a lost rank, 126 or 
 executed, and 5 if it succeeded but its last step could not be made durable, or if a divergence recurs."""
 
 
+class _GivenLimit(argparse.Action):
+    """Stores a --crash-loop-limit, which overrides `unattended` even if it equals the default."""
+
+    def __call__(
+        self, parser: object, namespace: argparse.Namespace, values: object, option_string: object = None
+    ) -> None:
+        namespace.crash_loop_limit = namespace.given_limit = values
+
+
 def add_arguments(parser: Parser) -> None:
     """Add the arguments of `baftd run`."""
     parser.usage = "baftd run [OPTIONS] [SETTINGS] -- COMMAND [ARGUMENT ...]"
@@ -63,6 +72,8 @@ def add_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--crash-loop-limit",
         type=partial(integer_argument, positive=True),
+        default=3,
+        action=_GivenLimit,
         metavar="N",
         help="stop after N failures in a row that committed no newer step [3; unattended, an hour]",
     )
@@ -101,6 +112,7 @@ def add_arguments(parser: Parser) -> None:
     mark_advanced(
         parser, ["--crash-loop-limit", "--restart-delay", "--start-timeout", "--join-timeout", "--no-start-daemon"]
     )
+    parser.set_defaults(given_limit=None)
     add_settings(parser, SETTINGS)
     parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help=argparse.SUPPRESS)
 
@@ -123,7 +135,7 @@ def run(arguments: argparse.Namespace) -> int:
         _report(str(missing))
         return missing.exit_code
     options = RunOptions(
-        command, arguments.job, arguments.max_restarts, arguments.crash_loop_limit, arguments.restart_delay,
+        command, arguments.job, arguments.max_restarts, arguments.given_limit, arguments.restart_delay,
         arguments.hang_timeout, arguments.auto_attach, arguments.start_timeout,
     )  # fmt: skip
     settings = resolve_settings(arguments)
