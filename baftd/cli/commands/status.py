@@ -226,7 +226,7 @@ def _progress_lines(progress: JobProgress, node: str, name: str) -> Iterator[str
         yield f"last step {format_age(progress.step_age)} ago{usual}"
     elif progress.state in ("training", "paused"):
         yield "no step since the start of this attempt"
-    if (failure := progress.failure) is not None:
+    if (failure := progress.failure) is not None and not failure.has_followed:
         cause = " ".join(failure.error.split()) or "it crashed or was killed"
         yield f"the last attempt failed in rank {failure.rank} on {failure.node} at step {failure.step}: {cause}"
     elif progress.state == "failed":

@@ -104,6 +104,7 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "node": progress.failure.node,
         "step": progress.failure.step,
         "error": redact(progress.failure.error),
+        "has_followed": progress.failure.has_followed,
     }
     incident = progress.incident and {
         "title": incident_title(progress.incident, time.time()),

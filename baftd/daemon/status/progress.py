@@ -54,7 +54,9 @@ def summarize_job(
     # Only the incident names suspects. The rank that exits first or is furthest behind may only have waited.
     if incident is not None:
         blamed = incident.suspects if incident.kind in ("error", "shared_error", "hardware") else ()
-        failures = [one for one in failures if one.node in blamed or now - one.age > incident.at + STALL_TIMEOUT]
+        causes = [one for one in failures if one.node in blamed or now - one.age > incident.at + STALL_TIMEOUT]
+        has_followed = bool(blamed) or incident.kind in ("hang", "lost")
+        failures = causes or [replace(one, has_followed=has_followed) for one in failures]
         if incident.is_ongoing and incident.kind == "hang":
             stall, warning = stall and _HUNG, ""
     return JobProgress(

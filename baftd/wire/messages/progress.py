@@ -42,6 +42,8 @@ class AttemptFailure(Struct, frozen=True, kw_only=True):
     """Seconds since it failed."""
     error: Text = ""
     """Its exception, or its own explanation. Empty if it crashed or was killed. This is the user's text."""
+    has_followed: bool = False
+    """Whether the job's incident has another cause."""
 
 
 class RestartCost(Struct, frozen=True, kw_only=True):

@@ -68,7 +68,7 @@ def test_status_names_no_other_suspect():
 
     assert "rank 0 on a" in summarize(None).stall
     hung = summarize(HANG)
-    assert (hung.state, hung.failure, "on a" in hung.stall) == ("stalled", None, False)
+    assert (hung.state, hung.failure.has_followed, "on a" in hung.stall) == ("stalled", True, False)
     assert summarize(PAST).failure.node == "b"
     assert summarize(PAST, now=1000.0).failure.node == "a"  # that of a later attempt
 

@@ -121,7 +121,8 @@ export function renderJob(job, { daemon, now }) {
     job.ended_at && `ended ${dateTime(job.ended_at)}`,
   ];
   update(byId("job-head"), html("h2", {}, job.name), stateBadge(job.state), muted(facts.filter(Boolean).join(" · ")));
-  const causes = [job.incident && incident(job.incident), job.failure && failure(job.failure)];
+  const ownFailure = job.failure?.has_followed ? null : job.failure;
+  const causes = [job.incident && incident(job.incident), ownFailure && failure(ownFailure)];
   update(byId("job-issues"), ...causes, job.issues.map(issue));
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
   const local = isRemote(job, daemon) ? [] : [restartsTile(job, now), goodputTile(job)];
