@@ -75,6 +75,8 @@ def main() -> None:
             report.add(name, (totals[name], 0.0), unit=unit, goal=goal, better="lower", how=f"simulated: {how}")
     report.note(f"Simulated at assumed rates, on default settings with unattended, from seed {options.seed}.")
     report.note("Each cost is one run. One restart is the time that its slowest rank spends on start-up and warm-up.")
+    if interrupted := totals.get("crash_interrupted_s"):
+        report.note(f"Costs count from the fault. The {interrupted:g} s that its step had run by then are lost too.")
     report.print(as_json=options.json)
 
 

@@ -8,7 +8,7 @@ from tests.site.spec import REFERENCE, UNATTENDED, Spec
 
 SPEC = Spec(
     **REFERENCE | {"shard_gb": 11, "step_seconds": 6.0}, nodes=3, nnodes=(3, 3), start_seconds=75, compile_seconds=108,
-    floats=True, health_check=False, settings=UNATTENDED,
+    floats=True, health_check=False, polls_slowly=False, settings=UNATTENDED,
 )  # fmt: skip
 SPARES = 2
 FAULTS = {
@@ -21,7 +21,7 @@ FAULTS = {
 
 
 def run(name, site):
-    """Measure from the end of the last step before the fault until a later attempt is three sound steps further."""
+    """Measure from the fault until a later attempt is three sound steps further, less the time of those steps."""
     site.wait_for_resume()
     for _ in range(SPARES):
         site.boot()
@@ -30,11 +30,12 @@ def run(name, site):
     last = site.step + 1
     site.wait_until(lambda: site.step == last, "the end of a step")
     assert site.attempt == 1, "the job restarted without a fault"
+    site.sleep(interrupted := kernel.random.uniform(0, SPEC.step_seconds - 0.1))
     began, target, oracle = kernel.now, last + 3, site.oracle
-    site.sleep(kernel.random.uniform(0, SPEC.step_seconds))
     FAULTS[name](site)
     site.wait_until(
         lambda: site.step >= target and oracle.lineage[target] > 1 and oracle.is_sound(target), "a recovery", 2000
     )
     lost = kernel.now - began - (target - last) * SPEC.step_seconds
-    print("figures", json.dumps({f"{name}_extra_s": round(lost - site.groups[-2].start_seconds, 1)}))
+    figures = {f"{name}_extra_s": lost - site.groups[-2].start_seconds, f"{name}_interrupted_s": interrupted}
+    print("figures", json.dumps({key: round(value, 1) for key, value in figures.items()}))

@@ -149,7 +149,9 @@ class _Attempt:
 def supervise(site):
     """Run `baftd run --no-start-daemon`."""
     replace(supervisor, Attempt=partial(_Attempt, site))
-    replace(monitor, POLL_INTERVAL=monitor.OBSERVE_INTERVAL)  # the polls in between would only slow the run
+    if site.spec.polls_slowly:
+        replace(monitor, POLL_INTERVAL=monitor.OBSERVE_INTERVAL)
+        replace(_member, POLL_INTERVAL=0.2)
     spec, settings = site.spec, kernel.process.node.trainer_settings
     options = supervisor.RunOptions(
         ["torchrun"], JOB, None, spec.crash_loop_limit, None, spec.hang_timeout, False, spec.start_timeout
@@ -174,7 +176,7 @@ def _join(site, settings, signals, report):
         kernel.sleep(0.5)
         return kernel.process.node.health_problem
 
-    replace(_member, POLL_INTERVAL=0.2, check_health=check_health)
+    replace(_member, check_health=check_health)
     replace(_member, choose_endpoint=lambda *_: (kernel.process.node.name, kernel.random.getrandbits(30)))
     options = _member.MemberOptions(site.spec.nnodes, "check" if site.spec.health_check else None, 1800)
     return _member.Member(JOB, options, settings, signals, report)

@@ -53,6 +53,8 @@ class Spec:
     crash_loop_limit: int | None = None
     health_check: bool = True
     """These four are options of `baftd run`. The last needs `nnodes`."""
+    polls_slowly: bool = True
+    """Whether `baftd run` polls less often than it really does, which saves real time and delays a restart."""
     rates: Rates = field(default_factory=Rates)
     devices_share_memory: bool = False
     """Whether `node_memory` also limits the devices' copies. Otherwise it limits what the host's threads move."""

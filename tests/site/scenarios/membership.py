@@ -46,7 +46,7 @@ def broken_node_is_evicted(site):
     first, broken, _ = start(site)
     broken.is_broken = True
     site.wait_until(lambda: printed(site, broken, "can be shut down"), "an eviction", within=70)
-    assert (names(site), len(site.oracle.resumes)) == (["n0", "n2"], 3)
+    assert (names(site), len(site.oracle.resumes)) == (["n0", "n2"], 2)
     assert first.roster().roles()["n1"] == ("evicted", None)
     assert first.roster("readmit", "n1").roles()["n1"] == ("spare", None)
 
