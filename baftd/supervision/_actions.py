@@ -13,6 +13,8 @@ from baftd.supervision._diagnosis import failures_in_order, open_incidents
 MAX_INCIDENTS, MAX_PLACES = 8, 32
 SHARED_TRIALS = 2
 """How often each spare is tried against a symptom that several nodes have had. It is probably no node's fault."""
+LONG_STREAK = 4
+"""After so many incidents with the same suspects, a spare is tried anyway. An outage may have hidden a broken node."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +61,9 @@ def respond(
     rule, earlier = RULES[incident.kind], open_incidents(history, incident.steps)
     unattended, expired = any(one.unattended for one in evidence.values()), {one.expired for one in evidence.values()}
     learn(evidence, history)
-    history.tried = history.tried if earlier else {}
+    if not earlier or (incident.steps and incident.signature != earlier[-1].signature):
+        history.tried = {}
+    trials = len(history.tried)
     new_place = incident.place if "learned" in expired and not incident.is_tolerated else None
     action = Action(readmit=incident.cleared, keeps_trying=unattended and history.has_trained)
 
@@ -87,7 +91,8 @@ def respond(
         action = replace(action, advice=advice)
 
     # The limit of a start doubles each time, so trials must not prolong a run whose starts keep expiring.
-    is_replaced = bool(action.evict) or (bool(action.set_aside) and "start" not in expired)
+    is_trial_excused = trials < len(history.tried) and (not incident.suspects or trials < SHARED_TRIALS * spares)
+    is_replaced = bool(action.evict) or (is_trial_excused and "start" not in expired)
     history.action = replace(action, is_excused=is_replaced or (rule.is_excused and not incident.is_recurring))
     history.incidents = [*(replace(one, reason="", cleared=()) for one in earlier[1 - MAX_INCIDENTS :]), incident]
     history.counts[incident.kind] = history.counts.get(incident.kind, 0) + 1
@@ -120,6 +125,9 @@ def _choose_trial(
     incident: Incident, evidence: Mapping[str, Evidence], history: History, spares: int
 ) -> tuple[str, ...]:
     """Return the members that change places with spares. Earlier suspects go first, and then the first to fail."""
+    is_streak = [one.suspects for one in history.incidents[-LONG_STREAK:]] == [incident.suspects] * LONG_STREAK
+    if is_streak and 0 < len(incident.suspects) < len(evidence):
+        return incident.repeated[:spares]
     if not incident.suspects:
         earlier = (node for one in reversed(history.incidents) for node in one.suspects if node in evidence)
         ordered = dict.fromkeys([*earlier, *(one.node for one in failures_in_order(evidence)), *evidence])

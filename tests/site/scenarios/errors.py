@@ -209,3 +209,16 @@ def outage_counts_against_no_node(site):
     site.inject("illegal_access", node, once=True)
     recover(site, 3, within=40)
     expect(site, ("shared_error", "n0", "n1"), ("error", "n1"))
+
+
+@variants("roster")
+def outage_hides_a_broken_node(site):
+    """Before attaching, all errors look alike, and the outage has already used up the trials."""
+    train(site)
+    outage = site.inject("no_data", rank=1, phases=("import", "step"))
+    site.wait_until(lambda: len(site.roster.history.tried) == 2, "a trial of both nodes", within=120)
+    site.sleep(2)
+    broken = site.inject("missing_library", site.members[1], phases=("import",)).node
+    site.repair(outage)
+    recover(site, within=300)
+    expect_out(site, broken.name)
