@@ -145,6 +145,9 @@ class _Case:
             for one in causes
             if one.failure.source or (one.failure.signal != signal.SIGABRT and one.rank is not None)
         ]
+        # A death whose signal was not seen may be such an abort. Its time is when the rank was last seen alive.
+        if known := [one for one in clear if one.failure.source or one.failure.signal]:
+            return clear if clear[0].failure.at < known[0].failure.at - TOGETHER else known
         is_explained = any(
             one.failure.signal == signal.SIGTERM or (one.failure.has_waited and one.failure.at < causes[0].failure.at)
             for one in (self.failures if causes else ())

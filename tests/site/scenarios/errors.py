@@ -222,3 +222,12 @@ def outage_hides_a_broken_node(site):
     site.repair(outage)
     recover(site, within=300)
     expect_out(site, broken.name)
+
+
+@variants("roster sockets wide")
+def rank_that_aborts_at_once_is_no_suspect(site):
+    """Its signal is seen only sometimes, so this takes several attempts."""
+    site.inject("illegal_access", train(site, spares=0), local_rank=0, after=2)
+    site.wait_until(lambda: site.attempt == 7, "six failures", within=150)
+    site.repair()
+    expect(site, *[("error", "n1")] * 6)

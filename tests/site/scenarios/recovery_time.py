@@ -19,8 +19,8 @@ def lose_a_node(site):
     assert verified.time < site.log.find("told_to_end")[0].time
     assert site.log.find("told_to_end")[0].time < site.log.find("rank_died_elsewhere")[0].time + 1
     assert site.log.find("restore_plan")[-1].fields["seconds"] < 0.35  # a pass takes at least 0.4 s
-    expired = site.log.find("withdrawn")[0]
-    assert printed(site, site.nodes[0], "Restart 1")[0].time < expired.time + 1.65  # a probe of the node takes 1 s
+    (lost,) = site.log.find("roster_changed", what="node n1 stopped responding.")
+    assert printed(site, site.nodes[0], "Restart 1")[0].time < lost.time + 0.65
     return reached - resumed.step
 
 
