@@ -66,7 +66,7 @@ def value_of(info: Any) -> st.SearchStrategy[Any]:
         )
     if isinstance(info, inspect.LiteralType):
         return st.sampled_from(info.values)
-    if isinstance(info, inspect.ListType):
+    if isinstance(info, inspect.ListType | inspect.VarTupleType):
         return st.lists(value_of(info.item_type), max_size=3)
     if isinstance(info, inspect.TupleType):
         return st.tuples(*[value_of(item) for item in info.item_types])
