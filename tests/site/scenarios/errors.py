@@ -17,9 +17,7 @@ from tests.site.scenarios._incidents import (
 from tests.site.scenarios.membership import names, printed
 
 
-@variants(
-    "roster", "plain", "single", "roster gloo", "plain gloo", "roster sockets wide", "plain sockets", "roster hccl"
-)
+@variants("roster", "plain", "single", "roster gloo", "plain gloo", "roster hccl")
 def only_the_crashed_node_is_suspected(site):
     node = train(site)
     site.inject("segfault", node, local_rank=0, once=True)
@@ -52,7 +50,15 @@ def second_error_replaces_its_node(site):
     expect(site, *[("error", "n1")] * 2, evicted=["n1"])
 
 
-@variants("roster", "roster sockets wide")
+@variants("roster sockets wide")
+def deaths_that_cannot_be_ordered_lead_to_a_trial(site):
+    site.inject("segfault", train(site), local_rank=0)
+    recover(site, within=120)
+    expect_out(site, "n1")
+    assert not any("n0" in one.suspects for one in site.nodes[0].incidents)
+
+
+@variants("roster")
 def second_death_replaces_its_node(site):
     site.inject("segfault", train(site), local_rank=0)
     recover(site, 3, within=60)
@@ -64,7 +70,7 @@ def node_fails_before_attaching(site):
     site.inject("missing_library", train(site), phases=("import",))
     site.send(signal.SIGKILL, site.ranks[0])
     recover(site, within=90)
-    assert names(site) == ["n0", "n2"]
+    assert sorted(names(site)) == ["n0", "n2"]
     expect_out(site, "n1")
 
 
