@@ -6,6 +6,9 @@ run, so it assigns nothing, and a `print(loss.item())` fails in the same way in 
 
 from __future__ import annotations
 
+import dis
+import traceback
+
 from baftd.errors import BaftError
 from baftd.telemetry import Logger
 
@@ -35,7 +38,7 @@ class EmptyLoop:
         else:
             is_suspect = self.has_ended and isinstance(error, Exception) and not isinstance(error, _UNRELATED)
             verb = "had"
-        if not (self.resumed_step and is_suspect):
+        if not (self.resumed_step and is_suspect) or _is_typo(error):
             return ""
         step, self.resumed_step = self.resumed_step, 0
         cause = f"the resumed epoch {verb} no batch left to train"
@@ -47,3 +50,12 @@ class EmptyLoop:
             "in the same way. Set `loss = None` before the loop, and put that code under `if loss is not None:`",
         )
         return f" ({cause}: skip code that needs a value from the loop body, as the warning empty_epoch shows)"
+
+
+def _is_typo(error: BaseException | None) -> bool:
+    """Return whether `error` is about a name that none of the running code assigns, so that no loop could have."""
+    if type(error) is not NameError or not error.name:
+        return False
+    codes = {frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)}
+    stores = (one for code in codes for one in dis.get_instructions(code) if one.opname.startswith("STORE_"))
+    return all(one.argval != error.name for one in stores)

@@ -60,11 +60,12 @@ def test_the_edit_resumes_the_same_job(daemon: Daemon, loop: str, summarize: Any
 
 
 @pytest.mark.parametrize(
-    ("loop", "stop", "error"), [("batches", 2, NameError), ("batches", 3, OSError), ("plain", 3, RuntimeError)]
+    ("loop", "stop", "error"),
+    [("batches", 2, NameError), ("batches", 3, NameError), ("batches", 3, OSError), ("plain", 3, RuntimeError)],
 )
 def test_other_failures_are_not_blamed_on_it(daemon: Daemon, loop: str, stop: int, error: Any, caplog: Any) -> None:
     def fail(_: object) -> None:
-        raise error
+        raise NameError(name="misspelled") if (error, stop) == (NameError, 3) else error
 
     job = uuid4().hex
     train(daemon, job, loop, fail, stop)
