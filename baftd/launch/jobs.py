@@ -173,7 +173,7 @@ def save_last_step(
                 return _judge(settings, job, expected, where, status.restored or 0)
             saved = _save(settings, job, on_wait)
             text, is_saved = _judge(settings, job, expected, _describe(saved), saved.step, saved.divergence)
-            return f"{text} {saved.fallback}".rstrip(), is_saved
+            return f"{saved.fallback} The marked {text}" if saved.fallback else text, is_saved
         except (NothingRestorable, UsageError):  # UsageError: the daemon does not know the job
             return _judge(settings, job, expected, f"job {job} has no checkpoint to save.", 0)
         except BaftError as error:

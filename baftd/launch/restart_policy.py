@@ -61,6 +61,8 @@ class Restart:
 
     number: int
     delay: float
+    retries_for: float = 0.0
+    """If this is already a crash loop, the seconds that are left of `RETRY_TIME`."""
 
 
 @dataclass(frozen=True)
@@ -123,15 +125,16 @@ class RestartPolicy:
         progress = self._record_progress(result) or (is_spare and result.duration >= MIN_STANDBY)
         self._failing_since = self._failing_since if self.failures else result.ended_at
         self.failures = 0 if progress or action.is_excused else self.failures + 1
-        has_time = action.keeps_trying and result.ended_at < self._failing_since + self._retry_time
-        if self.failures >= self.crash_loop_limit and not has_time:
+        is_loop = self.failures >= self.crash_loop_limit
+        left = self._failing_since + self._retry_time - result.ended_at if is_loop and action.keeps_trying else 0.0
+        if is_loop and left <= 0:
             return Stop(self._describe_crash_loop(result), is_crash_loop=True)
         if self._max_restarts is not None and self.restarts >= self._max_restarts:
             return Stop(f"the limit of --max-restarts {self._max_restarts} is reached")
         self.restarts += 1
         longer = min(2 * self._delay, max(MAX_DELAY, self._first_delay))
         self._delay = longer if self.failures > 1 else self._first_delay
-        return Restart(self.restarts, self._delay if self.failures else self._delay_after_progress)
+        return Restart(self.restarts, self._delay if self.failures else self._delay_after_progress, left)
 
     def _record_progress(self, result: AttemptResult) -> bool:
         # On a new node, auto-attach needs one attempt for each finished job that the script skips.

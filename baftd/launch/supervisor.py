@@ -307,6 +307,8 @@ class Supervisor:
             limit = "" if options.max_restarts is None else f" of {options.max_restarts}"
             when = f"in {format_duration(decision.delay)}" if decision.delay else "now"
             self._report(f"{outcome.description}. Restart {decision.number}{limit} {when}.")
+            if minutes := math.ceil(decision.retries_for / 60):
+                self._report(f"retrying for {minutes} min more, in case this is an outage. For a bug, stop the job.")
         elif decision.finished_elsewhere:
             self._report(f"{outcome.description}, but its job has finished on other nodes.")
         elif decision.reason:

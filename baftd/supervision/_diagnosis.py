@@ -160,7 +160,8 @@ class _Case:
         same = [one for one in causes if _symptom(one) == symptom]
         nodes = sorted({one.node for one in same if first.source or one.failure.at <= first.at + TOGETHER})
         if len(nodes) == 1:
-            return self._incident("error", f"node {nodes[0]} failed: {first.summary}", nodes, signature=symptom)
+            where = f"node {nodes[0]} failed: " if len(self._members) > 1 else ""
+            return self._incident("error", where + first.summary, nodes, signature=symptom)
         if not first.source:
             reason = f"{name_nodes(nodes)} failed together, without an error: {first.summary}"
             return self._incident("unknown", reason, signature=symptom, is_shared=True)
@@ -191,6 +192,7 @@ class _Case:
             for rank, lines in self._history.places
             for one in busy
         )
+        what += ", at a place where long work gets an hour" if is_tolerated else ""
         return self._incident(
             "hang", f"{what}; {finding}", {self._nodes[rank] for rank in stalled}, signature="stall",
             place=(min(stalled, default=-1), busy[0].place or ()) if busy else None, is_tolerated=is_tolerated,

@@ -139,6 +139,7 @@ def test_a_crash_loop_lasts_an_hour_only_if_unattended_and_without_a_limit(limit
     policy, action = RestartPolicy(None, limit, None), Action(keeps_trying=keeps_trying)
     decisions = [policy.decide(AttemptResult(status, action=action, ended_at=1e6 + 60 * n)) for n in range(minutes + 1)]
     assert decisions.pop().is_crash_loop
+    assert [one.retries_for / 60 for one in decisions] == [0, 0, *range(minutes - 2, 0, -1)]
     assert [one.delay for one in decisions] == [min(2**n, MAX_DELAY) for n in range(minutes)]
 
 
