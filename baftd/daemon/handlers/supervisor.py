@@ -14,7 +14,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime._fanout import ask_nodes, live_peers
-from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
 from baftd.daemon.status.progress import summarize_job
@@ -79,8 +79,10 @@ class SupervisorHandler:
 
     async def _sync(self, message: IncidentSync) -> IncidentSyncReply:
         context, name = self._context, check_job_name(message.job)
+        is_diagnosed = bool(message.counts) and message.counts != context.incidents.read(name)[1]  # the restart waits
         context.incidents.post(message)
-        reply = IncidentSyncReply(node=context.node, bad_state=await self._bad_state(name, message.epoch))
+        bad_state = await self._bad_state(name, message.epoch, may_wait=not is_diagnosed)
+        reply = IncidentSyncReply(node=context.node, bad_state=bad_state)
         if message.ask_nodes and context.coordinator.is_multi_node:
             with contextlib.suppress(Unreachable, asyncio.TimeoutError):  # The last known nodes will do.
                 self._peers = await asyncio.wait_for(live_peers(context), REQUEST_TIMEOUT / 4)
@@ -90,9 +92,9 @@ class SupervisorHandler:
             reply.others = {node: one.evidence for node, one in answers.replies.items() if one.evidence is not None}
         return reply
 
-    async def _bad_state(self, name: str, epoch: int) -> BadState | None:
+    async def _bad_state(self, name: str, epoch: int, *, may_wait: bool) -> BadState | None:
         job = self._jobs.get(name)
-        if job is not None and epoch and not any(one.is_present for one in job.clients.of_job(name)):
+        if may_wait and job is not None and epoch and not any(one.is_present for one in job.clients.of_job(name)):
             await job.wait_until(lambda: not job.verifier.is_busy, REQUEST_TIMEOUT / 2)  # for the last snapshot
         if job is not None and not job.closed and job.token is not None:
             return self._bad_states.check(job) if job.token.epoch == epoch else None
@@ -132,7 +134,11 @@ class SupervisorHandler:
                 probed = roster.lost if roster is not None else {}
                 nodes = [one.info.name for one in leases if one.alive] + sorted(down.keys() - probed)
                 request = NodeSnapshotRequest(node=context.node, job=job.name, token=wire_token(token))
-                answers = await ask_nodes(context, nodes, request, NodeSnapshotReply, REQUEST_TIMEOUT)
+                asking = start_optional_task(ask_nodes(context, nodes, request, NodeSnapshotReply, REQUEST_TIMEOUT))
+                while not (await asyncio.wait({asking}, timeout=REQUEST_TIMEOUT / 10))[0]:
+                    if (roster := context.roster(job.name)) and roster.lost.keys() & (down.keys() - probed):
+                        return await self._failures(job, token, max_downtime)  # the roster's own probe has ended first
+                answers = asking.result()
                 ranks = [rank for answer in answers.replies.values() for rank in answer.ranks]
                 head = job.machine.history.head
                 # A node that has only lost Redis still answers, if only with an error, as a daemon of 0.1.0 does.

@@ -68,8 +68,9 @@ def failure_follows_the_rank(site):
     nodes = start(site)
     site.buggy_rank = 1
     assert statuses(site) == [1, 1, 1]
-    for text in ("is evicted", "has followed node rank 1", "node n1 is readmitted", "crash loop"):
+    for text in ("is evicted", "node n1 is readmitted", "crash loop"):
         assert [len(printed(site, node, text)) for node in nodes] == [1, 1, 1], text
+    assert all(printed(site, node, "has followed node rank 1") for node in nodes)
     site.buggy_rank = None
     for node in nodes:
         node.start_job()
