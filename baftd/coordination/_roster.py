@@ -368,10 +368,9 @@ class _Turn:
         """Order the candidates for a node rank: members, prepared spares, other spares, and those under suspicion."""
         roster, history = self._roster, self._roster.history
         doubted = {*history.tried}.union(*(one.suspects for one in history.incidents))
-        return sorted(
-            nodes,
-            key=lambda n: (n in roster.set_aside, n not in self._members, n not in roster.successors, n in doubted, n),
-        )
+        on_trial = roster.set_aside.keys() & self._members  # these yield even to the nodes of an earlier trial
+        last = on_trial, roster.set_aside, roster.nodes.keys() - self._members
+        return sorted(nodes, key=lambda n: (*(n in one for one in last), n not in roster.successors, n in doubted, n))
 
     def _name_successors(self) -> None:
         roster = self._roster

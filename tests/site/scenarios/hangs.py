@@ -97,6 +97,17 @@ def spares_are_tried_without_evidence(site):
     expect_suspects(site)
 
 
+@variants("roster", hang_timeout=20)
+def spare_from_an_earlier_trial_is_tried(site):
+    train(site, spares=2)
+    for _ in range(2):
+        broken = site.inject("dead_link", site.members[0]).node
+        recover(site, within=400)
+        assert broken not in site.members
+        site.repair()
+        site.sleep(45)
+
+
 @variants("roster attended", hang_timeout=20)
 def no_spare_is_tried_when_attended(site):
     site.inject("dead_link", train(site), after=2)
