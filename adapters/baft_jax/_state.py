@@ -18,7 +18,6 @@ import jax
 import numpy as np
 
 from baft_client import Source
-from baft_client.adapter._sampling import sample_elements
 from baft_client.adapter.watch import array_addresses
 from baft_jax._leaves import VALUE_TYPES, ArraySpec, describe, is_key, leaf_names
 from baft_jax._sharing import find_shared
@@ -27,6 +26,7 @@ from baftd.errors import UnsupportedTensor, UsageError
 __all__ = ["StepState"]
 
 _MAX_MARKER_ELEMENTS = 1 << 14
+_SAMPLES = 16
 _AVAL, _SHARDING, _is_deleted = attrgetter("aval"), attrgetter("sharding"), methodcaller("is_deleted")
 
 
@@ -147,7 +147,7 @@ class StepState:
             values = (jax.device_put(part, may_alias=False) if transfer else part for part, transfer in parts)
         else:
             values = jax.device_get(
-                [_sample_on_device(x) if transfer else sample_elements(np.asarray(x)) for x, transfer in parts]
+                [_sample_on_device(x) if transfer else _sample(np.asarray(x)) for x, transfer in parts]
             )
         return (np.ascontiguousarray(value).reshape(-1).view(np.uint8).data for value in values)
 
@@ -202,7 +202,11 @@ class _TreeShape:
         self.others = [index for index, is_jax in enumerate(self.is_jax) if not is_jax]
 
 
-_sample_on_device = jax.jit(sample_elements)
+def _sample(array: Any) -> Any:
+    return array.reshape(-1)[:: max(1, (array.size - 1) // (_SAMPLES - 1))]
+
+
+_sample_on_device = jax.jit(_sample)
 
 
 def _find_repeats(arrays: list[Any]) -> list[int]:
