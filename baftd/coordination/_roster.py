@@ -13,7 +13,7 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from baftd.checkpoint.model._incident import Action, Evidence, Failure, History, Incident
+from baftd.checkpoint.model._incident import Action, Evidence, Failure, History, Incident, Request
 from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Roster, RunReport
 from baftd.display import join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, UsageError
@@ -65,6 +65,17 @@ def drain(roster: Roster, node: str, now: float, *, force: bool) -> None:
         roster.evicted[node] = Eviction(reason="drained by an operator", generation=generation, has_moved=has_moved)
         _log(roster, now, f"node {node} is being drained.")
     roster.evicted[node].is_drain = True
+
+
+def submit(roster: Roster, request: Request, now: float) -> None:
+    """Have a run canceled or restarted. Raises `UsageError` if it is over, or if a restart follows a cancellation."""
+    if roster.phase == "over":
+        raise UsageError("the job is not running.", hint="`baftd status` shows how it has ended.")
+    if roster.request is None or roster.request.kind != "cancel":
+        roster.request = request
+        _log(roster, now, f"{request.reason}.")
+    elif request.kind != "cancel":
+        raise UsageError(f"the job is ending: {roster.request.reason}.", hint="Launch it again once it has ended.")
 
 
 def readmit(roster: Roster, node: str, now: float) -> None:

@@ -8,6 +8,24 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 KINDS = ("hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "unknown")
+CANCELED_STATUS = 125
+"""The exit status of `baftd run` after `baftd cancel`. It is the number of ECANCELED."""
+
+
+class Request(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An operator's command for a whole job."""
+
+    kind: str
+    """One of "cancel" and "restart", or "rollback" for a `baftd restore` that has fenced the attempt."""
+    by: str = ""
+    """The operator, as user@host."""
+    at: float = 0.0
+    """When it was given. This tells requests apart."""
+
+    @property
+    def reason(self) -> str:
+        """Why the attempt ends."""
+        return f"{self.by or 'an operator'} ran `baftd {'restore' if self.kind == 'rollback' else self.kind}`"
 
 
 class Failure(Struct, frozen=True, kw_only=True, omit_defaults=True):

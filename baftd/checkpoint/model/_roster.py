@@ -9,7 +9,8 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct, field
 
-from baftd.checkpoint.model._incident import Evidence, History, Incident
+from baftd.checkpoint.model._account import Account
+from baftd.checkpoint.model._incident import Evidence, History, Incident, Request
 
 ROSTER_FORMAT = 1
 SAVING = -1
@@ -125,6 +126,25 @@ class Roster(Struct, kw_only=True):
     """The newest run that is over, its exit status and the reason."""
     events: list[tuple[int, float, str]] = []
     """The latest decisions as sentences, each with its sequence number and time."""
+    account: Account = field(default_factory=Account)
+    """It covers all runs."""
+    request: Request | None = None
+    """An operator's command, until the next attempt or run starts."""
+    unavailable: dict[str, str] = {}
+    """The healthy spares that cannot take a node rank at present, and why."""
+    fixed_size: int = 0
+    """The number of nodes to which a job that cannot reshard is held, or 0."""
+    deadline: float = 0.0
+    """While an attempt is forming, when the first `baftd run` reaches its join timeout. 0 if none has one."""
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """The fewest and the most nodes that the next attempt may have."""
+        return (self.fixed_size, self.fixed_size) if self.fixed_size else self.nnodes
+
+    def usable(self) -> list[str]:
+        """Return the nodes that may have a node rank."""
+        return sorted(self.nodes.keys() - {*self.evicted, *self.unhealthy, *self.lost, *self.unavailable})
 
     @property
     def revision(self) -> Revision:

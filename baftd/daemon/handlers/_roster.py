@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
-import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +14,8 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.coordination._roster import LONG_SILENCE, UNRESPONSIVE, Observation, advance, drain, readmit
+from baftd.coordination._roster import LONG_SILENCE, UNRESPONSIVE, Observation, advance
+from baftd.coordination._roster_access import RosterAccess
 from baftd.daemon.runtime._fanout import ask_nodes, memory_shards
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import TryAgain, Unreachable, UsageError
@@ -26,13 +25,11 @@ from baftd.wire.messages.nodes import RunProbe, RunProbeReply
 from baftd.wire.server import Peer
 
 if TYPE_CHECKING:
-    from baftd.coordination._redis_rosters import RedisRosters, Stored
     from baftd.coordination.redis_coordinator import RedisCoordinator
 
 PROBE_TIMEOUT = 1.0
 """Seconds for a silent member to answer. It is asked this long before its lease ends."""
 MIN_LEASE = 2 * UNRESPONSIVE
-MAX_WRITE_ATTEMPTS = 20
 
 
 @dataclass
@@ -71,9 +68,9 @@ class RosterHandler:
         if isinstance(message, RosterSync):
             reply = await self._sync(message)
         elif isinstance(message, WarmImports):
-            reply = WarmImports(message.job, await self._store.exchange_imports(message.job, message.data))
+            reply = WarmImports(message.job, await self._access.store.exchange_imports(message.job, message.data))
         else:
-            reply = await (self.read(message.job) if message.action == "list" else self._apply(message))
+            reply = await (self.read(message.job) if message.action == "list" else self._access.apply(message))
         reply.id = message.id
         self._context.server.send(peer, reply)
 
@@ -84,37 +81,22 @@ class RosterHandler:
 
     async def read(self, job: str | None) -> RosterReply:
         """Return the roster of a job, or of all jobs. Raises `Unreachable`."""
-        reply = RosterReply()
-        if self._context.coordinator.is_multi_node:
-            for name in [job] if job else await self._store.jobs():
-                stored = await self._store.read(name)
-                if (roster := stored.roster) is not None:
-                    is_over = roster.phase == "over" or stored.idle > self._lease
-                    reply.rosters[name] = await self._as_stopped(name, roster) if is_over else roster
-                reply.now = stored.now
-        return reply
-
-    async def _as_stopped(self, job: str, roster: Roster) -> Roster:
-        """Describe a job that is not running. It needs no node's memory if its newest step is durable."""
-        evicted = roster.evicted
-        if not all(one.has_moved for one in evicted.values()):
-            view = await self._context.coordinator.view(job)
-            newest = view.committed or view.peer or view.restored
-            if view.token is None or (view.durable is not None and (newest or view.durable).step == view.durable.step):
-                evicted = {node: replace(one, has_moved=True) for node, one in evicted.items()}
-        return replace(roster, phase="over", evicted=evicted)
+        return await self._access.read(job) if self._context.coordinator.is_multi_node else RosterReply()
 
     @property
-    def _store(self) -> RedisRosters:
+    def _access(self) -> RosterAccess:
         if not self._context.coordinator.is_multi_node:
             raise UsageError(
                 "--nnodes needs Redis, but the daemon of this node runs without it.",
                 hint="Run `baftd stop`, and then set `redis` on all nodes. `baftd init` writes such settings.",
             )
-        return cast("RedisCoordinator", self._context.coordinator).rosters
+        return RosterAccess(cast("RedisCoordinator", self._context.coordinator), self._lease, self._on_event)
+
+    def _on_event(self, job: str, text: str) -> None:
+        self._context.log.info("roster_changed", job=job, what=text)
 
     async def _sync(self, message: RosterSync) -> RosterSyncReply:
-        context, store, job = self._context, self._store, message.job
+        context, store, job = self._context, self._access.store, message.job
         run = await self._local_run(message)
         stored = await store.sync(job, context.node, replace(message.report, holds=run.holds), self._lease)
         is_behind = message.known is not None and (stored.roster is None or stored.roster.revision < message.known)
@@ -124,7 +106,7 @@ class RosterHandler:
             if stored.roster is not None:
                 await self._investigate(job, stored.roster, stored.observation)
             decide = partial(advance, seen=stored.observation, lease=self._lease)
-            stored = await self._update(job, stored, decide) or stored
+            stored = await self._access.update(job, stored, decide) or stored
         reply = RosterSyncReply(context.node, self._host, stored.now, wants_copy=is_behind)
         if (roster := stored.roster) is not None and not is_behind:
             reply.roster = None if roster.revision == message.known else roster
@@ -172,43 +154,10 @@ class RosterHandler:
         probe = RunProbe(node=context.node, job=job)
         asking = start_optional_task(ask_nodes(context, silent, probe, RunProbeReply, PROBE_TIMEOUT))
         while not (await asyncio.wait({asking}, timeout=PROBE_TIMEOUT / 10))[0]:
-            if (await self._store.read(job)).roster != roster:
+            if (await self._access.store.read(job)).roster != roster:
                 return  # Another node has decided first, and this node's `baftd run` is waiting to learn that.
         answers = asking.result()
         seen.lost = [
             *(node for node, error in answers.errors.items() if isinstance(error, Unreachable)),
             *(node for node, reply in answers.replies.items() if reply.silent >= limit),
         ]
-
-    async def _update(self, job: str, stored: Stored, change: Callable[[Roster], None]) -> Stored | None:
-        """Change a roster. Return None if another node has changed it first."""
-        old = stored.roster or Roster(created_at=stored.now)
-        change(new := copy.deepcopy(old))
-        if new == old:
-            return stored
-        new.version, new.tag = old.version + 1, secrets.token_hex(8)
-        stored = await self._store.write(job, stored.roster, new)
-        if stored.roster != new:
-            return None
-        for event in new.events:
-            if event not in old.events:
-                self._context.log.info("roster_changed", job=job, what=event[2])
-        return stored
-
-    async def _apply(self, request: RosterRequest) -> RosterReply:
-        node, reply = request.node, await self.read(request.job)
-        reply.rosters = {job: one for job, one in reply.rosters.items() if node in {*one.roles(), *one.members}}
-        if not reply.rosters:
-            jobs = f"job {request.job}" if request.job else "any job"
-            hint = "`baftd nodes` lists the nodes of the jobs that run under `baftd run --nnodes`."
-            raise UsageError(f"node {node!r} is not a node of {jobs}.", hint=hint)
-        for job, roster in reply.rosters.items():
-            action = partial(drain, force=request.force or roster.phase == "over")
-            change = partial(action if request.action == "drain" else readmit, node=node, now=reply.now)
-            for _ in range(MAX_WRITE_ATTEMPTS):
-                if await self._update(job, await self._store.read(job), change):
-                    break
-            else:
-                raise TryAgain(f"the nodes of job {job} keep changing.", hint="Try again in a moment.")
-            reply.rosters |= (await self.read(job)).rosters
-        return reply

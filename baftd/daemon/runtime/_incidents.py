@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from baftd.checkpoint.model._incident import BadState, Evidence, Incident
+from baftd.checkpoint.model._account import END, Account
+from baftd.checkpoint.model._incident import BadState, Evidence, Incident, Request
 from baftd.wire.messages._incidents import IncidentSync
 
 RUN_TIMEOUT = 30.0
@@ -21,6 +22,7 @@ class IncidentBoard:
         self._clock = clock
         self._reports: dict[str, tuple[float, IncidentSync]] = {}
         self._evidence: dict[tuple[str, int], tuple[float, Evidence]] = {}
+        self._requests: dict[str, tuple[str, Request]] = {}
         self.finished: dict[str, tuple[int, BadState]] = {}
         """The epoch and the bad state of each job that has finished with one, and has left this node's memory."""
 
@@ -34,6 +36,26 @@ class IncidentBoard:
             self._evidence[attempt] = now + (EVIDENCE_LIFETIME if message.epoch else RUN_TIMEOUT), message.evidence
         self._reports = dict(list(self._reports.items())[-MAX_ENTRIES:])
         self._evidence = dict(list(self._evidence.items())[-MAX_ENTRIES:])
+
+    def account(self, job: str) -> Account | None:
+        """Return the account of the job's latest `baftd run`, unless that has a roster."""
+        return self._reports[job][1].account if job in self._reports else None
+
+    def submit(self, job: str, request: Request) -> bool:
+        """Keep a request for the job's `baftd run`. Return False if this node has none without a roster."""
+        account, pending = self.account(job), self.pending(job)
+        if account is None or self._clock() - self._reports[job][0] > RUN_TIMEOUT:
+            return False
+        if any(entry.kind == END for entry in account.entries):
+            return False
+        if pending is None or pending.kind != "cancel":
+            self._requests[job] = self._reports[job][1].instance, request
+        return True
+
+    def pending(self, job: str) -> Request | None:
+        """Return the request that the job's `baftd run` has yet to carry out."""
+        (instance, request), report = self._requests.get(job, ("", None)), self._reports.get(job)
+        return request if report and report[1].instance == instance and report[1].handled != request else None
 
     def evidence(self, job: str, epoch: int) -> Evidence | None:
         """Return this node's evidence about an attempt."""

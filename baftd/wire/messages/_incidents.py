@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.model._incident import BadState, Evidence, Incident
+from baftd.checkpoint.model._account import Account
+from baftd.checkpoint.model._incident import BadState, Evidence, Incident, Request
 from baftd.wire.messages.common import Count, Job, Message, Name
 
 
@@ -19,6 +20,12 @@ class IncidentSync(Message, tag="incident_sync"):
     evidence: Evidence | None = None
     """Without a roster, what other nodes get if they ask about this epoch. None withdraws that of the same epoch."""
     ask_nodes: bool = False
+    account: Account | None = None
+    """That of a run without a roster. Its last message has an account that ends with `END`."""
+    instance: str = ""
+    """The random ID of the `baftd run`."""
+    handled: Request | None = None
+    """The last request that it has carried out."""
 
 
 class IncidentSyncReply(Message, tag="incident_sync_reply"):
@@ -28,3 +35,5 @@ class IncidentSyncReply(Message, tag="incident_sync_reply"):
     bad_state: BadState | None = None
     others: dict[Name, Evidence] = {}
     """With `ask_nodes`, the evidence about the same epoch from the other nodes that have answered in time."""
+    request: Request | None = None
+    """What an operator has asked for, once the attempt may end for it."""

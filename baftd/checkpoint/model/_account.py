@@ -1,0 +1,57 @@
+"""The account of a job under `baftd run`: why each attempt and run has ended, what was done, and what it has cost.
+
+It is part of the roster in Redis, so a new field needs a default. Its text can be the user's, and is true on any host.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+PLANNED_KINDS = ("restart", "rollback", "drain", "left", "resize", "relaunch", "busy")
+"""Why an attempt ends without a failure. A node has "left" if its `baftd run` was signaled, as in a preemption."""
+END = "end"
+"""The kind of the entry that ends a run."""
+
+
+class Entry(Struct, kw_only=True, omit_defaults=True):
+    """An incident, a planned restart or the end of a run."""
+
+    number: int
+    """Counts the job's entries from 1."""
+    at: float
+    kind: str
+    """An `Incident.kind`, one of `PLANNED_KINDS`, or `END`."""
+    reason: str
+    attempt: int = 0
+    suspects: tuple[str, ...] = ()
+    evidence: tuple[str, ...] = ()
+    """What the ranks and the health checks have shown, in a few lines."""
+    action: str = ""
+    evicted: tuple[str, ...] = ()
+    step: int = 0
+    """The step that the job had reached."""
+    steps_lost: int | None = None
+    seconds_lost: float | None = None
+    """None until that is known. The seconds include the time to train the lost steps again."""
+    status: int | None = None
+    """The exit status, at the end of a run."""
+
+
+class Total(Struct, kw_only=True):
+    """The sum of all entries of one kind."""
+
+    count: int = 0
+    steps_lost: int = 0
+    seconds_lost: float = 0.0
+
+
+class Account(Struct, kw_only=True, omit_defaults=True):
+    """The latest entries, oldest first, and the totals of all entries by kind, except for `END`."""
+
+    entries: list[Entry] = []
+    totals: dict[str, Total] = {}
+    idle_since: float = 0.0
+    """From when the time counts toward the newest entry without `seconds_lost`."""
+    step: int = 0
+    step_seconds: float = 0.0
+    """The step that the job had last reached, and the usual duration of a step."""

@@ -1,0 +1,85 @@
+"""Read and change the rosters in Redis, for a daemon or for a command on a host without one."""
+
+from __future__ import annotations
+
+import copy
+import secrets
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from baftd.checkpoint.model._roster import Roster
+from baftd.coordination._roster import drain, readmit
+from baftd.errors import TryAgain, UsageError
+from baftd.wire.messages._roster import RosterReply, RosterRequest
+
+if TYPE_CHECKING:
+    from baftd.coordination._redis_rosters import Stored
+    from baftd.coordination.redis_coordinator import RedisCoordinator
+
+MAX_WRITE_ATTEMPTS = 20
+
+
+class RosterAccess:
+    """Every call may raise `Unreachable`. `on_event` gets the job and the text of each decision that is stored."""
+
+    def __init__(self, coordinator: RedisCoordinator, lease: float, on_event: Callable[[str, str], None]) -> None:
+        self.store = coordinator.rosters
+        self._coordinator, self._lease, self._on_event = coordinator, lease, on_event
+
+    async def read(self, job: str | None) -> RosterReply:
+        """Return the roster of a job, or of all jobs."""
+        reply = RosterReply()
+        for name in [job] if job else await self.store.jobs():
+            stored = await self.store.read(name)
+            if (roster := stored.roster) is not None:
+                is_over = roster.phase == "over" or stored.idle > self._lease
+                reply.rosters[name] = await self._as_stopped(name, roster) if is_over else roster
+            reply.now = stored.now
+        return reply
+
+    async def _as_stopped(self, job: str, roster: Roster) -> Roster:
+        """Describe a job that is not running. It needs no node's memory if its newest step is durable."""
+        evicted = roster.evicted
+        if not all(one.has_moved for one in evicted.values()):
+            view = await self._coordinator.view(job)
+            newest = view.committed or view.peer or view.restored
+            if view.token is None or (view.durable is not None and (newest or view.durable).step == view.durable.step):
+                evicted = {node: replace(one, has_moved=True) for node, one in evicted.items()}
+        return replace(roster, phase="over", evicted=evicted)
+
+    async def update(self, job: str, stored: Stored, change: Callable[[Roster], None]) -> Stored | None:
+        """Change a roster. Return None if another node has changed it first."""
+        old = stored.roster or Roster(created_at=stored.now)
+        change(new := copy.deepcopy(old))
+        if new == old:
+            return stored
+        new.version, new.tag = old.version + 1, secrets.token_hex(8)
+        stored = await self.store.write(job, stored.roster, new)
+        if stored.roster != new:
+            return None
+        for event in new.events:
+            if event not in old.events:
+                self._on_event(job, event[2])
+        return stored
+
+    async def apply(self, request: RosterRequest) -> RosterReply:
+        """Drain or readmit a node, and return the rosters that this concerns."""
+        node, reply = request.node, await self.read(request.job)
+        reply.rosters = {job: one for job, one in reply.rosters.items() if node in {*one.roles(), *one.members}}
+        if not reply.rosters:
+            jobs = f"job {request.job}" if request.job else "any job"
+            hint = "`baftd nodes` lists the nodes of the jobs that run under `baftd run --nnodes`."
+            raise UsageError(f"node {node!r} is not a node of {jobs}.", hint=hint)
+        for job, roster in reply.rosters.items():
+            action = partial(drain, force=request.force or roster.phase == "over")
+            change = partial(action if request.action == "drain" else readmit, node=node, now=reply.now)
+            for _ in range(MAX_WRITE_ATTEMPTS):
+                if await self.update(job, await self.store.read(job), change):
+                    break
+            else:
+                raise TryAgain(f"the nodes of job {job} keep changing.", hint="Try again in a moment.")
+            reply.rosters |= (await self.read(job)).rosters
+        return reply
