@@ -365,7 +365,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
     "Checkpoints that are not saved": {
         "unprotected": Entry(
             "Checkpointing has a lasting problem. The warning repeats until it ends.",
-            "Fix the cause that the message names. See [Unprotected jobs](monitoring.md#unprotected-jobs).",
+            "Fix the cause that the message names. See [Unprotected jobs](troubleshooting.md#unprotected-jobs).",
             lead="the job is not protected< ({kind})>",
         ),
         "skipped": Entry(
@@ -409,7 +409,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             lead="the save signal is ignored",
         ),
         "on_demand_off": Entry(
-            "This job cannot take [snapshots on demand](on-demand.md).",
+            "This job cannot take [snapshots on demand](run.md#snapshots-on-demand).",
             "Choose an `interval` whose steps you can afford to lose.",
             lead="snapshots on demand are off",
         ),
@@ -497,7 +497,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "refused": Entry(
             "The daemon rejected one of the trainer's messages.",
-            "Read the reason, and check that both run [compatible versions](upgrades.md).",
+            "Read the reason, and check that both run [compatible versions](deployment.md#upgrades).",
             lead="a message was refused",
         ),
         "fenced": Entry(

@@ -1,4 +1,4 @@
-# One Redis server. Training continues while it restarts; see docs/redis.md for failover with Sentinel.
+# One Redis server. Training continues while it restarts; see docs/clusters.md#redis for failover with Sentinel.
 apiVersion: v1
 kind: Service
 metadata:
