@@ -29,6 +29,8 @@ _GROUPS = {
         "check": "test whether a training command resumes exactly after a kill",
         "status": "show the state of the jobs and the daemon",
         "save": "save the newest finished step of a job now",
+        "restart": "save a job's last step and start a new attempt",
+        "cancel": "save a job's last step and end it on all nodes",
     },
     "manage checkpoints": {
         "list": "list checkpoints",
@@ -68,7 +70,7 @@ _GROUPS = {
 VERBS = {name: summary for group in _GROUPS.values() for name, summary in group.items()}
 """Subcommands and their summaries. Each has a module in `baftd.cli.commands`."""
 
-_MODULES = {"list": "list_", "import": "import_", "init": "_init"}
+_MODULES = {"list": "list_", "import": "import_", "init": "_init", "cancel": "_cancel", "restart": "_restart"}
 """Module names of subcommands that are private, or collide with a Python keyword or builtin."""
 
 _EXIT_CODES = """\

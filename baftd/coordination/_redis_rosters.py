@@ -8,10 +8,11 @@ from importlib.resources import files
 
 from msgspec import DecodeError, msgpack
 
+from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._roster import ROSTER_FORMAT, Roster, RunReport
 from baftd.checkpoint.model.ids import check_job_name, is_job_name
 from baftd.coordination._roster import UNRESPONSIVE, Observation
-from baftd.coordination.redis_link import RedisLink, Script, Text
+from baftd.coordination.redis_link import RedisLink, Script, Text, parsing_reply
 from baftd.errors import FormatError
 
 _JOBS = "baft:rosters"
@@ -39,7 +40,7 @@ class RedisRosters:
         self._cache: dict[str, Roster] = {}
 
     async def jobs(self) -> list[str]:
-        """Return the jobs that have a roster."""
+        """Return the jobs that have a roster or an account."""
         names = (name.decode(errors="replace") for name in await self._link.request("SMEMBERS", _JOBS))
         return sorted(filter(is_job_name, names))
 
@@ -61,6 +62,17 @@ class RedisRosters:
             return await self._link.request("HGET", _keys(job)[0], "imports") or b""
         await self._link.request("HSET", _keys(job)[0], "imports", data)
         return b""
+
+    async def write_account(self, job: str, account: Account) -> None:
+        """Store the account of a run without a roster. That of the last node to write is kept."""
+        await self._link.request("HSET", _keys(job)[0], "account", msgpack.encode(account))
+        await self._link.request("SADD", _JOBS, job)
+
+    async def read_account(self, job: str) -> Account | None:
+        """Return what `write_account` has stored."""
+        packed = await self._link.request("HGET", _keys(job)[0], "account")
+        with parsing_reply(f"job {job}", self._link.address):
+            return msgpack.decode(packed, type=Account) if packed else None
 
     async def forget(self, job: str) -> None:
         """Delete a job's roster."""

@@ -10,9 +10,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from baftd.checkpoint.model._incident import Request
 from baftd.checkpoint.model._roster import Roster
-from baftd.coordination._roster import drain, readmit
-from baftd.errors import TryAgain, UsageError
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.coordination._roster import drain, readmit, submit
+from baftd.display import join_limited
+from baftd.errors import BaftError, TryAgain, UsageError
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 
 if TYPE_CHECKING:
@@ -20,6 +23,18 @@ if TYPE_CHECKING:
     from baftd.coordination.redis_coordinator import RedisCoordinator
 
 MAX_WRITE_ATTEMPTS = 20
+UPGRADE_HINT = "Upgrade the daemons to baftd 0.5.0 or later; training continues meanwhile."
+
+
+def is_outdated(node: NodeInfo) -> bool:
+    """Return whether a daemon predates operators' requests. It would drop them from a roster."""
+    return node.version.startswith(("0.1.", "0.2.", "0.3.", "0.4."))
+
+
+def refuse_outdated(nodes: list[str]) -> None:
+    """Raise if there are any such nodes, because only a part of the job would follow a request."""
+    if nodes:
+        raise BaftError(f"the daemon on {join_limited(nodes, 8)} is too old for this command.", hint=UPGRADE_HINT)
 
 
 class RosterAccess:
@@ -30,13 +45,16 @@ class RosterAccess:
         self._coordinator, self._lease, self._on_event = coordinator, lease, on_event
 
     async def read(self, job: str | None) -> RosterReply:
-        """Return the roster of a job, or of all jobs."""
+        """Return the roster or the account of a job, or of all jobs."""
         reply = RosterReply()
         for name in [job] if job else await self.store.jobs():
             stored = await self.store.read(name)
-            if (roster := stored.roster) is not None:
-                is_over = roster.phase == "over" or stored.idle > self._lease
+            is_over = (roster := stored.roster) is None or roster.phase == "over" or stored.idle > self._lease
+            if roster is not None:
                 reply.rosters[name] = await self._as_stopped(name, roster) if is_over else roster
+            account = await self.store.read_account(name) if is_over else None
+            if account and (roster is None or any(one.at > roster.started_at for one in account.entries)):
+                reply.accounts[name] = account
             reply.now = stored.now
         return reply
 
@@ -66,7 +84,9 @@ class RosterAccess:
         return stored
 
     async def apply(self, request: RosterRequest) -> RosterReply:
-        """Drain or readmit a node, and return the rosters that this concerns."""
+        """Drain or readmit a node, or submit a request, and return the rosters that this concerns."""
+        if request.action == "submit":
+            return await self._submit(request.job, request.request)
         node, reply = request.node, await self.read(request.job)
         reply.rosters = {job: one for job, one in reply.rosters.items() if node in {*one.roles(), *one.members}}
         if not reply.rosters:
@@ -76,10 +96,20 @@ class RosterAccess:
         for job, roster in reply.rosters.items():
             action = partial(drain, force=request.force or roster.phase == "over")
             change = partial(action if request.action == "drain" else readmit, node=node, now=reply.now)
-            for _ in range(MAX_WRITE_ATTEMPTS):
-                if await self.update(job, await self.store.read(job), change):
-                    break
-            else:
-                raise TryAgain(f"the nodes of job {job} keep changing.", hint="Try again in a moment.")
+            await self._change(job, change)
             reply.rosters |= (await self.read(job)).rosters
         return reply
+
+    async def _submit(self, job: str | None, request: Request | None) -> RosterReply:
+        if not job or request is None or job not in (reply := await self.read(job)).rosters:
+            raise UsageError("a request needs a job that runs with --nnodes.", hint="`baftd nodes` lists them.")
+        nodes = [one.info for one in await self._coordinator.nodes() if one.alive]
+        refuse_outdated([one.name for one in nodes if one.name in reply.rosters[job].nodes and is_outdated(one)])
+        await self._change(job, partial(submit, request=request, now=reply.now))
+        return await self.read(job)
+
+    async def _change(self, job: str, change: Callable[[Roster], None]) -> None:
+        for _ in range(MAX_WRITE_ATTEMPTS):
+            if await self.update(job, await self.store.read(job), change):
+                return
+        raise TryAgain(f"the nodes of job {job} keep changing.", hint="Try again in a moment.")

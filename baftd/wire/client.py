@@ -61,6 +61,11 @@ class Connection:
             zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
         )
 
+    @property
+    def was_connected(self) -> bool:
+        """Whether a daemon has accepted the connection, and so may have received a request."""
+        return self._connected
+
     def request(
         self,
         message: Message,

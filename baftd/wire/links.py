@@ -117,6 +117,19 @@ class Links:
         self._log = get_logger("links")
         self._refusals = RejectionLog(self._log)
 
+    @classmethod
+    def for_command(
+        cls, host: str, find: Callable[[str], Awaitable[NodeInfo]], keys: NodeKeys | None, allowed: AllowList
+    ) -> Links:
+        """Return a channel that only sends requests, and needs no `start`."""
+
+        async def answer(node: str, message: NodeRequest) -> NodeReply:
+            raise Unreachable(f"the daemon of node {node}, which is this host's name, is not reachable from it.")
+
+        links = cls(host, listen="", find=find, answer=answer, keys=keys, allowed=allowed)
+        links._context = zmq.asyncio.Context()
+        return links
+
     @property
     def key(self) -> str:
         """This node's public key for the node registry, or an empty string without keys."""
@@ -273,7 +286,7 @@ class Links:
         if self._keys is None:
             if peer.key or not local:
                 raise Unreachable(f"{prefix}: this daemon has no keys.", hint=_KEYGEN_HINT)
-        elif local and not is_loopback(_host(self.address)):
+        elif local and self.address and not is_loopback(_host(self.address)):
             hint = "On that node, set `listen` to an address that other nodes can reach."
             raise Unreachable(f"{prefix}: that address is reachable only from its own host.", hint=hint)
         elif not peer.key:

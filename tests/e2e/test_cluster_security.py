@@ -71,6 +71,7 @@ FIELDS: dict[str, dict[str, Any]] = {
     "node_snapshot_request": {"token": TOKEN, "step": 3},
     "persist_newest": {},
     "run_probe": {},
+    "node_run_request": {},
     "interim_probe": {"token": TOKEN, "sender": b"\x80"},
     "interim_invitation": {"token": TOKEN, "view": b"\x80"},
     "interim_call": {"store": f"{1:032x}"},

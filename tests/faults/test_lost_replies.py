@@ -15,8 +15,10 @@ from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-UNUSED = {"peer": {"EncodeParityRequest", "RebuildRequest", "RunProbe"}, "parity": {"RunProbe"}}
-"""All other request types must occur, so a new one has to be added to the scenario. `RunProbe` only reads a clock."""
+UNUSED = {"peer": {"EncodeParityRequest", "RebuildRequest", "RunProbe", "Relay"}, "parity": {"RunProbe", "Relay"}}
+"""All other request types must occur, so a new one has to be added to the scenario. `RunProbe` only reads a clock.
+A command sends `Relay`, not a daemon.
+"""
 
 
 @pytest.mark.parametrize(("nodes", "redundancy"), [(2, "peer"), pytest.param(3, "parity", marks=pytest.mark.full)])
@@ -50,6 +52,7 @@ def test_every_request_between_daemons_can_be_repeated(nodes: int, redundancy: s
             assert job.resumed() >= 3
             run("save --job job --pin best", "fork --job job --label best --as forked", "verify --job forked")
             run("rm --job forked --yes", "unpin --job job --label best")
+            assert "not running under" in cluster["node-a"].baftd("cancel", "--job=job", timeout=TIMEOUT).output
             cluster.redis.kill()
             run("save --job job")
             cluster.redis.restart()

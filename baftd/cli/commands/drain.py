@@ -1,6 +1,6 @@
 """Save the current step, move a node's ranks to a spare, and wait until the node can be shut down.
 
-The command works on any node of the cluster, for jobs under `baftd run --nnodes`. The drain continues if the command is
+The command works on any host of the cluster, for jobs under `baftd run --nnodes`. The drain continues if the command is
 interrupted. The node gets no node rank until `baftd readmit`.
 """
 
@@ -11,12 +11,12 @@ import time
 from contextlib import closing
 
 from baftd.cli.commands import readmit
-from baftd.cli.common.options import ask_daemon, duration_argument, print_json, resolve_settings
+from baftd.cli.common._route import Route
+from baftd.cli.common.options import duration_argument, print_json, resolve_settings
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line
 from baftd.display import format_age
 from baftd.errors import BaftError, Degraded, TryAgain, Unreachable
-from baftd.settings import Settings
 
 _POLL_INTERVAL = 0.25
 
@@ -34,13 +34,13 @@ def run(arguments: argparse.Namespace) -> int:
     """Drain the node, and wait until no job needs its memory."""
     from baftd.wire.messages._roster import RosterReply, RosterRequest
 
-    node, settings, began = arguments.name, resolve_settings(arguments), time.monotonic()
+    node, route, began = arguments.name, Route(resolve_settings(arguments), arguments.job), time.monotonic()
     request = RosterRequest(arguments.job, "drain", node, arguments.force)
-    running = {job: one.phase != "over" for job, one in ask_daemon(settings, request, RosterReply).rosters.items()}
+    running = {job: one.phase != "over" for job, one in route.ask(request, RosterReply).rosters.items()}
     jobs = sorted(running, key=lambda job: (not running[job], job))
     with closing(ProgressLine(silent=arguments.json)) as progress:
         for job in jobs:
-            while obstacle := _obstacle(settings, job, node, was_running=running[job]):
+            while obstacle := _obstacle(route, job, node, was_running=running[job]):
                 if time.monotonic() - began >= arguments.timeout:
                     raise TryAgain(
                         f"job {job} still needs node {node} after {format_age(arguments.timeout)}: {obstacle}.",
@@ -57,13 +57,13 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _obstacle(settings: Settings, job: str, node: str, *, was_running: bool) -> str:
+def _obstacle(route: Route, job: str, node: str, *, was_running: bool) -> str:
     """Return what the drain waits for, or an empty string if it is complete."""
     from baftd.inspection._roles import describe_run
     from baftd.wire.messages._roster import RosterReply, RosterRequest
 
     try:
-        roster = ask_daemon(settings, RosterRequest(job), RosterReply).rosters.get(job)
+        roster = route.ask(RosterRequest(job), RosterReply).rosters.get(job)
     except Unreachable as error:
         return error.message.rstrip(".")
     if roster is None:

@@ -1,6 +1,7 @@
 """List checkpoints, newest first, with the tiers that store them.
 
-Without a daemon, the durable tier is read directly: pass --durable-dir or --durable-url.
+On a login host, pass --job to ask a daemon of the cluster. Without any daemon, the durable tier
+is read directly: pass --durable-dir or --durable-url.
 Exits with 5 if the list is degraded, for example because Redis is down, and with 6 if no daemon
 answers and neither flag is given.
 """
@@ -10,6 +11,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
+from baftd.cli.common._route import Route
 from baftd.cli.common.options import (
     add_json,
     add_settings,
@@ -35,11 +37,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the checkpoints."""
-    source = CheckpointSource(arguments)
-    reply = source.list_checkpoints()
+    from baftd.wire.messages import ListReply, ListRequest
+
+    source, job = CheckpointSource(arguments), arguments.job
+    route = Route(source.settings, job)
+    if not source.settings.redis or route.is_node:  # Other nodes may be unable to read this one's durable_dir.
+        reply = source.list_checkpoints()
+    else:
+        reply = source.query(lambda: route.ask(ListRequest(job), ListReply), lambda tier: tier.list_checkpoints(job))
     code = Degraded.exit_code if reply.durable_problem else source.exit_code
+    origin = source.json_fields(reply.durable_problem)
+    if not source.is_direct:
+        code, origin = route.check_daemon() or code, origin | route.json_fields()
     if arguments.json:
-        print_json("checkpoints", {**reply_fields(reply), **source.json_fields(reply.durable_problem)})
+        print_json("checkpoints", reply_fields(reply) | origin)
         return code
     warn_durable_unreadable(reply, source)
     warn_unreachable_nodes(reply.absent)

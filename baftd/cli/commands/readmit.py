@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 
 from baftd.cli.commands import nodes
-from baftd.cli.common.options import ask_daemon, print_json, resolve_settings
+from baftd.cli.common._route import Route
+from baftd.cli.common.options import print_json, resolve_settings
 from baftd.cli.common.render import print_line
 
 
@@ -20,10 +21,8 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.inspection._roles import describe_run
     from baftd.wire.messages._roster import RosterReply, RosterRequest
 
-    node = arguments.name
-    rosters = ask_daemon(
-        resolve_settings(arguments), RosterRequest(arguments.job, "readmit", node), RosterReply
-    ).rosters
+    node, route = arguments.name, Route(resolve_settings(arguments), arguments.job)
+    rosters = route.ask(RosterRequest(arguments.job, "readmit", node), RosterReply).rosters
     if arguments.json:
         print_json("readmit", {"node": node, "jobs": sorted(rosters)})
         return 0

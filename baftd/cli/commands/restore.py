@@ -6,7 +6,8 @@
 
 A normal restart does not need this command: resume() finds the newest step. Use it to preview a
 restore, to select an older step, or to fetch and verify the shards before the trainers start.
-It needs a running daemon. With --to DIR, it is the same as `baftd export`.
+A job under `baftd run` then restarts by itself; pass --force while it trains.
+It needs a daemon in the cluster. With --to DIR, it is the same as `baftd export`.
 """
 
 from __future__ import annotations
@@ -15,14 +16,15 @@ import argparse
 from typing import TYPE_CHECKING
 
 from baftd.cli.commands import export
+from baftd.cli.common._route import Route
 from baftd.cli.common.help import mark_advanced
-from baftd.cli.common.labels import list_from_daemon, resolve_label
-from baftd.cli.common.options import add_json, add_settings, ask_daemon, print_json, reply_fields
+from baftd.cli.common.labels import resolve_label
+from baftd.cli.common.options import add_json, add_settings, print_json, reply_fields
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_age, format_bytes, pluralize
-from baftd.errors import Unreachable, UsageError
+from baftd.errors import BaftError, Unreachable, UsageError
 
 if TYPE_CHECKING:
     from baftd.wire.messages import RestoreReply
@@ -54,24 +56,27 @@ def run(arguments: argparse.Namespace) -> int:
     export.check_options(arguments)
     if arguments.format is not None:
         raise UsageError("--format requires --to.", hint="Pass a new directory for the exported files with --to DIR.")
+    route = Route(source.settings, arguments.job)
     try:
-        reply = _request_restore(arguments, source)
+        reply = _request_restore(arguments, source, route)
     except Unreachable as error:
         error.message += " Selecting or previewing the step to resume from needs the daemon and its coordinator."
         error.hint += " `baftd list`, `show`, `verify` and `export` can read the durable tier without them."
         raise
+    restarts = False if reply.dry_run else _is_supervised(route, reply.job)
     if arguments.json:
-        print_json("restore_plan", {**reply_fields(reply), "estimate_seconds": _estimate_seconds(reply)})
+        more = {"estimate_seconds": _estimate_seconds(reply), "restarts": restarts}
+        print_json("restore_plan", reply_fields(reply) | more)
     else:
-        _print(reply)
+        _print(reply, restarts=restarts)
     return 0
 
 
-def _request_restore(arguments: argparse.Namespace, source: CheckpointSource) -> RestoreReply:
-    from baftd.wire.messages import RestoreReply, RestoreRequest
+def _request_restore(arguments: argparse.Namespace, source: CheckpointSource, route: Route) -> RestoreReply:
+    from baftd.wire.messages import ListReply, ListRequest, RestoreReply, RestoreRequest
 
     settings = source.settings
-    resolve_label(arguments, lambda: list_from_daemon(settings, arguments.job))
+    resolve_label(arguments, lambda: route.ask(ListRequest(arguments.job), ListReply))
     if arguments.epoch is not None and arguments.step is None:
         raise UsageError("--epoch needs --step or --to.", hint="`baftd list` shows steps and their fencing epochs.")
     if other := source.names_other_tier():
@@ -84,7 +89,20 @@ def _request_restore(arguments: argparse.Namespace, source: CheckpointSource) ->
         force=arguments.force,
         epoch=arguments.epoch,
     )
-    return ask_daemon(settings, request, RestoreReply, timeout=120, progress=ProgressLine(silent=arguments.json))
+    return route.ask(request, RestoreReply, timeout=120, progress=ProgressLine(silent=arguments.json))
+
+
+def _is_supervised(route: Route, job: str) -> bool | None:
+    """Return whether a `baftd run` will restart the job, or None if that is unknown."""
+    from baftd.wire.messages._operating import RunsReply, RunsRequest
+
+    try:
+        reply = route.ask(RunsRequest(job), RunsReply)
+    except BaftError:  # The restore has succeeded, and the advice then covers both cases.
+        return None
+    if reply.outdated:
+        return None
+    return any(one.is_running for one in reply.runs.values()) or (None if reply.errors else False)
 
 
 def _estimate_seconds(reply: RestoreReply) -> float:
@@ -92,7 +110,7 @@ def _estimate_seconds(reply: RestoreReply) -> float:
     return round(sum(source.bytes / _ASSUMED_RATE[source.tier] for source in reply.sources), 3)
 
 
-def _print(reply: RestoreReply) -> None:
+def _print(reply: RestoreReply, *, restarts: bool | None) -> None:
     total = sum(source.bytes for source in reply.sources)
     ranks = pluralize(reply.world, "rank")
     what = f"step {reply.step} (fencing epoch {reply.epoch}, {reply.updates} updates), {ranks}, {format_bytes(total)}"
@@ -115,6 +133,11 @@ def _print(reply: RestoreReply) -> None:
         )
         return
     print_line(f"fetched and verified in {reply.seconds:.1f} s; the checkpoint is held for the job's next resume().")
+    if restarts:
+        print_line(f"next: `baftd run` restarts the job from this step; see `baftd status --job {reply.job}`.")
+        return
+    if restarts is None:
+        print_line("A job under `baftd run` of 0.5.0 or later restarts by itself. For any other job:")
     if reply.nodes > 1:
         print_line(f"next: restart the job with {ranks} on all of its nodes, using the same command as before.")
     else:

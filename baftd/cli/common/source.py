@@ -150,7 +150,8 @@ class CheckpointSource:
         else:
             flag = "--durable-url" if self.settings.durable_url else "--durable-dir"
             advice = "" if self._export else f" Pass {flag} to exit with 0 instead of {Unreachable.exit_code}."
-            print_stderr(f"no daemon is running; reading {location} directly.{advice}")
+            why = error.message.rstrip(".") if self.settings.redis else "no daemon is running"
+            print_stderr(f"{why}; reading {location} directly.{advice}")
 
     def _has_slots(self) -> bool:
         """Return whether a stopped daemon has left snapshots of the job in this node's memory."""

@@ -45,6 +45,12 @@ class ManualRestoreHandler:
         self._known_jobs = known_jobs
 
     async def restore(self, peer: Peer, message: RestoreRequest) -> None:
+        """Answer a command on this node, and report the progress to it."""
+        self._context.server.send(
+            peer, await self.select(message, f"pid {peer.pid} on node {self._context.node}", peer)
+        )
+
+    async def select(self, message: RestoreRequest, sender: str, peer: Peer | None = None) -> RestoreReply:
         """Select the checkpoint that the job resumes from next. With `dry_run`, only report the selection."""
         started = self._context.clock()
         problems: list[str] = []
@@ -58,15 +64,14 @@ class ManualRestoreHandler:
                 hint=f"Known: {', '.join(sorted(names))}." if names else "This node knows no jobs.",
             )
         job = await self._open_job(message.job)
-        holder = f"baftd restore (pid {peer.pid} on node {self._context.node})"
-        async with self._restorer.exclusive(job, holder):
+        async with self._restorer.exclusive(job, f"baftd restore ({sender})"):
             job.manual_restore_active = True
             try:
-                await self._restore(job, peer, message, started)
+                return await self._restore(job, peer, message, started)
             finally:
                 job.manual_restore_active = False
 
-    async def _restore(self, job: LocalJob, peer: Peer, message: RestoreRequest, started: float) -> None:
+    async def _restore(self, job: LocalJob, peer: Peer | None, message: RestoreRequest, started: float) -> RestoreReply:
         spec = RestoreSpec(
             secrets.token_hex(16),
             takeover=message.force,
@@ -117,13 +122,13 @@ class ManualRestoreHandler:
             nodes=max(1, len(survey.holdings)),
         )
         job.log.info("restore_fixed", step=plan.step, dry_run=message.dry_run, lost_steps=lost, node=self._context.node)
-        self._context.server.send(peer, reply)
+        return reply
 
-    async def _report_progress(self, peer: Peer, id: int, restore: Restore) -> None:
+    async def _report_progress(self, peer: Peer | None, id: int, restore: Restore) -> None:
         """Send progress every second, once a checkpoint is chosen. The CLI treats a silent daemon as dead."""
         await restore.planned.wait()
         what, total = f"step {restore.plan.step}", restore.plan.nbytes
-        while True:
+        while peer is not None:
             done = min(restore.loaded_bytes, total)
             self._context.server.send(peer, Progress(id=id, what=what, done=done, total=total, unit="bytes"))
             await asyncio.sleep(1.0)

@@ -41,13 +41,17 @@ class IncidentBoard:
         """Return the account of the job's latest `baftd run`, unless that has a roster."""
         return self._reports[job][1].account if job in self._reports else None
 
+    def is_running(self, job: str) -> bool:
+        """Return whether the job has a live `baftd run` without a roster on this node."""
+        if (account := self.account(job)) is None or self._clock() - self._reports[job][0] > RUN_TIMEOUT:
+            return False
+        return not any(entry.kind == END for entry in account.entries)
+
     def submit(self, job: str, request: Request) -> bool:
         """Keep a request for the job's `baftd run`. Return False if this node has none without a roster."""
-        account, pending = self.account(job), self.pending(job)
-        if account is None or self._clock() - self._reports[job][0] > RUN_TIMEOUT:
+        if not self.is_running(job):
             return False
-        if any(entry.kind == END for entry in account.entries):
-            return False
+        pending = self.pending(job)
         if pending is None or pending.kind != "cancel":
             self._requests[job] = self._reports[job][1].instance, request
         return True

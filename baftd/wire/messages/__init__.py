@@ -18,6 +18,7 @@ import msgspec
 
 from baftd.wire.messages._equality import Comparison, PerRankState
 from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
+from baftd.wire.messages._operating import RunsReply, RunsRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply, WarmImports
 from baftd.wire.messages.answers import (
     Ack,
@@ -243,7 +244,7 @@ Request: TypeAlias = (
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest
-    | RosterSync | RosterRequest | WarmImports
+    | RosterSync | RosterRequest | WarmImports | RunsRequest
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""
 
@@ -252,6 +253,7 @@ Reply: TypeAlias = (
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
     | SnapshotRequest | SaveReply | FailuresReply | HeadReply | RosterSyncReply | RosterReply | WarmImports
+    | RunsReply
     | Comparison | PerRankState | IncidentSyncReply
 )  # fmt: skip
 """Messages that a daemon sends to clients."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Literal
 
+from baftd.checkpoint.model._account import Account
+from baftd.checkpoint.model._incident import Request
 from baftd.checkpoint.model._roster import Revision, Roster, RunReport
 from baftd.wire.messages.common import Job, Message, Name, Text
 
@@ -36,10 +38,12 @@ class RosterRequest(Message, tag="roster_request"):
     """List the rosters of a job or of all jobs, or drain or readmit `node` in them. Reply: `RosterReply`."""
 
     job: Job | None = None
-    action: Literal["list", "drain", "readmit"] = "list"
+    action: Literal["list", "drain", "readmit", "submit"] = "list"
     node: Text = ""
     force: bool = False
     """Drain the node even if the job cannot continue without it."""
+    request: Request | None = None
+    """What "submit" asks of the job."""
 
 
 class RosterReply(Message, tag="roster_reply"):
@@ -47,6 +51,8 @@ class RosterReply(Message, tag="roster_reply"):
 
     rosters: dict[Job, Roster] = {}
     now: float = 0.0
+    accounts: dict[Job, Account] = {}
+    """Those of the jobs whose latest run had no roster."""
 
 
 class WarmImports(Message, tag="warm_imports"):

@@ -11,9 +11,10 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
-from baftd.checkpoint.model._incident import Evidence
+from baftd.checkpoint.model._incident import Evidence, Request
 from baftd.checkpoint.serialization.shard import CHUNK
 from baftd.wire.messages._equality import DigestQuery, DigestReport
+from baftd.wire.messages._operating import RunsReply
 from baftd.wire.messages.answers import Ack, ErrorReply
 from baftd.wire.messages.common import (
     Count,
@@ -384,6 +385,25 @@ class RunProbeReply(Message, tag="run_probe_reply"):
     silent: float
 
 
+class NodeRunRequest(NodeMessage, tag="node_run_request"):
+    """One node's part of a `RunsRequest`. Reply: `RunsReply`."""
+
+    job: Job
+    request: Request | None = None
+
+
+class Relay(NodeMessage, tag="relay"):
+    """The encoded request of a command on a host without a daemon. Reply: `RelayReply`."""
+
+    data: bytes
+
+
+class RelayReply(Message, tag="relay_reply"):
+    """The encoded reply."""
+
+    data: bytes
+
+
 class CapacityRequest(NodeMessage, tag="room_request"):
     """Ask how much memory a node has available for replicas. Reply: `CapacityReply`."""
 
@@ -739,6 +759,8 @@ NodeRequest: TypeAlias = (
     RendezvousRequest
     | RankDied
     | RunProbe
+    | NodeRunRequest
+    | Relay
     | InventoryRequest
     | LoadShardsRequest
     | FinalizeRequest
@@ -756,7 +778,7 @@ NodeRequest: TypeAlias = (
 
 NodeReply: TypeAlias = (
     Ack | ErrorReply | RendezvousReply | InventoryReply | LoadShardsReply | FetchOffer
-    | ReplicaProbeReply | ReplicateReply | RebuildOffer | CapacityReply | RunProbeReply
+    | ReplicaProbeReply | ReplicateReply | RebuildOffer | CapacityReply | RunProbeReply | RunsReply | RelayReply
     | NodeCatalog | ShardCopied | PinReply | NodeSnapshotReply | InterimProbeReply | InterimReply
 )  # fmt: skip
 """Replies to those requests."""

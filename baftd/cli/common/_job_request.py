@@ -1,0 +1,152 @@
+"""Submit `baftd cancel` or `baftd restart` to a job, and follow its account until the result is known."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import socket
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import TypeVar
+
+from baftd.checkpoint.model._account import END, Entry
+from baftd.checkpoint.model._incident import Request
+from baftd.cli.common._route import NoDaemon, Route
+from baftd.cli.common.options import resolve_settings
+from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.render import print_stderr
+from baftd.coordination._roster_access import UPGRADE_HINT, refuse_outdated
+from baftd.display import format_age
+from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable
+from baftd.inspection._roles import describe_run
+from baftd.wire.messages._operating import RunsReply, RunsRequest
+from baftd.wire.messages._roster import RosterReply, RosterRequest
+
+POLL_INTERVAL = 0.5
+SILENCE_TIMEOUT = 60.0
+"""Seconds for which Redis, a daemon or a `baftd run` may be unreachable during the wait."""
+
+T = TypeVar("T")
+
+
+class JobRequest:
+    """An operator's request. A job has one account if it has a roster, and otherwise one on each node."""
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        self._arguments, self._job = arguments, arguments.job
+        self._route = Route(resolve_settings(arguments), self._job)
+        user = os.environ.get("USER") or f"uid {os.getuid()}"
+        by = f"{user}@{socket.gethostname()}".encode(errors="replace").decode()[:200]
+        self._request = Request(kind=arguments.verb, by=by, at=time.time())
+        self._known: dict[str, int] = {}
+        """The last entry before the request in each node's account. The roster's is under ""."""
+        self._state = "waiting for the ranks"
+
+    def run(self, judge: Callable[[list[list[Entry]]], T | None]) -> T:
+        """Submit the request, and wait until `judge` makes a result of the new entries of each account."""
+        try:
+            self._submit()
+        except Unreachable as error:
+            error.hint += " SIGTERM to each `baftd run` also saves the last step and ends the job."
+            raise
+        job, timeout = self._job, self._arguments.timeout
+        hint = f"The request stays in effect. `baftd status --job {job}` shows the result."
+        read = self._read_roster if "" in self._known else self._read_nodes
+        began = heard_at = time.monotonic()
+        try:
+            with closing(ProgressLine(silent=self._arguments.json)) as progress:
+                while True:
+                    try:
+                        if (result := judge(read())) is not None:
+                            return result
+                        heard_at, state = time.monotonic(), self._state
+                    except Unreachable as error:
+                        state = error.message.rstrip(".")
+                        if time.monotonic() - heard_at >= SILENCE_TIMEOUT:
+                            raise Unreachable(f"the result for job {job} is unknown: {state}.", hint=hint) from error
+                    if time.monotonic() - began >= timeout:
+                        raise TryAgain(f"no result for job {job} after {format_age(timeout)}: {state}.", hint=hint)
+                    progress.show(f"job {job}: {state}", 0, 0)
+                    time.sleep(POLL_INTERVAL)
+        except KeyboardInterrupt:
+            print_stderr(hint)
+            raise
+
+    def _submit(self) -> None:
+        job, ask = self._job, self._route.ask
+        stored = ask(RosterRequest(job), RosterReply)
+        if (roster := stored.rosters.get(job)) is not None and roster.phase != "over":
+            self._known = {"": _last_number(roster.account.entries)}
+            try:
+                ask(RosterRequest(job, "submit", request=self._request), RosterReply)
+            except ProtocolError as error:
+                if error.field == "action":
+                    error.message, error.hint = "this node's daemon is too old for this command.", UPGRADE_HINT
+                raise
+            return
+        accounts = [stored.accounts.get(job), roster.account if roster else None]
+        try:
+            found = ask(RunsRequest(job), RunsReply)
+        except NoDaemon:
+            if not (last := next(filter(None, accounts), None)) or not _has_ended(last.entries):
+                raise
+            found = RunsReply()
+        refuse_outdated(found.outdated)
+        if not (runs := {node: one for node, one in found.runs.items() if one.is_running}):
+            for text in found.errors.values():
+                raise Unreachable(f"job {job} was not found, but {text}")
+            accounts += [one.account for one in found.runs.values()]
+            ends = sorted((one.entries[-1] for one in accounts if one and _has_ended(one.entries)), key=lambda e: e.at)
+            how = f" Its last run ended with status {ends[-1].status}: {ends[-1].reason.rstrip('.')}." if ends else ""
+            hint = "`baftd status` lists the jobs. To stop trainers that run without it, send them SIGTERM."
+            raise BaftError(f"job {job} is not running under `baftd run`.{how}", hint=hint)
+        for node, one in runs.items():
+            if one.account is None:
+                raise BaftError(f"job {job} runs with --nnodes under another name.", hint="`baftd nodes` lists it.")
+            if one.pending and one.pending.kind == "cancel" != self._request.kind:
+                raise BaftError(
+                    f"job {job} is ending: {one.pending.reason}.", hint="Launch it again once it has ended."
+                )
+            self._known[node] = _last_number(one.account.entries)
+        for node, text in (found.errors | ask(RunsRequest(job, [*runs], self._request), RunsReply).errors).items():
+            print_stderr(f"a `baftd run` on {node} may miss the request: {text}")
+
+    def _read_roster(self) -> list[list[Entry]]:
+        if (roster := self._route.ask(RosterRequest(self._job), RosterReply).rosters.get(self._job)) is None:
+            raise Unreachable("its nodes have yet to report to Redis again.")
+        entries = [one for one in roster.account.entries if one.number > self._known[""]]
+        if roster.phase == "over" and not _has_ended(entries):
+            raise Unreachable("none of its nodes reports.")
+        if not entries and roster.request is None:  # Redis has lost it in a failover.
+            self._route.ask(RosterRequest(self._job, "submit", request=self._request), RosterReply)
+        if roster.request is None:
+            self._state = f"attempt {roster.attempts} is starting"
+        else:
+            run = describe_run(roster)
+            self._state = run.detail if run.state == "waiting" else "saving the last step"
+        return [entries]
+
+    def _read_nodes(self) -> list[list[Entry]]:
+        try:
+            reply = self._route.ask(RunsRequest(self._job, [*self._known]), RunsReply)
+        except NoDaemon:  # A scheduler ends the daemons together with the job.
+            account = self._route.ask(RosterRequest(self._job), RosterReply).accounts.get(self._job)
+            if account is None or not _has_ended(account.entries):
+                raise
+            return [account.entries[-1:]]
+        accounts = []
+        for node, known in self._known.items():
+            run = reply.runs.get(node)
+            if run is None or run.account is None or not (run.is_running or _has_ended(run.account.entries)):
+                raise Unreachable(reply.errors.get(node, f"its `baftd run` on {node} no longer reports."))
+            accounts.append([one for one in run.account.entries if one.number > known])
+        return accounts
+
+
+def _last_number(entries: list[Entry]) -> int:
+    return entries[-1].number if entries else 0
+
+
+def _has_ended(entries: list[Entry]) -> bool:
+    return bool(entries) and entries[-1].kind == END

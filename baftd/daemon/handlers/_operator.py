@@ -1,0 +1,84 @@
+"""Answer commands from hosts without a daemon, and pass `baftd cancel` and `restart` to runs without a roster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from baftd.checkpoint.model._account import Account, Entry
+from baftd.checkpoint.model.ids import check_job_name
+from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
+from baftd.daemon.runtime._fanout import ask_nodes, live_peers
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.status.queries import QueryHandler
+from baftd.errors import ProtocolError, TryAgain, Unreachable
+from baftd.wire import codec
+from baftd.wire.messages import ListRequest, Message, Ping, Pong, RestoreRequest, StatusRequest
+from baftd.wire.messages._operating import RunsReply, RunsRequest, RunState
+from baftd.wire.messages.nodes import NodeRunRequest, Relay, RelayReply
+from baftd.wire.server import Peer
+
+if TYPE_CHECKING:
+    from baftd.coordination.redis_coordinator import RedisCoordinator
+
+
+class OperatorHandler:
+    """Handles `Relay`, `RunsRequest` and `NodeRunRequest`."""
+
+    def __init__(self, context: DaemonContext, queries: QueryHandler, restores: ManualRestoreHandler) -> None:
+        self._context, self._queries, self._restores = context, queries, restores
+        self._stored: dict[str, list[Entry]] = {}
+
+    async def handle(self, peer: Peer, message: RunsRequest) -> None:
+        """Answer a command on this node."""
+        self._context.server.send(peer, await self._ask_runs(message))
+
+    async def on_relay(self, relay: Relay) -> RelayReply:
+        """Answer a command on another host. Requests that concern only this node or its trainers are refused."""
+        reply: Message
+        match message := codec.decode_request([relay.data]):
+            case Ping():
+                reply = Pong()
+            case StatusRequest():
+                reply = await self._queries.reporter.status(message)
+            case ListRequest():
+                reply = await self._queries.list_checkpoints(message)
+            case RunsRequest():
+                reply = await self._ask_runs(message)
+            case RestoreRequest() if self._context.is_shutting_down:
+                raise TryAgain(f"the daemon of node {self._context.node} is shutting down.", hint="Try again.")
+            case RestoreRequest():
+                reply = await self._restores.select(message, f"request {relay.nonce:x} from {relay.node}")
+            case _:
+                raise ProtocolError(f"{type(message).__name__} is not accepted from another host.", field="data")
+        return RelayReply(codec.encode(reply))
+
+    def on_run_request(self, message: NodeRunRequest) -> RunsReply:
+        """Pass a request to this node's `baftd run`, and describe that run."""
+        context, board, job = self._context, self._context.incidents, check_job_name(message.job)
+        if message.request is not None:
+            board.submit(job, message.request)
+        run = RunState(board.is_running(job) or context.roster(job) is not None, board.account(job), board.pending(job))
+        return RunsReply({context.node: run} if run.is_running or run.account else {})
+
+    async def _ask_runs(self, message: RunsRequest) -> RunsReply:
+        context = self._context
+        request = NodeRunRequest(message.job, message.request, node=context.node)
+        peers = [node for node in message.nodes or await live_peers(context) if node != context.node]
+        reply = self.on_run_request(request)
+        answers = await ask_nodes(context, peers, request, RunsReply)
+        reply.runs |= {node: run for one in answers.replies.values() for node, run in one.runs.items()}
+        reply.outdated = [node for node, error in answers.errors.items() if isinstance(error, ProtocolError)]
+        reply.id, reply.errors = message.id, {node: error.message[:4000] for node, error in answers.errors.items()}
+        return reply
+
+    def keep_account(self, job: str, account: Account | None) -> None:
+        """Copy the account of a run without a roster to Redis in the background, so that it outlasts the nodes."""
+        if account is not None and self._context.coordinator.is_multi_node and self._stored.get(job) != account.entries:
+            self._stored[job] = account.entries
+            self._context.tasks.start(self._store(job, account), f"account of {job}")
+
+    async def _store(self, job: str, account: Account) -> None:
+        try:
+            await cast("RedisCoordinator", self._context.coordinator).rosters.write_account(job, account)
+        except Unreachable:  # The outage is reported elsewhere, and the run's next message tries again.
+            self._stored.pop(job, None)

@@ -1,0 +1,68 @@
+"""The results of `baftd cancel` and `baftd restart`, with canned daemon replies."""
+
+import pytest
+
+from baftd.checkpoint.model._account import END, Account, Entry
+from baftd.checkpoint.model._incident import Request
+from baftd.cli.common import _job_request
+from baftd.cli.common._route import Route
+from baftd.wire.messages._operating import RunsReply, RunState
+from baftd.wire.messages._roster import RosterReply
+
+RUNNING = RunState(True, Account(), None)
+CANCELED = {"kind": END, "status": 125, "action": "step 7 is durable"}
+RESTART = {"kind": "restart", "step": 7}
+RESUMED = RESTART | {"steps_lost": 1}
+
+
+def state(entries):
+    numbered = [Entry(number=number, at=0, reason="why", **one) for number, one in enumerate(entries, 1)]
+    return RunState(True, Account(entries=numbered), None)
+
+
+@pytest.fixture
+def answer(monkeypatch):
+    def install(*replies):
+        queue = [RosterReply(), *replies]
+        monkeypatch.setattr(Route, "ask", lambda *_: queue.pop(0) if queue[1:] else queue[0])
+
+    monkeypatch.setattr(_job_request, "SILENCE_TIMEOUT", 0)
+    monkeypatch.setattr(_job_request, "POLL_INTERVAL", 0.001)
+    return install
+
+
+@pytest.mark.parametrize(
+    ("command", "accounts", "code", "text"),
+    [
+        ("cancel", [[CANCELED], [CANCELED]], 0, "was canceled: step 7 is durable."),
+        ("cancel", [[CANCELED], []], 75, "stays in effect"),
+        ("cancel", [[CANCELED], [CANCELED | {"evidence": ("the disk is full",)}]], 5, "the disk is full"),
+        ("cancel", [[{"kind": END, "status": 0}]] * 2, 0, "finished by itself"),
+        ("cancel", [[CANCELED]], 6, "on b no longer reports"),
+        ("restart", [[RESUMED], [RESUMED]], 0, "resumed from step 6; 1 step lost"),
+        ("restart", [[RESUMED], [RESTART]], 75, "stays in effect"),
+        ("restart", [[RESTART], [RESTART, {"kind": "error"}]], 5, "new attempt of job j has failed: why"),
+        ("restart", [[RESTART, CANCELED]] * 2, 5, "has ended with status 125"),
+        ("restart", [[RESUMED, {"kind": END, "status": 0}]] * 2, 0, "resumed from step 6"),
+    ],
+)
+def test_result(cli, answer, command, accounts, code, text):
+    answer(RunsReply({"a": RUNNING, "b": RUNNING}), RunsReply(dict(zip("ab", map(state, accounts), strict=False))))
+    status, out, err = cli(command, "--job=j", "--timeout=1ms")
+    assert (status, text in out + err) == (code, True)
+
+
+@pytest.mark.parametrize(
+    ("reply", "code", "text"),
+    [
+        (RunsReply({"a": RUNNING}, outdated=["b"]), 1, "the daemon on b is too old"),
+        (RunsReply(errors={"b": "b does not answer."}), 6, "not found, but b does not answer"),
+        (RunsReply({"a": RunState(True, Account(), Request(kind="cancel"))}), 1, "is ending"),
+        (RunsReply({"a": RunState(True, None, None)}), 1, "under another name"),
+        (RunsReply({"a": state([RESUMED])}), 75, "no result"),
+    ],
+)
+def test_no_restart(cli, answer, reply, code, text):
+    answer(reply)
+    status, _, err = cli("restart", "--job=j", "--timeout=1ms")
+    assert (status, text in err) == (code, True)
