@@ -30,7 +30,7 @@ _ENTRY_POINT = "MindSpore Model.train()"
 class _AutoCallback(BaftCallback):
     def __init__(self, model: Any, training: Training) -> None:
         keep = ("epochs",) if os.environ.get(BY_ORDER_VARIABLE) == "1" else ()
-        super().__init__(training.job, model, extra=training.extra, keep=keep)
+        super().__init__(training.job, model, extra=training.extra, keep=(*keep, *training.keep))
         self._training = training
 
     def _connect(self, params: Any) -> Checkpointer | None:

@@ -12,6 +12,7 @@ import mindspore as ms
 from mindspore.train import Callback, RunContext
 
 from baft_client.adapter.overrides import NOT_SAVED
+from baft_client.process import sigterm
 from baft_client.source import Counters, DeviceCounters
 from baft_mindspore._attach import attach, scalers_of
 from baft_mindspore._checkpointer import Checkpointer
@@ -204,6 +205,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         params = run_context.original_args()
         if run_context.get_stop_requested():
             if not params.dataset_sink_mode:
+                self._record_unfinished_epoch(params)
                 return
             self._record_stop(params, -int(params.cur_step_num) % int(params.batch_num))  # a sink runs to its end
         if not self._between_epochs(params):
@@ -225,8 +227,16 @@ class BaftCallback(Callback):  # type: ignore[misc]
         if self.ckpt is not None and self._has_model:
             end = self._call_begin + int(params.cur_step_num) + remaining
             if not (data := self.ckpt.data).stop:
-                data.stop_record = describe_stop(params.list_callback)
+                data.stop_record = data.stop_record | describe_stop(params.list_callback)
             data.stop = {"begin": self._call_begin, "end": end}
+
+    def _record_unfinished_epoch(self, params: Any) -> None:
+        """Keep what a run that trains on needs, because MindSpore is about to call the hooks for the epoch's end."""
+        if (ckpt := self.ckpt) is not None and self._has_model and not self._between_epochs(params):
+            ckpt.data.stop_record = {
+                "callbacks": ckpt.callbacks.state(),
+                "options": ckpt._hyperparameters.current_options(),
+            }
 
     def _between_epochs(self, params: Any) -> bool:
         if self.ckpt is not None and (ends_epoch := self.ckpt.data.ends_epoch()) is not None:
@@ -303,6 +313,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
                 hint="To call train() several times, use BaftCallback(..., finish=False).",
             )
         if self.ckpt is not None:
+            if self.ckpt.data.stop:
+                sigterm._refuse_next_training(self.job)
             return
         ckpt = self._connect(params)
         if ckpt is None:
@@ -421,6 +433,11 @@ class BaftCallback(Callback):  # type: ignore[misc]
         data = self.ckpt.data
         is_this_call = data.stop.get("begin") == data.trained - done and data.trained <= data.stop["end"]
         if not (is_this_call and is_binding(data.stop_record)):
+            if is_this_call and "options" in data.stop_record:
+                self._undo_startup_changes()
+                self.ckpt.callbacks.load(data.stop_record["callbacks"])
+                self.ckpt._hyperparameters.revert(data.stop_record["options"])
+                self._undo_begin_hooks = self.ckpt.remember()
             data.stop, data.stop_record = {}, {}
         return data.stop.get("end") == data.trained
 

@@ -56,6 +56,16 @@ def record(kind: str, text: str = "") -> None:
             print(f"baftd: the report of --auto-attach will be incomplete: {error}", file=sys.stderr, flush=True)
 
 
+def awaited_job() -> str:
+    """Return the job that an operator has restarted or rolled back, until a process of this attempt attaches to it."""
+    marker = os.path.join(os.environ.get(DIRECTORY_VARIABLE, ""), _found_kind())
+    return "" if os.path.exists(marker) else os.environ.get("BAFT_RESUME_JOB", "")
+
+
+def _found_kind() -> str:
+    return f"found-{os.environ.get(ATTEMPT_VARIABLE)}"
+
+
 def report_unprotected(entry_point: str, reason: str) -> None:
     """Tell the user, now and in the final report, that a training has no checkpoints."""
     message = f"{entry_point} is NOT checkpointed: {reason}"
@@ -64,9 +74,12 @@ def report_unprotected(entry_point: str, reason: str) -> None:
 
 
 def fall_back(entry_point: str, error: Exception, reason: str = "") -> None:
-    """Report that `error` leaves a training without checkpoints. Raise it if the `strict` setting is on."""
-    report_unprotected(entry_point, reason or _format_error(error))
-    if _is_strict():
+    """Report that `error` leaves a training without checkpoints. Raise it under `strict`, or if a job must resume."""
+    reason, job = reason or _format_error(error), awaited_job()
+    if job:
+        reason += f" The script stops, because job {job} must resume. Fix this, or launch the command again."
+    report_unprotected(entry_point, reason)
+    if job or _is_strict():
         raise error
 
 
@@ -221,6 +234,8 @@ def _record_sessions(module: Any) -> None:
     def attach(*args: Any, **kwargs: Any) -> Any:
         session = original(*args, **kwargs)
         record(ATTACHED, session.job)
+        if session.job == awaited_job():
+            record(_found_kind())
         return session
 
     module.Session.attach = classmethod(attach)

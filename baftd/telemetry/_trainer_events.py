@@ -249,6 +249,16 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "If you did not intend that, stop the job and see [Recovery](recovery.md).",
             lead="the job starts from the beginning",
         ),
+        "fresh_ignored": Entry(
+            "The script passes `fresh=True`, but `baftd restart` and a rollback always resume.",
+            "Remove `fresh=True`, or the next failure starts the job over.",
+            lead="fresh=True is ignored",
+        ),
+        "not_started": Entry(
+            "The script handled SIGTERM and went on to another training, so baftd ended it.",
+            "Nothing. The next attempt first completes the interrupted training.",
+            lead="this training does not start",
+        ),
         "already_trained": Entry(
             "The job has already reached its step limit.", "Raise the limit, or use a new job name to train again."
         ),

@@ -67,6 +67,7 @@ from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import BaftError, UsageError
 from baftd.settings import Settings, load_settings
 from baftd.settings.isolation import isolate
+from baftd.supervision._environment import RESUME_VARIABLE
 from baftd.supervision.rank_file import RankIdentity, Reporting
 from baftd.supervision.rank_state import Phase
 from baftd.system.procfs import start_time
@@ -334,6 +335,11 @@ class Session:
         if self._state.phase != "attached":
             raise UsageError("resume() was called twice; a session resumes once.")
         initial_step = to_count(initial_step, "resume(initial_step=)")
+        if self._reporting is Reporting.STEPS:  # a script may still open an explicit session to save its state
+            sigterm._refuse_next_training(self.job)
+            if fresh and os.environ.get(RESUME_VARIABLE) == self.job:
+                self._log.warning("fresh_ignored", why="an operator has restarted the job", hint="Remove fresh=True.")
+                fresh = False
         resumed = self._handshake.resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )

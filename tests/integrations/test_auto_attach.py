@@ -347,6 +347,98 @@ def test_run_without_training(script: Any, name: str, option: str) -> None:
     assert "only evaluated" in job.report.summary()
 
 
+ONE_IN_CI = ["lightning", *(pytest.param(each, marks=full) for each in FRAMEWORKS[::2])]
+
+
+@pytest.mark.parametrize("name", ONE_IN_CI)
+@pytest.mark.parametrize("new_node", [False, pytest.param(True, marks=full)])
+def test_operator_restart_applies_an_edited_rate(script: Any, name: str, new_node: bool) -> None:
+    job = script(name, handler=True)
+    job.run(TERM_AT="0:8").check()
+    interrupted = job.weights
+    if new_node:
+        shutil.rmtree(job.dirs.state / ".auto-attach")
+        job.new_command()
+    job.scenario.update(rates=[0.0, 0.01], stages=2)
+    job.run(BAFT_RESUME_JOB="gpt").check()
+    assert job.steps == [ALL_STEPS[8:], ALL_STEPS]
+    assert job.weights[:1] == interrupted
+    assert "gpt resumes with a script that has changed in" in job.report.summary()
+
+
+@full
+def test_edited_job_resumes_from_an_older_signature_at_the_next_launch(script: Any) -> None:
+    job = script("lightning", handler=True, world=2)
+    job.run(TERM_AT="0:3").check()
+    job.scenario["rates"] = [0.02]
+    job.run(TERM_AT="0:8", BAFT_RESUME_JOB="gpt").check()
+    restore = [sys.executable, "-m", "baftd.cli.main", "restore", "--job=gpt", "--step=3"]
+    subprocess.run(restore, env=job.dirs.environ(), check=True, timeout=100)
+    job.new_command()
+    assert job.run().check().output.count("using the script's values") == 2
+    assert job.steps == [ALL_STEPS[3:]]
+
+
+@full
+@pytest.mark.parametrize(
+    ("name", "edit", "reason"),
+    [
+        ("lightning", {"width": 9}, "ModelMismatch"),
+        ("mindspore", {"width": 9}, "ModelMismatch"),
+        ("transformers", {"layers": 2}, "ModelMismatch"),
+        ("lightning", {"swa": True}, "stops instead of training from the beginning"),
+        ("transformers", {"trainer": "custom_loop"}, "job gpt must resume"),
+    ],
+    ids=str,
+)
+def test_operator_restart_stops_if_it_cannot_resume(script: Any, name: str, edit: dict[str, Any], reason: str) -> None:
+    job = script(name)
+    job.run(kill_at="0:9").check_killed()
+    shutil.rmtree(job.dirs.state / ".auto-attach")
+    job.scenario = edit
+    for _ in range(2):
+        run = job.run(BAFT_RESUME_JOB="gpt")
+        assert (run.codes, job.steps) == ([1], [])
+        assert reason in run.output
+    job.scenario = {}
+    job.run(BAFT_RESUME_JOB="gpt").check()
+    assert_resumed(job.steps[0])
+
+
+@full
+def test_operator_restart_accepts_edits_only_to_the_interrupted_stage(script: Any) -> None:
+    job = script("lightning", stages=2)
+    job.run(kill_at="1:9").check_killed()
+    job.scenario["rates"] = [0.02, 0.02]
+    assert "only to the interrupted training" in job.run(BAFT_RESUME_JOB="gpt-train2").output
+    job.scenario["rates"] = [0.01, 0.02]
+    job.run(BAFT_RESUME_JOB="gpt-train2").check()
+    assert job.steps[0] == []
+    assert_resumed(job.steps[1])
+
+
+@full
+@pytest.mark.parametrize("name", FRAMEWORKS)
+@pytest.mark.parametrize("explicit", ["", "gpt"])
+def test_training_continues_after_its_own_sigterm_handler(script: Any, name: str, explicit: str) -> None:
+    job = script(name, handler=True)
+    expected = job.reference()
+    job.scenario["explicit"] = explicit
+    job.run(TERM_AT="0:3", BAFT_RESTART_COUNT="0").check()
+    job.run(TERM_AT="0:6", BAFT_RESTART_COUNT="1", BAFT_RESUME_JOB="gpt").check()
+    assert job.steps == [[4, 5, 6]]
+    job.new_command()
+    job.run(BAFT_RESTART_COUNT="0").check()
+    assert (job.steps, job.weights) == ([ALL_STEPS[6:]], expected)
+
+
+def test_next_stage_does_not_start_after_sigterm(script: Any) -> None:
+    job = script("transformers", handler=True, stages=2, chained=True)
+    assert job.run(TERM_AT="0:3", BAFT_RESTART_COUNT="0").codes == [143]
+    job.run(BAFT_RESTART_COUNT="1").check()
+    assert (job.steps, job.weights) == ([ALL_STEPS[3:], ALL_STEPS], job.reference())
+
+
 def launcher_command(launcher: str) -> list[str]:
     port = str(free_port())
     tools = Path(sys.executable).parent

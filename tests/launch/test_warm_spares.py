@@ -155,6 +155,24 @@ def test_a_spare_stops_at_what_it_cannot_repeat(nodes: list[Node], line: str, re
     assert spare.run(1)["preloaded"] == ["lib_a"]
 
 
+@full
+@pytest.mark.parametrize("edited", ["", "train.py", "own_a.py", "installed/lib_a.py"])
+def test_a_restart_runs_code_that_changed_after_parking(nodes: list[Node], edited: str) -> None:
+    first, spare = nodes
+    body = "import lib_a, own_a; seen.update(code=['old', own_a.V, lib_a.V], job=os.getenv('BAFT_RESUME_JOB'))"
+    first.write(body, lib_a="V = 'old'", own_a="V = 'old'")
+    first.publish()
+    spare.stand_by()
+    if edited:
+        Path(edited).write_text(Path(edited).read_text().replace("'old'", "'new'"))
+    for node in nodes:
+        node.environment["BAFT_RESUME_JOB"] = "gpt"
+        seen = node.run(0)
+        node.stop()
+        assert (seen["code"].count("new"), seen["job"]) == (bool(edited), "gpt")
+        assert seen["preloaded"] == ([] if edited else ["lib_a"])
+
+
 def stored_recipe(entry: str, version: int = 1, **fields: object) -> bytes:
     recipe = {"interpreter": "", "options": [], "arguments": 1, "variables": [], "binding": {}, "journal": [0, 1]}
     entries = ["path", entry]

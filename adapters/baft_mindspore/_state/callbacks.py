@@ -23,6 +23,7 @@ from mindspore.train import Callback, History
 from baft_client.adapter._unsaved.search import SavedObjects, has_state_dict
 from baft_client.adapter._values import restore_in_place
 from baft_client.adapter.overrides import is_own
+from baft_mindspore._state._stop import handler_attributes
 from baft_mindspore._state.attributes import Packer, Unpacker, Unsupported
 from baft_mindspore._util.values import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import encode, validate
@@ -91,10 +92,11 @@ class CallbackState:
         loaded, self._loaded = self._loaded, None
         self._unrestored = set()
         if loaded is not None:
-            loaded = _upgrade(loaded)
+            loaded, flags = _upgrade(loaded), handler_attributes()
             for name, tracker in self._trackers.items():
                 own = {key.partition(".")[2]: data for key, data in loaded.items() if key.startswith(f"{name}.")}
-                tracker.write(own | loaded.get(name, {}))
+                own |= loaded.get(name, {})
+                tracker.write({path: data for path, data in own.items() if path.rpartition(".")[2] not in flags})
             self._unrestored = self._trackers.keys() - loaded.keys()
 
     def state(self) -> dict[str, object]:

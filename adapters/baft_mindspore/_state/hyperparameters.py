@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from math import prod
 from typing import Any
 
-from mindspore import Parameter, nn, ops
+from mindspore import Parameter, Tensor, nn, ops
 
 from baft_mindspore._state.optimizers import unwrap
 from baft_mindspore._state.parameters import NamedParameter
@@ -56,6 +56,12 @@ class Hyperparameters:
     def current_options(self) -> dict[str, str]:
         """Return the values as they are now, by parameter name."""
         return {name: _format(parameter) for name, parameter in self._parameters.items()}
+
+    def revert(self, options: Mapping[str, str]) -> None:
+        """Go back to the scalars of an earlier `current_options()`, except for those that follow the script."""
+        for name in options.keys() & (self._parameters.keys() - self._kept):
+            if (parameter := self._parameters[name]).size == 1:
+                ops.assign(parameter, Tensor(float(options[name]), parameter.dtype).reshape(parameter.shape))
 
     def select_kept(self, saved_initial: Mapping[str, str]) -> set[str]:
         """Return the names of the parameters that must not be loaded.

@@ -72,6 +72,8 @@ class Hyperparameters:
             raise UsageError(
                 f"resume(keep=) has unknown hyperparameters: {unknown}.", hint=f"Choose from: {', '.join(known)}."
             )
+        self.kept: set[str] = set()
+        """The names in `keep` whose values the script has changed, after `reconcile`."""
         self.record = encode(self._configured)
         """The configuration in effect, encoded once because it is part of every snapshot."""
 
@@ -123,6 +125,7 @@ class Hyperparameters:
             if keep:
                 self._apply(setting, old, new)
                 kept.append(setting)
+                self.kept.add(setting.key)
             else:
                 effective[setting.path] = old
                 overridden.add(setting.key)

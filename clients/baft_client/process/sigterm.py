@@ -26,6 +26,7 @@ from types import FrameType
 from typing import Protocol
 
 from baft_client.process.save_signal import SaveSignal
+from baftd.supervision._environment import RESTART_VARIABLE
 from baftd.telemetry import get_logger
 
 __all__ = [
@@ -223,6 +224,13 @@ def _was_received() -> bool:
     """Return whether SIGTERM has arrived, even if the program's own handler took it."""
     handle_wakeup()
     return _process is not None and _process.done is not None
+
+
+def _refuse_next_training(job: str) -> None:
+    """Exit if `baftd run` is ending this attempt. The next stage would save what it made of half-trained weights."""
+    if RESTART_VARIABLE in os.environ and _was_received():
+        get_logger("client").warning("not_started", job=job, why="the process has received SIGTERM", note="it exits")
+        raise SystemExit(128 + signal.SIGTERM)
 
 
 def wait_if_signaled(session: Terminable) -> None:

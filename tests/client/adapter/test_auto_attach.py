@@ -76,6 +76,14 @@ def test_select_job() -> None:
     assert select_job(record(limit="other"), {1: record("new")}, {1}) == 2
 
 
+def test_select_job_after_an_operator_restart() -> None:
+    other, edited = record(config={"lr": "2"}), record(config={"lr": "3"})
+    assert select_job(edited, {1: record(), 2: other}, set(), awaited=2) == 2
+    assert select_job(record(), {1: record(), 2: other}, set(), awaited=2) == 2, "job 1 was abandoned"
+    assert select_job(record(), {1: record("finished"), 2: other}, set(), awaited=2) == 1
+    assert select_job(edited, {1: record("finished")}, set(), awaited=1) == 2
+
+
 def test_long_job_names_stay_valid_and_distinct() -> None:
     names = {job_name("x" * 63 + last, number) for last in "ab" for number in (1, 2, 100)}
     assert len(names) == 6

@@ -9,7 +9,8 @@ from typing import Any
 from unittest.mock import patch
 
 import mindspore as ms
-from mindspore.train import EarlyStopping, LambdaCallback, OnRequestExit
+import pytest
+from mindspore.train import Callback, EarlyStopping, LambdaCallback, OnRequestExit
 
 from tests.support.programs.mindspore_callback_checks import EPOCH, Mode, Script
 from tests.support.programs.mindspore_checks import run
@@ -55,7 +56,45 @@ def check_a_stop_that_answers_a_signal_does_not_hold() -> None:
     graceful = OnRequestExit(save_ckpt=False, save_mindir=False, sig=signal.SIGUSR1)
     assert (attempt("exit", graceful, stop_at(2, signal.SIGUSR1)), attempt("exit")) == (2, TOTAL)
     signal.signal(signal.SIGTERM, lambda *args: None)
-    assert (attempt("drain", stop_at(2, signal.SIGTERM)), attempt("drain")) == (2, TOTAL)
+    assert attempt("drain", stop_at(2, signal.SIGTERM)) == 2
+    with patch("baft_client.process.sigterm._was_received", lambda: False):  # as in a new process
+        assert attempt("drain") == TOTAL
+
+
+class Graceful(Callback):  # type: ignore[misc]
+    """Lowers the learning rate after each epoch, and stops after SIGTERM."""
+
+    def __init__(self, signal_at: int = 0) -> None:
+        self.signal_at, self.stop, self.epochs = signal_at, False, 0
+        signal.signal(signal.SIGTERM, lambda *args: setattr(self, "stop", True))
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        if run_context.original_args().cur_step_num == self.signal_at:
+            signal.raise_signal(signal.SIGTERM)
+        if self.stop:
+            run_context.request_stop()
+
+    def on_train_epoch_end(self, run_context: Any) -> None:
+        self.epochs += 1
+        rate = run_context.original_args().optimizer.learning_rate
+        ms.ops.assign(rate, rate * 0.9)
+
+
+def check_a_run_continues_exactly_after_its_own_handler() -> None:
+    launch()
+    script = Script("job", finish=False)
+    script.train(PLAIN, [Graceful(signal_at=6)])
+    script.baft.ckpt.save(durable=False)
+    with pytest.raises(SystemExit):
+        script.train(PLAIN)
+    script.baft.__exit__(SystemExit, SystemExit(), None)
+    del os.environ["BAFT_RESTART_COUNT"]  # this process stands in for a new one
+    results = []
+    for job in ("job", ""):
+        script, callback = Script(job), Graceful()
+        script.train(PLAIN, [callback])
+        results.append((script.updates, callback.epochs, script.net.weight.asnumpy().item()))
+    assert results[0] == results[1]
 
 
 def check_stops_matrix() -> None:

@@ -320,7 +320,8 @@ class TrainingRun:
                 hint="Keep the dataset and the product of batch size, gradient_accumulation_steps and world size "
                 "unchanged, or set ignore_data_skip=True to continue from the start of an epoch.",
             )
-        self._state.restore_progress(keep_lr="lr" in self._options.resume["keep"])
+        assert self.checkpointer is not None
+        self._state.restore_progress(keep_lr="lr" in self.checkpointer._hyperparameters.kept)
         step, epoch, steps = trainer.state.global_step, saved["epoch"], saved["epoch_steps"]
         if changes or (args.ignore_data_skip and steps != now["steps_per_epoch"]):
             epoch, steps = step // now["steps_per_epoch"] if now["steps_per_epoch"] else epoch, 0

@@ -25,6 +25,7 @@ class TrainingRecord(msgspec.Struct, frozen=True):
         run: ID of the `baftd run` that started it.
         owner: The attempt of that run, and the PID and start time of its process.
         state: "new" until it has trained a step.
+        edited: Whether an operator has restarted the job, so that its checkpoints may have other signatures.
     """
 
     signature: Signature
@@ -32,6 +33,7 @@ class TrainingRecord(msgspec.Struct, frozen=True):
     run: str
     owner: tuple[str, int, int]
     state: Literal["new", "started", "finished"] = "new"
+    edited: bool = False
 
 
 def job_name(base: str, number: int) -> str:
@@ -62,13 +64,23 @@ def can_resume(training: TrainingRecord, saved: TrainingRecord) -> bool:
     return allowed.issuperset(differences)
 
 
-def select_job(training: TrainingRecord, records: Mapping[int, TrainingRecord], in_use: Collection[int]) -> int:
+def _is_same_call(training: TrainingRecord, saved: TrainingRecord, number: int) -> bool:
+    """Return True if `training` is where the command had `saved`, the training of job `number`, before an edit."""
+    is_same_script = number == 1 or training.signature.arguments == saved.signature.arguments
+    return training.position is not None and training.position == saved.position and is_same_script
+
+
+def select_job(
+    training: TrainingRecord, records: Mapping[int, TrainingRecord], in_use: Collection[int], awaited: int = 0
+) -> int:
     """Return the number of the job that `training` resumes, or else the lowest number that holds no progress.
 
     Args:
         training: The training that is about to start.
         records: The earlier trainings, by job number.
         in_use: The jobs that other trainings of this attempt have claimed.
+        awaited: The job that an operator's restart has interrupted. No new job starts ahead of it: a training that
+            matches none gets this one, whose checkpoint refuses it unless it is the same call.
     """
 
     def distance(number: int) -> tuple[int, bool, bool, bool, int]:
@@ -82,6 +94,11 @@ def select_job(training: TrainingRecord, records: Mapping[int, TrainingRecord], 
         )
 
     trained = {number for number, saved in records.items() if saved.state != "new"}
-    if matches := [number for number in trained if number not in in_use and can_resume(training, records[number])]:
+    matches = [number for number in trained if number not in in_use and can_resume(training, records[number])]
+    if awaited in trained and awaited not in in_use and records[awaited].state == "started":
+        is_earlier = any(records[one].state == "finished" for one in matches)  # each process has a position 0
+        if not matches or (_is_same_call(training, records[awaited], awaited) and not is_earlier):
+            return awaited
+    if matches:
         return min(matches, key=distance)
     return next(number for number in count(1) if number not in trained and number not in in_use)

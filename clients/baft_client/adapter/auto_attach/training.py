@@ -15,10 +15,11 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from baft_client.adapter.auto_attach.matching import TrainingRecord, can_resume, job_name, select_job
+from baft_client.adapter.auto_attach.matching import TrainingRecord, _is_same_call, can_resume, job_name, select_job
 from baft_client.adapter.auto_attach.registry import Registry
 from baft_client.adapter.auto_attach.signature import make_signature
 from baft_client.adapter.extra import TRAINING_RECORD
+from baft_client.process import sigterm
 from baft_client.process.fork_hooks import active_sessions
 from baftd.bootstrap import _baftd_hooks as hooks
 from baftd.errors import ModelMismatch, UsageError
@@ -47,11 +48,14 @@ class Training:
     Attributes:
         job: The job name, which is final after `claim()`.
         extra: State to attach. `claim()` adds the record that ties the job's checkpoints to this training.
+        keep: The argument for `resume()`, after `claim()`. An unmodified script has no other way to change its rate.
     """
 
     def __init__(self) -> None:
         self.job = self._base = os.environ[hooks.JOB_VARIABLE]
         self.extra: dict[str, Any] = {}
+        self.keep: tuple[str, ...] = ()
+        self._awaited = hooks.awaited_job()
         self._position = next(_positions)
         self._in_pool = bool(multiprocessing.parent_process()) or threading.current_thread() != threading.main_thread()
         self._owner = (_attempt_id(), os.getpid(), start_time(os.getpid()) or 0)
@@ -100,6 +104,8 @@ class Training:
             raise UsageError(_OTHER_RANK_FAILED)
         self._number = number
         self.job = job_name(self._base, self._number)
+        if self._any_rank([self._record is not None and self._record.edited])[0]:
+            self.keep = ("lr",)
 
     def set_up(self, entry_point: str, action: Callable[[], object], undo: Callable[[], object]) -> bool:
         """Run a part of baftd's set-up. If it fails on any rank, undo the set-up on all ranks and report it.
@@ -122,7 +128,9 @@ class Training:
             action()
         except Exception as caught:  # noqa: BLE001  reported or raised below
             error = caught
-        failed, was_interrupted = self._any_rank([error is not None, self._was_interrupted])
+        failed, was_interrupted = self._any_rank(
+            [error is not None, self._was_interrupted or self.job == self._awaited]
+        )
         if not failed:
             return True
         error = error or UsageError(_OTHER_RANK_FAILED)
@@ -147,11 +155,13 @@ class Training:
             self._set_state("started")
 
     def finish(self) -> None:
-        """Record that the training is complete.
+        """Record that the training is complete, unless the script's own SIGTERM handler has cut it short.
 
         Raises:
             ModelMismatch: The resumed checkpoint turned out to be the last step of another training.
         """
+        if sigterm._was_received() and not self._is_at_limit:
+            return
         if self._resumed is not None and not self._has_stepped:
             self._check_resumed(replace(self._resumed, state="finished"))
         self._set_state("finished")
@@ -171,6 +181,8 @@ class Training:
             return
         self._resumed = saved
         self._check_resumed(saved)
+        if self._record.edited and (changes := saved.signature.config_differences(self._record.signature)):
+            _warn(f"job {self.job} resumes with a script that has changed in: {', '.join(changes)}.")
         if "data" in saved.signature.differences(self._record.signature):
             _warn(
                 f"job {self.job} resumes with other data, other inputs or another output directory than it was "
@@ -192,8 +204,12 @@ class Training:
         with self._registry.locked():
             records = self._registry.read()
             in_use = {number for number, saved in records.items() if _is_in_use(saved)}
-            self._number = self._position + 1 if self._by_order else select_job(record, records, in_use)
+            name = "" if record.position is None else self._awaited
+            awaited = next((number for number in records if job_name(self._base, number) == name), 0)
+            self._number = self._position + 1 if self._by_order else select_job(record, records, in_use, awaited)
             previous = records.get(self._number)
+            if job_name(self._base, self._number) == name or (previous is not None and previous.edited):
+                self._record = record = replace(record, edited=True)
             if previous is not None and previous.state != "new":
                 self._was_interrupted = previous.state == "started"
                 # Keep the signature until a step is trained: the resume may yet be refused.
@@ -218,12 +234,22 @@ class Training:
         assert self._record is not None
         if self._by_order or can_resume(self._record, saved):
             return
+        if self._record.edited and _is_same_call(self._record, saved, self._number) and saved.state != "finished":
+            return
         self._write(saved)  # the next attempt then chooses another job
         differences = ", ".join(self._record.signature.differences(saved.signature))
+        hint = (
+            f"Run the command again to give this training its own job, or set {BY_ORDER_VARIABLE}=1 to resume "
+            "that checkpoint."
+        )
+        if self.job == self._awaited:
+            hint = (
+                "A restart accepts changes only to the interrupted training, at the same position in the script. Undo "
+                f"the others, or launch the command again with {BY_ORDER_VARIABLE}=1 if it skips no training."
+            )
         error = ModelMismatch(
             f"the checkpoint of job {self.job} was saved by another training, which differs in: {differences}.",
-            hint=f"Run the command again to give this training its own job, or set {BY_ORDER_VARIABLE}=1 to resume "
-            "that checkpoint.",
+            hint=hint,
         )
         hooks.record(hooks.NOTE, str(error))
         raise error

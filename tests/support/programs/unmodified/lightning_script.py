@@ -19,7 +19,8 @@ class Model(pl.LightningModule):
     def __init__(self, lr):
         super().__init__()
         self.lr = lr
-        self.net = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.1), torch.nn.Linear(8, 4))
+        width = options.get("width", 8)
+        self.net = torch.nn.Sequential(torch.nn.Linear(4, width), torch.nn.Dropout(0.1), torch.nn.Linear(width, 4))
 
     def extra_repr(self):
         if fault == "describe":
@@ -53,6 +54,12 @@ if fault == "attach":
 class Probe(pl.Callback):
     def __init__(self, stage):
         self.stage = stage
+
+    def on_train_start(self, trainer, module):
+        probe.handle_sigterm(self)  # in place of Lightning's handler
+
+    def on_train_batch_end(self, trainer, *args):
+        trainer.should_stop |= self.stop
 
     def on_train_batch_start(self, trainer, module, batch, batch_idx):
         probe.on_step(self.stage, trainer.global_step + 1, trainer.global_rank)

@@ -15,6 +15,11 @@ class Probe(Callback):
     def __init__(self, stage, rank):
         super().__init__()
         self.stage, self.rank = stage, rank
+        probe.handle_sigterm(self)
+
+    def on_train_step_end(self, run_context):
+        if self.stop:
+            run_context.request_stop()
 
     def on_train_step_begin(self, run_context):
         probe.on_step(self.stage, int(run_context.original_args().cur_step_num), self.rank)
@@ -34,7 +39,8 @@ def main():
             ms.set_seed(0)
             rows = x[24 * stage : 24 * stage + 24] if options.get("folds") else x[:24]
             dataset = ms.dataset.NumpySlicesDataset({"x": rows, "y": rows}, shuffle=True).batch(4)
-            network = nn.SequentialCell(nn.Dense(4, 8), nn.ReLU(), nn.Dense(8, 4))
+            width = options.get("width", 8)
+            network = nn.SequentialCell(nn.Dense(4, width), nn.ReLU(), nn.Dense(width, 4))
             optimizer = nn.Adam(network.trainable_params(), options.get("rates", [1e-2] * 4)[stage])
             model = Model(network, nn.MSELoss(), optimizer, metrics={"mae"})
         callbacks = Probe(stage, rank)

@@ -1,7 +1,7 @@
 """Observe and kill the scripts in this directory, which do not use baftd.
 
 SCENARIO holds a script's options as JSON. With KILL_AT="STAGE:STEP", the script dies there once per directory.
-It first waits for the file KILL_AFTER, if that is set.
+It first waits for the file KILL_AFTER, if that is set. With TERM_AT, it sends itself SIGTERM instead.
 """
 
 from __future__ import annotations
@@ -22,9 +22,22 @@ def scenario() -> dict[str, Any]:
     return dict(json.loads(os.environ.get("SCENARIO", "{}")))
 
 
+def handle_sigterm(callback: Any) -> None:
+    """Make SIGTERM set `callback.stop`, if the scenario asks for that."""
+
+    def handle(*args: object) -> None:
+        callback.stop = True
+
+    callback.stop = False
+    if scenario().get("handler"):
+        signal.signal(signal.SIGTERM, handle)
+
+
 def on_step(stage: object, step: int, rank: int = 0) -> None:
     """Note that `step` is being trained."""
     _steps.setdefault(str(stage), []).append(step)
+    if os.environ.get("TERM_AT") == f"{stage}:{step}":
+        signal.raise_signal(signal.SIGTERM)
     marker = Path(f"killed-{stage}-{step}")
     if rank == 0 and os.environ.get("KILL_AT") == f"{stage}:{step}" and not marker.exists():
         marker.touch()

@@ -14,6 +14,10 @@ options = probe.scenario()
 class Probe(TrainerCallback):
     def __init__(self, stage):
         self.stage = stage
+        probe.handle_sigterm(self)
+
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_training_stop |= self.stop
 
     def on_step_begin(self, args, state, control, **kwargs):
         probe.on_step(self.stage, state.global_step + 1, args.process_index)
@@ -40,7 +44,8 @@ class WriteOnlyState(GPT2LMHeadModel):
 
 def make_model():
     kind = WriteOnlyState if options.get("fault") == "attach" else GPT2LMHeadModel
-    return kind(GPT2Config(vocab_size=32, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0))
+    layers = options.get("layers", 1)
+    return kind(GPT2Config(vocab_size=32, n_embd=16, n_layer=layers, n_head=2, bos_token_id=0, eos_token_id=0))
 
 
 def make_trainer(stage, model):
