@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import math
+import re
 from collections.abc import Sequence
 from fractions import Fraction
-from typing import Literal
+from typing import Any, Literal
 
 __all__ = ["format_age", "format_bytes", "join_limited", "pluralize"]
 
@@ -31,6 +33,12 @@ def join_limited(items: Sequence[str], limit: int = 8, separator: str = ", ") ->
     """Join the first `limit` items and count the rest, as in "a, b and 3 more"."""
     rest = f" and {len(items) - limit} more" if len(items) > limit else ""
     return separator.join(items[:limit]) + rest
+
+
+def format_json(value: object, *, ensure_ascii: bool = False, **options: Any) -> str:
+    """Call `json.dumps`, and escape all that a terminal would not show as a character. Other text stays readable."""
+    text = json.dumps(value, ensure_ascii=ensure_ascii, **options)
+    return re.sub(r"[^\x00-~]", lambda match: match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1], text)
 
 
 def pluralize(count: int, noun: str) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from baftd.checkpoint.model._incident import Incident
 from baftd.checkpoint.model._roster import Roster
-from baftd.display import format_age, join_limited
+from baftd.display import join_limited
 from baftd.wire.messages.progress import IncidentStatus
 
 
@@ -32,7 +32,6 @@ def select_incident(roster: Roster | None, reported: Iterable[IncidentStatus | N
     return incident_status(known[-1] if known else None)
 
 
-def incident_title(incident: IncidentStatus, now: float) -> str:
-    """Return the text that precedes the reason."""
-    when = "ongoing incident" if incident.is_ongoing else f"last incident, {format_age(max(0, now - incident.at))} ago"
-    return f"{when} ({incident.kind}; suspects: {join_limited(incident.suspects) or 'none'})"
+def incident_title(incident: IncidentStatus) -> str:
+    """Return the text that precedes the reason of an ongoing incident. The account has those that are over."""
+    return f"ongoing incident ({incident.kind}; suspects: {join_limited(incident.suspects) or 'none'})"

@@ -5,34 +5,57 @@ from __future__ import annotations
 from typing import get_args
 
 from baftd.checkpoint.model._roster import Role, Roster
-from baftd.display import pluralize
+from baftd.display import format_age, pluralize
+from baftd.inspection._account import final_entry, outcome_of
 from baftd.wire.messages.progress import NodeRole, RunStatus
 
-ROLES: tuple[Role, ...] = get_args(Role)
-RUN_STATES = ("waiting", "starting", "running", "restarting", "failed", "over")
+ROLES: tuple[str, ...] = (*get_args(Role), "unavailable")
+RUN_STATES = ("waiting", "starting", "running", "restarting", "canceling", "failed", "over")
 
 
-def describe_run(roster: Roster) -> RunStatus:
+def run_outcome(roster: Roster) -> str:
+    """Return `JobProgress.outcome`. A daemon of 0.4.0 stores only the result."""
+    if roster.phase != "over" or not roster.run:
+        return ""
+    (run, status, _), end = roster.result, final_entry(roster.account)
+    if end is not None and end.at > max(roster.joined_at, roster.started_at):
+        return outcome_of(end.status)
+    return outcome_of(status if run == roster.run else None)
+
+
+def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
     """Return the state of a job's newest run and the roles of its nodes. Only evictions outlast a run."""
     reasons = roster.unhealthy | {
         node: f"{one.reason}; {'it can be shut down' if one.has_moved else 'its shards have not moved yet'}"
         for node, one in roster.evicted.items()
     }
-    reasons = roster.set_aside | reasons
+    reasons = roster.set_aside | roster.unavailable | reasons
     nodes = [
-        NodeRole(node, role, rank, reasons.get(node, "")[:4000])
+        NodeRole(node, role, rank, reasons.get(node, "")[:4000], role == "spare" and node in roster.unavailable)
         for node, (role, rank) in roster.roles().items()
         if roster.phase != "over" or node in roster.evicted
     ]
-    nodes.sort(key=lambda one: (ROLES.index(one.role), one.node_rank or 0, one.name))
-    missing = roster.nnodes[0] - sum(one.role in ("member", "spare") for one in nodes)
-    run, status, reason = roster.result
-    if roster.phase == "over" and status and run == roster.run:
-        state, detail = "failed", f"{roster.cause}; {reason}"
+    nodes.sort(key=lambda one: (ROLES.index(one.label), one.node_rank or 0, one.name))
+    missing, deadline = roster.sizes[0] - len(roster.usable()), None
+    if run_outcome(roster) == "failed":
+        state, detail = "failed", "; ".join(filter(None, (roster.cause, roster.result[2])))
+    elif roster.phase != "over" and roster.request is not None and roster.request.kind == "cancel":
+        state, detail = "canceling", roster.request.reason
     elif roster.phase in ("running", "over"):
         state, detail = roster.phase, ""
     elif roster.phase == "forming" and missing > 0:
         state, detail = "waiting", f"the job needs {pluralize(missing, 'more node')} with the same `baftd run`"
+        if (deadline := roster.deadline or None) and now is not None:
+            detail += f", and reaches its join timeout in {format_age(max(0, round(deadline - now)))}"
     else:
         state, detail = "restarting" if roster.attempts else "starting", roster.cause
-    return RunStatus(state, detail[:4000], roster.attempts, roster.nnodes, nodes)
+    return RunStatus(state, detail[:4000], roster.attempts, roster.nnodes, nodes, deadline, _size_note(roster))
+
+
+def _size_note(roster: Roster) -> str:
+    (fewest, most), notes = roster.nnodes, []
+    if roster.phase == "running" and len(roster.members) < most:
+        notes.append(f"shrunken: the job runs on {len(roster.members)} of {most} nodes")
+    if roster.phase != "over" and roster.fixed_size and fewest < most:
+        notes.append(f"the job cannot reshard, so it needs exactly {pluralize(roster.fixed_size, 'node')}")
+    return "; ".join(notes)

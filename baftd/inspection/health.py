@@ -11,6 +11,7 @@ from baftd.inspection._node_loss import node_loss_line, survival_line
 
 if TYPE_CHECKING:
     from baftd.wire.messages import HostFault, JobStatus, StatusReply
+    from baftd.wire.messages.progress import JobProgress
 
 __all__ = [
     "RUNNING_STATES",
@@ -25,7 +26,7 @@ __all__ = [
     "peer_faults",
 ]
 
-RUNNING_STATES = ("waiting", "starting", "restarting", "training", "paused", "stalled")
+RUNNING_STATES = ("waiting", "starting", "restarting", "canceling", "training", "paused", "stalled")
 MAX_PEER_FAULTS = 16
 """Distinct faults of other nodes that are described."""
 
@@ -71,8 +72,7 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
         if progress.stall:
             yield Issue("degraded", progress.stall, "stalled")
         yield from (Issue("warning", text) for text in progress.warnings)
-        if progress.run is not None and progress.run.detail:
-            yield Issue("warning", progress.run.detail, progress.run.state)
+        yield from _run_issues(progress)
         if (survival := progress.survival) is not None:
             yield Issue("warning" if survival.problem else "note", survival_line(survival))
         if slow := [
@@ -87,11 +87,11 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
     if job is None:
         return
     if loss := node_loss_issue(status, job):
-        yield loss
+        yield loss._replace(severity="note") if progress and progress.state == "canceled" else loss
     yield from (Issue("degraded", text, "unprotected") for text in job.problems)
     # SIGTERM also kills a rank, but only after it has saved.
     if dead := [str(client.rank) for client in job.clients if client.state == "dead" and job.outcome != "stopped"]:
-        yield Issue("warning", f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
+        yield Issue("warning", f"died on {status.node}: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
     if (stall := job.incomplete) is not None:
         yield Issue(
             "degraded" if stall.late else "warning",
@@ -104,6 +104,16 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
         yield Issue("warning", job.durable_failure, "not durable")
     if job.final_save is not None and (warning := final_save_warning(job.final_save)):
         yield Issue("warning", warning)
+
+
+def _run_issues(progress: JobProgress) -> Iterator[Issue]:
+    if progress.stale_seconds is not None:
+        age = format_age(round(progress.stale_seconds))
+        yield Issue("warning", f"the roles and incidents may be {age} old, because Redis cannot be read", "last known")
+    elif (run := progress.run) is not None and run.detail and not (progress.outcome and progress.account):
+        yield Issue("warning", run.detail, run.state)
+    if progress.outcome == "vanished":
+        yield Issue("warning", "no node of the last run reports any more, and none has recorded its end", "vanished")
 
 
 def node_loss_issue(status: StatusReply, job: JobStatus) -> Issue | None:

@@ -26,6 +26,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
+from baftd.display import format_json
 from baftd.telemetry._daemon_events import LEADS
 from baftd.telemetry._sentences import format_line
 
@@ -277,7 +278,7 @@ class _LogfmtFormatter(logging.Formatter):
 class _JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         line = {"time": _time(record.created), **_fields(record)}
-        return json.dumps(line, default=str, ensure_ascii=False, separators=(",", ":"))
+        return format_json(line, default=str, separators=(",", ":"))
 
 
 class _TextFormatter(logging.Formatter):
@@ -334,7 +335,7 @@ def _logfmt_value(value: object) -> str:
     if isinstance(plain, list | dict):
         plain = json.dumps(plain, default=str, ensure_ascii=False)
     text = str(plain)
-    return text if _PLAIN.fullmatch(text) else json.dumps(text, ensure_ascii=False)
+    return text if _PLAIN.fullmatch(text) and text.isprintable() else format_json(text)
 
 
 def _time(seconds: float) -> str:

@@ -1,7 +1,8 @@
 """Show the state of each job on this node, and of the daemon.
 
 For each job, the output lists its state on all nodes, its health, the time since its last step,
-the newest committed step in each tier, the snapshot interval and overhead, and any problems.
+the newest committed step in each tier, the snapshot interval and overhead, any problems, and its
+latest incidents. --job lists all incidents with their evidence, also after the run has ended.
 Use --verbose to add counters, the planner's reasoning and a table of ranks.
 
 Exits with 5 if a job is degraded, a directory or Redis does not work on any node, or a peer is
@@ -15,34 +16,38 @@ import itertools
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from baftd.cli.common._route import NoDaemon, Route
 from baftd.cli.common.options import (
     add_json,
     add_settings,
-    connect,
     duration_argument,
+    error_fields,
     job_name,
     print_json,
     reply_fields,
-    request_reply,
     resolve_settings,
 )
 from baftd.cli.common.protection import wait_until_protected
-from baftd.cli.common.render import print_wrapped
+from baftd.cli.common.render import print_stderr, print_wrapped
 from baftd.cli.common.scheduling import device_lines, pacing_lines, pacing_summary, seconds
 from baftd.display import format_age, format_bytes, join_limited, pluralize
 from baftd.errors import BaftError, Degraded
 from baftd.inspection import health
 from baftd.inspection._final_save import final_save_line
+from baftd.text import shorten
 
 if TYPE_CHECKING:
+    from baftd.checkpoint.model._account import Account
     from baftd.wire.messages import ClientStatus, JobStatus, NodeStatus, StatusReply
-    from baftd.wire.messages.progress import JobProgress, NodeRole
+    from baftd.wire.messages.progress import NodeRole
 
 _TIERS = ("memory", "peer", "durable")
 _RECENT = 3600.0
 """Seconds for which a retired node is still listed."""
+_BRIEF_ENTRIES = 4
+_HERE = "this node"
 _EXITED = ("dead", "left")
 _COUNTER_LABELS = {"overruns": "short_windows"}
 """Display names of counters. In traces, "overrun" means something else: a copy that runs past the end of its window."""
@@ -72,29 +77,71 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Query the daemon and print its status. With --watch, repeat until interrupted."""
-    from baftd.wire.messages import StatusReply, StatusRequest
-
     settings = resolve_settings(arguments)
     if arguments.wait_protected is not None:
         wait_until_protected(settings, arguments.job, arguments.wait_protected, silent=arguments.json)
-    with connect(settings) as connection:
-        while True:
-            reply = request_reply(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
-            # --watch waits for the job to appear, and a fault, a stall or a role matters more than its absence.
-            is_notable = any(one.stall or (one.run and one.run.state != "over") for one in reply.progress.values())
-            is_notable |= bool(reply.unsaved)
-            if arguments.job and not (reply.jobs or arguments.watch or is_notable or health.describe_faults(reply)):
-                raise _no_job(arguments.job, reply, request_reply(connection, StatusRequest(job=None), StatusReply))
-            if arguments.json:
-                print_json("status", reply_fields(reply))
-            else:
-                if arguments.watch and sys.stdout.isatty():
-                    print("\x1b[H\x1b[2J", end="")
-                _print_status(reply, arguments.job, verbose=arguments.verbose)
-            if not arguments.watch:
-                return Degraded.exit_code if health.is_degraded(reply) else 0
-            sys.stdout.flush()
-            time.sleep(arguments.watch)
+    route, job = Route(settings, arguments.job), arguments.job
+    while True:
+        reply = _fetch(route, job)
+        is_absent = job and not arguments.watch and _is_absent(reply, route)  # --watch waits for the job to appear
+        error = _no_job(job, reply, _fetch(route, None)) if is_absent else None
+        if error is not None and route.absent and route.is_node:
+            raise route.absent
+        if error is not None and not any(one.account for one in reply.progress.values()):
+            raise error
+        if arguments.json and error is not None:
+            print_json("error", {"error": error_fields(error), "progress": _json_fields(reply)["progress"]})
+        elif arguments.json:
+            print_json("status", _json_fields(reply) | route.json_fields())
+        else:
+            if arguments.watch and sys.stdout.isatty():
+                print("\x1b[H\x1b[2J", end="")
+            _print_status(reply, job, reply.node if route.absent else _HERE, verbose=arguments.verbose)
+        sys.stdout.flush()
+        if error is not None:
+            print_stderr(str(error))
+            return error.exit_code
+        if not arguments.watch:
+            return route.check_daemon() or (Degraded.exit_code if health.is_degraded(reply) else 0)
+        time.sleep(arguments.watch)
+
+
+def _fetch(route: Route, job: str | None) -> StatusReply:
+    """Ask a daemon. If none answers, return a reply without a `node`, which has only the `progress` in Redis."""
+    from baftd.wire.messages import StatusReply, StatusRequest
+
+    try:
+        return route.ask(StatusRequest(job=job, remains=True), StatusReply)
+    except NoDaemon as error:
+        from baftd.daemon.status.progress import with_account, with_roster
+        from baftd.wire.messages._roster import RosterReply, RosterRequest
+        from baftd.wire.messages.progress import JobProgress
+
+        runs, unknown = route.ask(RosterRequest(job), RosterReply), JobProgress(state="unknown")
+        found = {name: with_roster(unknown, one, runs.now) for name, one in runs.rosters.items()}
+        found |= {name: with_account(unknown, one, runs.now, is_supervised=None) for name, one in runs.accounts.items()}
+        if not found:
+            raise
+        print_stderr(error.message)
+        return StatusReply("", 0, "", 0.0, "", "", "", 0, {}, [], progress=found)
+
+
+def _json_fields(reply: StatusReply) -> dict[str, Any]:
+    from baftd.inspection._account import public_account
+
+    fields = reply_fields(reply)
+    for name, progress in reply.progress.items():
+        fields["progress"][name]["account"] = public_account(progress.account)
+    return fields if reply.node else {"jobs": [], "progress": fields["progress"]}
+
+
+def _is_absent(reply: StatusReply, route: Route) -> bool:
+    """Return whether --job fails because the job is not on this node. A fault, a stall or a role matters more."""
+    is_notable = any(
+        route.absent or one.stall or one.state in ("canceled", "restarting") or (one.run and one.run.state != "over")
+        for one in reply.progress.values()
+    )
+    return not (reply.jobs or reply.unsaved or is_notable or health.describe_faults(reply))
 
 
 def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
@@ -111,38 +158,71 @@ def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
     names = ", ".join(other.job for other in all_jobs.jobs) or "none"
     return BaftError(
         f"job {job} is not running on {reply.node}.",
-        hint=f"Jobs on this node: {names}. Run `baftd list --job {job}` to see its checkpoints.",
+        hint=f"Jobs on {reply.node}: {names}. Run `baftd list --job {job}` to see its checkpoints.",
     )
 
 
-def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None:
-    """Print cluster-wide problems first, then the jobs, then the daemon."""
+def _print_status(reply: StatusReply, job: str | None, where: str, *, verbose: bool) -> None:
+    """Print cluster-wide problems first, then the jobs, then the daemon. `where` is what to call the daemon's node."""
+    is_brief = not (job or verbose)
+    if where not in ("", _HERE):
+        print_wrapped(f"No daemon answers on this host, so this is the report of {where}.")
+        print()
     if problems := list(health.daemon_issues(reply)):
         for problem in problems:
             print_wrapped(str(problem))
         print()
     for status in reply.jobs:
-        _print_job(status, reply, verbose=verbose)
+        _print_job(status, reply, where, verbose=verbose)
+        if status.job in reply.progress:
+            _print_account(status.job, reply.progress[status.job].account, is_brief=is_brief)
         print()
     local = {status.job for status in reply.jobs}
     others = {name: progress for name, progress in reply.progress.items() if name not in local}
+    ended = {name: ("finished", step) for name, step in reply.finished.items()}
     for name, progress in others.items():
-        if progress.state in (*health.RUNNING_STATES, "failed") or name in reply.unsaved:
+        state = progress.outcome or progress.state
+        is_notable = state in (*health.RUNNING_STATES, "failed", "vanished") or name in reply.unsaved
+        if is_notable or (progress.account and not (is_brief and progress.outcome)):
             print_wrapped(_headline(reply, name, progress.state, progress.step, progress.world))
-            for line in (*_progress_lines(progress, reply.node, name), *map(str, health.job_issues(reply, name))):
+            for line in (*_progress_lines(reply, name, where), *map(str, health.job_issues(reply, name))):
                 print_wrapped(line, indent=2)
+            _print_account(name, progress.account, is_brief=is_brief)
             print()
+            if progress.account:
+                ended.pop(name, None)
+        elif progress.outcome or state == "finished":
+            ended[name] = state, reply.finished.get(name, progress.step)
     has_role = any(one.name == reply.node for other in others.values() if other.run for one in other.run.nodes)
-    notes = [] if reply.jobs or has_role else [f"No job {job} on this node." if job else "No job on this node."]
-    finished = {name: one.step for name, one in others.items() if one.state == "finished"} | reply.finished
-    if recent := [f"{name} (step {step})" for name, step in reversed(finished.items())]:
-        notes.append(f"finished: {join_limited(recent)}; `baftd list` shows the checkpoints")
+    notes = [] if reply.jobs or has_role or not where else [f"No job {f'{job} ' if job else ''}on {where}."]
+    for outcome in ("finished", "canceled", "terminated"):
+        if recent := [f"{name} (step {step})" for name, (state, step) in reversed(ended.items()) if state == outcome]:
+            notes.append(f"{outcome}: {join_limited(recent)}; `baftd list` shows the checkpoints")
     # Daemons before 0.3.0 report only where a job runs.
     notes += [_runs_on(name, nodes) for name, nodes in reply.elsewhere.items() if name not in others]
     for note in [*notes, ""] if notes else ():
         print_wrapped(note)
-    for line in _daemon_lines(reply, verbose=verbose):
+    for line in _daemon_lines(reply, verbose=verbose) if reply.node else ():
         print_wrapped(line)
+
+
+def _print_account(job: str, account: Account | None, *, is_brief: bool) -> None:
+    from baftd.inspection._account import describe_entry, format_totals
+
+    if account is None or not account.entries:
+        return
+    entries = account.entries[-_BRIEF_ENTRIES:] if is_brief else account.entries
+    print_wrapped(f"incidents: {format_totals(account) or 'none'}", indent=2)
+    for row in map(describe_entry, entries):
+        title = f"{time.strftime('%b %d %H:%M:%S', time.localtime(row.at))}  {row.cause}"
+        title += f" at step {row.step}" * bool(row.step) + (row.cost and f", cost {row.cost}")
+        reason = shorten(row.reason, 300) if is_brief else row.reason
+        print_wrapped(title + (reason and f": {' '.join(reason.splitlines())}"), indent=4, hanging=4)
+        for label, text in (*(("evidence", one) for one in row.evidence if not is_brief), ("action", row.action)):
+            if text:
+                print_wrapped(f"{label}: {' '.join(text.splitlines())}", indent=6)
+    if is_brief and (entries != account.entries or any(one.evidence for one in entries)):
+        print_wrapped(f"`baftd status --job {job}` shows the evidence and any earlier incidents", indent=4)
 
 
 def _daemon_lines(reply: StatusReply, *, verbose: bool) -> Iterator[str]:
@@ -181,14 +261,14 @@ def _node_lines(nodes: Sequence[NodeStatus]) -> Iterator[str]:
         yield f"  versions differ: {'; '.join(groups)}"
 
 
-def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
+def _print_job(job: JobStatus, reply: StatusReply, where: str, *, verbose: bool) -> None:
     has_coordinator = reply.coordinator_away is None
     progress = reply.progress.get(job.job)
     # A daemon before 0.3.0 knows only the states of its own ranks.
     state = progress.state if progress is not None else "/".join(sorted({client.state for client in job.clients}))
     step = job.highest_step if progress is None else max([progress.step, *job.committed.values()])
     print_wrapped(_headline(reply, job.job, state or "no local ranks", step, job.world))
-    lines = [*_progress_lines(progress, reply.node, job.job)] if progress is not None else []
+    lines = [*_progress_lines(reply, job.job, where)] if progress is not None else []
     lines += [*_checkpoint_lines(job, step, has_coordinator=has_coordinator), _snapshot_summary(job)]
     if job.pacing is not None:
         lines += device_lines(job.pacing)
@@ -200,52 +280,55 @@ def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
         lines.append(job.adaptation)
     lines += map(str, health.job_issues(reply, job.job))
     if verbose:
-        lines += _job_details(job)
+        lines += _job_details(job, where)
     for line in lines:
         print_wrapped(line, indent=2)
     if verbose and job.clients:
         _print_ranks(job.clients)
     if state not in health.RUNNING_STATES and job.clients and all(client.state in _EXITED for client in job.clients):
         print_wrapped(
-            f"no rank is running on this node; `baftd restore --job {job.job} --dry-run` shows where a restart resumes",
+            f"no rank is running on {where}; `baftd restore --job {job.job} --dry-run` shows where a restart resumes",
             indent=2,
         )
 
 
 def _headline(reply: StatusReply, name: str, state: str, step: int, world: int) -> str:
-    ranks = pluralize(world, "rank") if world else "world size unknown"
-    return f"{name}   {state}, step {step}, {ranks}   {health.job_health(reply, name)}".rstrip()
+    outcome = reply.progress[name].outcome if name in reply.progress else ""
+    ranks = f", {pluralize(world, 'rank')}" if world else "" if outcome else ", world size unknown"
+    return f"{name}   {outcome or state}, step {step}{ranks}   {health.job_health(reply, name)}".rstrip()
 
 
-def _progress_lines(progress: JobProgress, node: str, name: str) -> Iterator[str]:
+def _progress_lines(reply: StatusReply, name: str, where: str) -> Iterator[str]:
     """Yield when the job last finished a step, how its last attempt failed, and where it runs."""
     from baftd.inspection._incidents import incident_title
 
+    progress = reply.progress[name]
     if progress.step_age is not None:
         usual = f"; steps take {seconds(progress.step_seconds)}" if progress.step_seconds else ""
         yield f"last step {format_age(progress.step_age)} ago{usual}"
     elif progress.state in ("training", "paused"):
         yield "no step since the start of this attempt"
-    if (failure := progress.failure) is not None and not failure.has_followed:
+    if progress.account is None and (failure := progress.failure) is not None and not failure.has_followed:
         cause = " ".join(failure.error.split()) or "it crashed or was killed"
         yield f"the last attempt failed in rank {failure.rank} on {failure.node} at step {failure.step}: {cause}"
-    elif progress.state == "failed":
+    elif progress.account is None and progress.state == "failed":
         yield "the last attempt failed; see the job's output"
-    if (incident := progress.incident) is not None:
-        yield f"{incident_title(incident, time.time())}: {incident.reason}"
+    if (incident := progress.incident) is not None and incident.is_ongoing:
+        yield f"{incident_title(incident)}: {incident.reason}"
     if progress.run is not None:
-        yield from _role_lines(progress.run.nodes, node)
-    elif progress.state in health.RUNNING_STATES and node not in progress.nodes:
+        yield from filter(None, [progress.run.size_note])
+        yield from _role_lines(progress.run.nodes, reply.node if where == _HERE else "")
+    elif progress.state in health.RUNNING_STATES and progress.nodes and reply.node not in progress.nodes:
         yield _runs_on(name, progress.nodes)
 
 
 def _role_lines(nodes: Sequence[NodeRole], here: str) -> Iterator[str]:
     """Yield one line for each role, with this node first."""
-    for role, group in itertools.groupby(nodes, lambda one: one.role):
+    for role, group in itertools.groupby(nodes, lambda one: one.label):
         names = []
         for one in sorted(group, key=lambda one: one.name != here):
             rank = "" if one.node_rank is None else f"node rank {one.node_rank}"
-            notes = ", ".join(filter(None, ("this node" * (one.name == here), rank, one.reason)))
+            notes = ", ".join(filter(None, (_HERE * (one.name == here), rank, one.reason)))
             names.append(f"{one.name} ({notes})" if notes else one.name)
         yield f"{role}: {join_limited(names, 4)}" + "; see `baftd nodes`" * (len(names) > 4)
 
@@ -260,6 +343,7 @@ def _checkpoint_lines(job: JobStatus, reached: int, *, has_coordinator: bool) ->
             step = job.committed[tier]
             behind = reached - step
             lag = f"   {pluralize(behind, 'step')} behind" if behind > 0 else ""
+            lag += "   diverged: a restart skips it" * (tier in job.diverged)
             yield f"{tier:<8} step {step:<{len(str(reached))}}{lag}".rstrip()
     if job.restored is not None:
         yield f"resumed from step {job.restored}, which is kept until fencing epoch {job.epoch} commits a step"
@@ -274,23 +358,23 @@ def _snapshot_summary(job: JobStatus) -> str:
     return memory if job.pacing is None else f"{pacing_summary(job.pacing)}, {memory}"
 
 
-def _replicas_line(job: JobStatus) -> str:
+def _replicas_line(job: JobStatus, where: str) -> str:
     """Format where this node's ranks are replicated and which replicas it holds. Return "" if there are none."""
     from baftd.checkpoint.recovery.planner import format_ranks
 
     parts = []
     if job.copies_on:
-        subject = "parity of this node's ranks is" if job.parity else "replicas of this node's ranks are"
+        subject = f"parity of {where}'s ranks is" if job.parity else f"replicas of {where}'s ranks are"
         parts.append(f"{subject} on {', '.join(job.copies_on)}")
     if job.copies_kept:
-        parts.append(f"this node holds replicas of {format_ranks(job.copies_kept)} ({format_bytes(job.copies_bytes)})")
+        parts.append(f"{where} holds replicas of {format_ranks(job.copies_kept)} ({format_bytes(job.copies_bytes)})")
     return "; ".join(parts)
 
 
-def _job_details(job: JobStatus) -> Iterator[str]:
+def _job_details(job: JobStatus, where: str) -> Iterator[str]:
     """Yield the lines that only --verbose prints."""
     yield f"fencing epoch {job.epoch}"
-    if replicas := _replicas_line(job):
+    if replicas := _replicas_line(job, where):
         yield replicas
     if job.pacing is not None:
         yield from pacing_lines(job.pacing)

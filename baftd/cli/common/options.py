@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -15,7 +14,7 @@ from baftd.cli.common.help import BARE_FLAG, set_brief_help
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.cli.common.setting_groups import EVERYDAY, group_settings
-from baftd.display import format_bytes
+from baftd.display import format_bytes, format_json
 from baftd.errors import BaftError, FormatError, JobNameError, ProtocolError, UsageError
 from baftd.limits import LARGEST
 from baftd.text import shorten
@@ -225,7 +224,7 @@ def print_json(kind: str, fields: Mapping[str, Any]) -> None:
     renamed = {"daemon_version" if name == "version" else name: value for name, value in fields.items()}
     document = {"version": JSON_VERSION, "kind": kind, **renamed}
     unicode = (sys.stdout.encoding or "").lower().replace("-", "").startswith("utf")
-    print(json.dumps(document, indent=2, ensure_ascii=not unicode))
+    print(format_json(document, indent=2, ensure_ascii=not unicode))
 
 
 def reply_fields(reply: Any) -> dict[str, Any]:

@@ -46,16 +46,16 @@ def print_stderr(text: str) -> None:
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, right: Sequence[str] = ()) -> None:
     """Print aligned columns, right-justifying those named in `right`. Long cells wrap only on a terminal."""
     from rich.console import Console
-    from rich.markup import escape
     from rich.table import Table
+    from rich.text import Text
 
     terminal = sys.stdout.isatty()
     table = Table(box=None, pad_edge=False, header_style="bold" if terminal else "", padding=(0, 2, 0, 0))
     for column in columns:
         justify = "right" if column in right else "left"
-        table.add_column(column, justify=justify, no_wrap=not terminal, overflow="fold")  # type: ignore[arg-type]
+        table.add_column(Text(column), justify=justify, no_wrap=not terminal, overflow="fold")  # type: ignore[arg-type]
     for row in rows:
-        table.add_row(*(escape(printable(cell)) for cell in row))
+        table.add_row(*(Text(printable(cell)) for cell in row))
     console = Console(file=sys.stdout, width=None if terminal else 4000, highlight=False, soft_wrap=False)
     with console.capture() as captured:
         console.print(table)

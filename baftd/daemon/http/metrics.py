@@ -205,8 +205,8 @@ class MetricsExporter(Collector):
         own = next((one for one in run.nodes if one.name == self._context.node), None)
         samples.add("baftd_job_node_rank", own.node_rank if own else None)
         for role in ROLES:
-            samples.add("baftd_job_node_role", own is not None and own.role == role, role)
-            samples.add("baftd_job_nodes", sum(one.role == role for one in run.nodes), role)
+            samples.add("baftd_job_node_role", own is not None and own.label == role, role)
+            samples.add("baftd_job_nodes", sum(one.label == role for one in run.nodes), role)
         for state in RUN_STATES:
             samples.add("baftd_job_run_state", state == run.state, state)
 

@@ -5,13 +5,14 @@ Fields are copied one by one, so that nothing is published by accident, and all 
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from baftd.checkpoint.model._account import Account
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.runtime.activity import JobActivity
+from baftd.inspection._account import describe_entry, format_totals
 from baftd.inspection._incidents import incident_title
 from baftd.inspection.health import RUNNING_STATES, Issue, daemon_issues, job_health, job_issues, node_issues
 from baftd.wire.messages import JobStatus, ListReply, NodeStatus, StatusReply
@@ -99,18 +100,11 @@ def jobs_view(
 def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Json:
     """Describe one job, which may have no memory on this node."""
     job, progress = next((job for job in status.jobs if job.job == record.name), None), status.progress[record.name]
-    failure = progress.failure and {
-        "rank": progress.failure.rank,
-        "node": progress.failure.node,
-        "step": progress.failure.step,
-        "error": redact(progress.failure.error),
-        "has_followed": progress.failure.has_followed,
-    }
-    incident = progress.incident and {
-        "title": incident_title(progress.incident, time.time()),
-        "reason": redact(progress.incident.reason),
-        "is_ongoing": progress.incident.is_ongoing,
-    }
+    account, failure, incident = progress.account, None, None
+    if account is None and (first := progress.failure) is not None and not first.has_followed:
+        failure = {"rank": first.rank, "node": first.node, "step": first.step, "error": redact(first.error)}
+    if progress.incident is not None and progress.incident.is_ongoing:
+        incident = {"title": incident_title(progress.incident), "reason": redact(progress.incident.reason)}
     tiers = {tier: {"step": one.step, "saved_at": one.saved_at} for tier, one in record.checkpoints.items()}
     roles = sorted(
         progress.run.nodes if progress.run else (), key=lambda one: (one.name != status.node, one.role == "member")
@@ -118,14 +112,17 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
     return {
         "name": record.name,
         "roles": [
-            {"name": one.name, "role": one.role, "node_rank": one.node_rank, "reason": redact(one.reason)}
+            {"name": one.name, "role": one.label, "node_rank": one.node_rank, "reason": redact(one.reason)}
             for one in roles[:MAX_NODES]
         ],
-        "role_counts": Counter(one.role for one in roles),
-        "state": progress.state,
+        "role_counts": Counter(one.label for one in roles),
+        "state": progress.outcome or progress.state,
         "health": job_health(status, record.name),
         "failure": failure,
         "incident": incident,
+        "account": account and _account_view(account, redact),
+        "size_note": progress.run and progress.run.size_note,
+        "is_remote": status.node not in progress.nodes and (bool(progress.nodes) or not record.updated_at),
         "step_age": progress.step_age,
         "nodes": progress.nodes[:MAX_NODES],
         "issues": _issues_view(job_issues(status, record.name), redact),
@@ -140,9 +137,18 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "restarts": max(0, (job.epoch if job is not None else record.epoch or len(record.resumes)) - 1),
         "goodput": progress.goodput,
         "lost_seconds": record.ledger.lost_seconds,
-        "events": _events_view(record, redact),
+        "events": [one for one in _events_view(record, redact) if not account or one["kind"] in ("start", "resume")],
         "ranks": _ranks_view(job, record) if job is not None else [],
     }
+
+
+def _account_view(account: Account, redact: Redactor) -> Json:
+    """List the entries, newest first."""
+    rows = [
+        row._replace(reason=redact(row.reason), evidence=(*map(redact, row.evidence),), action=redact(row.action))
+        for row in map(describe_entry, reversed(account.entries))
+    ]
+    return {"rows": [row._asdict() for row in rows], "totals": format_totals(account)}
 
 
 def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:

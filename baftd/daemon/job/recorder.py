@@ -230,6 +230,13 @@ class ActivityRecorder:
         saved = view.committed or view.restored
         return rank_lost or termination.step <= (saved.step if saved is not None else 0)
 
+    @property
+    def _is_ending_as_planned(self) -> bool:
+        """Return whether `baftd run` is ending the attempt on purpose. Ranks then fail when their peers have exited."""
+        if (roster := self._context.roster(self._machine.job)) is not None:
+            return roster.request is not None or (roster.is_planned and roster.phase != "running")
+        return self._context.incidents.pending(self._machine.job) is not None
+
     def on_exit(self, client: Client, *, orderly: bool, node_lost: bool, error: str = "") -> None:
         """Record that a rank has exited without finishing.
 
@@ -252,6 +259,7 @@ class ActivityRecorder:
         else:
             return
         record.paused_ranks.discard(client.rank)
+        orderly = orderly or self._is_ending_as_planned
         if not orderly:
             self._counts.rank_deaths += client.state is ClientState.DEAD
             death = RankDeath(time.time(), client.rank, client.step or record.step, error)

@@ -41,6 +41,10 @@ class IncidentBoard:
         """Return the account of the job's latest `baftd run`, unless that has a roster."""
         return self._reports[job][1].account if job in self._reports else None
 
+    def accounts(self) -> dict[str, Account]:
+        """Return all such accounts by job."""
+        return {job: report.account for job, (_, report) in self._reports.items() if report.account is not None}
+
     def is_running(self, job: str) -> bool:
         """Return whether the job has a live `baftd run` without a roster on this node."""
         if (account := self.account(job)) is None or self._clock() - self._reports[job][0] > RUN_TIMEOUT:

@@ -15,6 +15,7 @@ from typing import Literal, get_args
 import msgspec
 from msgspec import Struct
 
+from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import TierName
 from baftd.daemon.runtime.goodput import GoodputLedger
@@ -131,6 +132,8 @@ class JobActivity(Struct, kw_only=True):
     resumes: list[ResumeEvent] = []
     deaths: list[RankDeath] = []
     ledger: GoodputLedger = msgspec.field(default_factory=GoodputLedger)
+    account: Account | None = None
+    """That of the job's last `baftd run`, if there is no Redis to keep it."""
 
     def advance(self, state: JobState, now: float) -> None:
         """Account for the time since the last call, and enter `state`."""

@@ -30,9 +30,9 @@ from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
 from baftd.daemon.status.peers import REPORT_TIMEOUT
-from baftd.daemon.status.progress import summarize_job, with_roster
+from baftd.daemon.status.progress import summarize_job, with_account, with_roster
 from baftd.daemon.status.ranks import rank_progress
-from baftd.daemon.status.tracker import MAX_JOBS, ActivityTracker
+from baftd.daemon.status.tracker import MAX_JOBS, RETENTION, ActivityTracker
 from baftd.errors import BaftError
 from baftd.inspection.health import RUNNING_STATES
 from baftd.settings import SETTINGS
@@ -44,8 +44,8 @@ from baftd.wire.messages import (
     StatusReply,
     StatusRequest,
 )
-from baftd.wire.messages._roster import RosterReply
 from baftd.wire.messages.nodes import CapacityReply
+from baftd.wire.messages.progress import JobProgress, JobReport
 
 __all__ = ["StatusReporter", "private_rss_bytes"]
 
@@ -97,7 +97,7 @@ def _describe_fenced(job: LocalJob | None) -> str:
     """Describe the trainers that keep running although they are fenced, or return "" if there are none."""
     if job is None or {one.token for one in job.clients.of_job(job.name) if one.is_training} <= {None, job.token}:
         return ""
-    return "the trainers on this node are fenced by a restore or a newer run, and save nothing. Restart them."
+    return f"the trainers on {job.context.node} are fenced by a restore or a newer run, and save nothing. Restart them."
 
 
 class StatusReporter:
@@ -168,15 +168,30 @@ class StatusReporter:
         """Return what other nodes show of this one."""
         return CapacityReply(free=0, faults=self._context.faults.current(), jobs=self._activity.reports())
 
-    def _add_progress(self, reply: StatusReply, only: str | None) -> None:
-        """Summarize this node's jobs, and up to `MAX_JOBS` that run or have failed on other nodes."""
-        here, rosters = self._context.node, self._activity.rosters if reply.nodes else RosterReply()
-        reports = self._activity.cluster_reports()
-        by_job = {name: reports.get(name, {}) for name in [*reports, *rosters.rosters]}
+    def _summarize(self, reports: Mapping[str, Mapping[str, JobReport]], only: str | None) -> dict[str, JobProgress]:
+        """Combine the nodes' reports with what `baftd run` has recorded. An old run is included only by its name."""
+        (runs, stale), found = self._activity.runs(), {}
         is_complete, leases = self._activity.peers.is_complete, self._activity.nodes
-        summarize = partial(summarize_job, node=here, is_complete=is_complete, leases=leases, now=time.time())
-        found = {name: summarize(by_job[name], roster=rosters.rosters.get(name)) for name in sorted(by_job)}
-        found |= {name: with_roster(found[name], roster, rosters.now) for name, roster in rosters.rosters.items()}
+        summarize = partial(summarize_job, node=self._context.node, is_complete=is_complete, leases=leases)
+        for name in sorted({*reports, *runs.rosters, *runs.accounts}):
+            roster, account, by_node = runs.rosters.get(name), runs.accounts.get(name), reports.get(name, {})
+            one = summarize(by_node, roster=roster, now=time.time())
+            if account is not None and (roster is None or roster.phase == "over"):
+                is_alive = any(report.is_supervised for report in by_node.values())
+                is_supervised = is_alive if is_alive or (is_complete and stale is None) else None
+                one = with_account(replace(one, stale_seconds=stale), account, time.time(), is_supervised=is_supervised)
+            elif roster is not None:
+                one = with_roster(replace(one, stale_seconds=stale), roster, runs.now)
+            is_recent = one.account and any(runs.now - entry.at < RETENTION for entry in one.account.entries)
+            if is_recent or not one.outcome or name in (only, *reports, *self._activity.rosters.rosters):
+                found[name] = one
+        return found
+
+    def _add_progress(self, reply: StatusReply, only: str | None) -> None:
+        """Summarize this node's jobs, and up to `MAX_JOBS` others that run, have failed or have an account."""
+        here, reports = self._context.node, self._activity.cluster_reports()
+        found = self._summarize(reports, only)
+        by_job = {name: reports.get(name, {}) for name in found}
         # A commit needs the daemons of all ranks, so it proves that the job does without a node that was down by then.
         ages = {job: min((one.commit_age or inf for one in by_job[job].values()), default=inf) for job in found}
         active = [age for job, age in ages.items() if age < inf and found[job].state in (*RUNNING_STATES, "failed")]
@@ -193,6 +208,7 @@ class StatusReporter:
                     reply.unsaved[name] = fenced
         remote = [name for name in found if here not in by_job[name] and found[name].state in RUNNING_STATES]
         remote += [name for name in found if here not in by_job[name] and found[name].state == "failed"]
+        remote += [name for name in found if here not in by_job[name] and found[name].account and name not in remote]
         reply.progress = {name: one for name, one in found.items() if here in by_job[name] or name in remote[:MAX_JOBS]}
 
     def _build_status(
@@ -275,7 +291,7 @@ class StatusReporter:
         head = view.lineage[0] if view is not None and view.lineage else None
         committed: dict[str, int] = {}
         world, reached = head.world if head else 0, job.highest_step
-        restored = None
+        restored, diverged = None, []
         if view is not None and not job.stats.unrestorable(job.token):
             in_memory, restored = view.committed, view.restored
             saved_by = job.machine.history.find(restored.epoch) if restored is not None else None
@@ -293,6 +309,7 @@ class StatusReporter:
                 is_skipped = newest is not None and job.machine.history.divergence(newest)  # rather than lost
                 if newest is not None and (recoverable is None or is_skipped or newest.step <= recoverable.goes_on):
                     committed[tier] = newest.step
+                    diverged += [tier] if is_skipped else []
         pacing = pacing_status(job)
         # A seal reports the host's time, which does not show how long a device waited.
         device_stall_ms = [rank.held_seconds * 1e3 for rank in pacing.ranks if rank.host_memory] if pacing else []
@@ -346,4 +363,5 @@ class StatusReporter:
             problems=[problem.message for problem in job_problems(job)],
             outcome=job.recorder.outcome or "",
             final_save=final_save_status(job, pacing),
+            diverged=diverged,
         )

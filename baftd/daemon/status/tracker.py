@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import TierName
 from baftd.daemon.job.local_job import LocalJob
@@ -25,6 +26,7 @@ from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
 from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
 from baftd.daemon.status.shared_memory import SharedMemoryReader
 from baftd.errors import BaftError
+from baftd.inspection._account import final_entry, outcome_of
 from baftd.inspection._incidents import incident_status
 from baftd.wire.messages._roster import RosterReply
 from baftd.wire.messages.progress import AttemptFailure, ComputeTime, JobReport, Straggler
@@ -65,6 +67,8 @@ class ActivityTracker:
         """The cluster's nodes as last polled. Empty on a single node and while the coordinator is unreachable."""
         self.rosters = RosterReply()
         """The rosters as last polled, without those of runs that ended before the `RETENTION`."""
+        self._last_read, self._read_at = RosterReply(), context.clock()
+        self._is_stale = False
         self.stragglers: dict[str, list[Straggler]] = {}
         """Those of the jobs whose rank 0 is here, for the metrics. If all nodes polled, the load would be quadratic."""
         self.omitted = 0
@@ -96,9 +100,9 @@ class ActivityTracker:
     def reports(self) -> list[JobReport]:
         """Update the records, and describe this node's ranks of each job for `baftd.daemon.status.progress`."""
         reported = {record.name for record in self.refresh()} | self._jobs.keys()
-        return [
-            self._report(record) for record in list(self._context.activity.records.values()) if record.name in reported
-        ]
+        reports = [self._report(one) for one in list(self._context.activity.records.values()) if one.name in reported]
+        unattached = filter(self._context.incidents.is_running, self._context.incidents.accounts().keys() - reported)
+        return reports + [JobReport(job=name, state="inactive", is_supervised=True) for name in unattached]
 
     def report(self, name: str) -> JobReport:
         """Do the same for one job."""
@@ -115,6 +119,18 @@ class ActivityTracker:
             for report in reports:
                 by_job.setdefault(report.job, {})[node] = report
         return by_job
+
+    def runs(self) -> tuple[RosterReply, float | None]:
+        """Return the last known rosters and accounts of all jobs, and their age if Redis cannot be read."""
+        context, read, age = self._context, self._last_read, self._context.clock() - self._read_at
+        rosters, accounts, local = read.rosters, read.accounts, context.incidents.accounts()
+        if not context.coordinator.is_multi_node:
+            accounts = {name: one.account for name, one in context.activity.records.items() if one.account} | local
+        elif self._is_stale:
+            rosters = rosters | {job: one for job, (one, at) in context.rosters.items() if at > self._read_at}
+            accounts = accounts | {job: one for job, one in local.items() if context.incidents.is_running(job)}
+        now = read.now + age if read.now else time.time()
+        return RosterReply(rosters, now, accounts), age if self._is_stale else None
 
     def _report(self, record: JobActivity) -> JobReport:
         job, now, death = self._jobs.get(record.name), time.time(), record.failure
@@ -145,6 +161,7 @@ class ActivityTracker:
             placement=placement_report(job) if job is not None and is_running else None,
             compute=list(_compute_times(job)) if job is not None and record.state == "training" else [],
             incident=incident_status(self._context.incidents.read(record.name)[0]),
+            is_supervised=self._context.incidents.is_running(record.name),
             present=present,
             has_lost_rank=has_lost_rank,
             has_lost_node=job is not None and job.end.has_lost_node,
@@ -172,6 +189,12 @@ class ActivityTracker:
     def refresh(self) -> list[JobActivity]:
         """Update the records without waiting for anything, and return those to report, sorted by name."""
         now, jobs, log = time.time(), self._jobs, self._context.activity
+        runs, _ = self.runs()
+        for name, record in log.records.items():
+            account = runs.accounts.get(name) or (runs.rosters[name].account if name in runs.rosters else None)
+            record.account = None if self._context.coordinator.is_multi_node else account
+            if record.state in ("failed", "finished") and _was_canceled(record, account):
+                record.outcome = "stopped"
         for job in jobs.values():
             self._update_open(job, now)
         for record in [record for record in log.records.values() if record.name not in jobs]:
@@ -231,14 +254,16 @@ class ActivityTracker:
             if coordinator.is_multi_node and coordinator.health().reachable:
                 nodes = await coordinator.nodes()
                 reply = await self._read_rosters(None)
+                self._last_read, self._read_at = reply, self._context.clock()
         except BaftError as error:  # an outage is reported by `Coordinator.health`
             self._context.log.debug("activity_poll_failed", why=str(error))
-        reply.rosters = {
+        self._is_stale = coordinator.is_multi_node and reply is not self._last_read
+        recent = {
             job: one
             for job, one in reply.rosters.items()
             if one.phase != "over" or any(reply.now - at < RETENTION for _, at, _ in one.events)
         }
-        self.nodes, self.rosters = nodes, reply
+        self.nodes, self.rosters = nodes, RosterReply(recent, reply.now)
         self.peers.set_nodes(nodes)
         return nodes
 
@@ -316,6 +341,12 @@ def _compute_times(job: LocalJob) -> Iterator[ComputeTime]:
             first = min(job.layouts.get(client.rank, {}).get("stages", ()), default=0)
             if times := meter.report(client.rank, f"{setup.place} {first} {setup.held_bytes or setup.nbytes:.1e}"):
                 yield times
+
+
+def _was_canceled(record: JobActivity, account: Account | None) -> bool:
+    """Return whether the record's attempt was part of a run that was canceled, however its ranks have exited."""
+    end, times = final_entry(account), [one.at for one in record.resumes] + [one.at for one in record.deaths]
+    return end is not None and outcome_of(end.status) == "canceled" and all(at < end.at + 1 for at in times)
 
 
 def _is_current(job: LocalJob, record: JobActivity) -> bool:

@@ -233,6 +233,8 @@ class JobStatus(Struct):
     """How the last attempt ended on this node: "failed", "stopped" or "finished". Empty if it has not, or unknown."""
     final_save: FinalSaveStatus | None = None
     """None unless the job trains on this node, has a commit and has a durable tier."""
+    diverged: list[Text] = []
+    """The tiers whose step in `committed` is marked as diverged."""
 
 
 class NodeStatus(Struct):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._roster import Role
 from baftd.wire.messages.common import Count, Job, Name, Rank, Text
 
@@ -84,13 +85,20 @@ class Straggler(Struct, frozen=True):
     expected_seconds: float
 
 
-class NodeRole(Struct, frozen=True):
+class NodeRole(Struct, frozen=True, omit_defaults=True):
     """A node of a job under `baftd run --nnodes`."""
 
     name: Name
     role: Role
     node_rank: Count | None
     reason: Text
+    is_unavailable: bool = False
+    """Whether it is a spare that cannot take a node rank at present."""
+
+    @property
+    def label(self) -> str:
+        """The role that is shown and counted. Releases before 0.5.0 would reject another value of `role`."""
+        return "unavailable" if self.is_unavailable else self.role
 
 
 class IncidentStatus(Struct, frozen=True):
@@ -107,11 +115,15 @@ class RunStatus(Struct, frozen=True):
     """The newest run of a job under `baftd run --nnodes`."""
 
     state: Text
-    """starting, waiting, running, restarting, failed or over."""
+    """starting, waiting, running, restarting, canceling, failed or over."""
     detail: Text
     attempt: Count
     nnodes: tuple[Count, Count]
     nodes: list[NodeRole]
+    deadline: float | None = None
+    """The Unix time at which a waiting job reaches its join timeout."""
+    size_note: Text = ""
+    """That the job has fewer nodes than it could use, or cannot reshard."""
 
 
 class PlacementReport(Struct, frozen=True, kw_only=True):
@@ -171,13 +183,15 @@ class JobReport(Struct, frozen=True, kw_only=True):
     """Whether the coordinator has given up on a daemon of the attempt, which may only have been stopped."""
     incident: IncidentStatus | None = None
     """What this node's `baftd run` reports."""
+    is_supervised: bool = False
+    """Whether the job has a live `baftd run` without a roster on this node."""
 
 
 class JobProgress(Struct, frozen=True, kw_only=True):
     """A job's newest attempt on all nodes."""
 
     state: Text
-    """waiting, starting, restarting, training, paused, stalled, failed, stopped, finished, inactive or unknown."""
+    """One of `health.RUNNING_STATES`, failed, stopped, canceled, finished, inactive or unknown."""
     nodes: list[Name] = []
     """The nodes that report ranks of the attempt."""
     world: Count = 0
@@ -203,3 +217,9 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     alive: bool | None = None
     """Whether replacing the attempt takes `takeover=True` or `--force`. Releases before 0.5.0 send None."""
     incident: IncidentStatus | None = None
+    account: Account | None = None
+    """None unless the job's newest attempt has run under `baftd run`."""
+    outcome: Text = ""
+    """Once that run is over: finished, canceled, failed, terminated or vanished."""
+    stale_seconds: float | None = None
+    """While Redis cannot be read, the age of `run` and `account`."""

@@ -86,9 +86,7 @@ def test_the_life_of_a_job(job_daemon: Daemon, cli: Cli) -> None:
         os.kill(first.process.pid, signal.SIGKILL)
         first.end()
 
-        wait_until(
-            lambda: "died on this node: rank 0" in cli("status")[1], lambda: f"the death is seen: {cli('status')[1]}"
-        )
+        wait_until(lambda: "  died on " in cli("status")[1], lambda: f"the death is seen: {cli('status')[1]}")
         document = cli.json("restore", "--job", JOB, "--dry-run")[1]
         newest = document["step"]
         assert document["dry_run"] is True

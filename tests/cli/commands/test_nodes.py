@@ -1,13 +1,16 @@
 """`baftd nodes`, `drain` and `readmit`, and the roles in `baftd status`, with canned daemon replies."""
 
+import json
+
 import pytest
 from msgspec.structs import replace
 
+from baftd.checkpoint.model._account import Account, Entry, Total
 from baftd.checkpoint.model._roster import Eviction, Roster
 from baftd.daemon.status.progress import with_roster
 from baftd.wire.messages import NodeStatus, StatusRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest
-from baftd.wire.messages.progress import JobProgress, Straggler
+from baftd.wire.messages.progress import AttemptFailure, JobProgress, Straggler
 from tests.cli.samples import STATUS
 
 EVICTION = Eviction(reason="[red]ECC\x1b[2J", generation=1)
@@ -87,3 +90,49 @@ def test_status_of_a_thousand_nodes_after_a_rollback(cli, serve):
     assert (code, len(out.splitlines()) < 20, "replaced" in out) == (0, True, False)
     for text in ("training, step 12,", "member: node-a (this node, node rank 999)", "straggler: rank 1 on n0"):
         assert text in out
+
+
+@pytest.mark.parametrize("text", ["0000:ab:00.0 :smile:", "[/b] \\[x] C:\\", "内存 \x7f\x9b\u202e\U000e0001"])
+def test_error_text_stays_literal(cli, serve, text):
+    serve(reply(unhealthy={"d": text}))
+    shown = "".join(one if one.isprintable() else "\ufffd" for one in text)
+    assert f"{shown}\n" in cli("nodes")[1]
+    out = cli("nodes", "--json")[1]
+    assert out.replace("\n", "").isprintable()
+    assert json.loads(out)["jobs"]["gpt"]["nodes"][2]["reason"] == text
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        ({"nnodes": (1, 3)}, "shrunken: the job runs on 2 of 3 nodes"),
+        ({"nnodes": (1, 2), "fixed_size": 2}, "cannot reshard, so it needs exactly 2 nodes"),
+        ({"phase": "forming", "nnodes": (1, 4), "fixed_size": 4, "deadline": 400}, "join timeout in 5 min"),
+        ({"phase": "forming", "nnodes": (3, 3), "unavailable": {"d": "busy"}}, "needs 1 more node"),
+        ({"unavailable": {"d": "job x uses it"}}, "unavailable"),
+        ({"unavailable": {"d": "job x uses it"}}, "job x uses it"),
+    ],
+)
+def test_status_and_nodes_explain_the_size(cli, serve, changes, text):
+    progress = with_roster(JobProgress(state="training"), replace(ROSTER, **changes), 100)
+    serve(reply(**changes) | {StatusRequest: replace(STATUS, progress={"gpt": progress})})
+    for command in ("status", "nodes"):
+        assert text in " ".join(cli(command)[1].split())
+
+
+def test_the_account_replaces_the_blame_of_the_first_rank(cli, serve):
+    entries = [
+        Entry(number=n, at=n, kind="error", reason=f"cause-{n}", evidence=("trace",), steps_lost=2, seconds_lost=7)
+        for n in range(1, 7)
+    ]
+    account = Account(entries=entries, totals={"error": Total(count=6, steps_lost=12, seconds_lost=42)})
+    progress = JobProgress(state="failed", failure=AttemptFailure(rank=0, node="innocent", step=1, age=1))
+    progress = with_roster(progress, replace(ROSTER, account=account), 100)
+    jobs = [replace(STATUS.jobs[0], committed={"durable": 3}, diverged=["durable"])]
+    serve({StatusRequest: replace(STATUS, jobs=jobs, progress={"gpt": progress})})
+    brief, full = cli("status")[1], cli("status", "--job=gpt")[1]
+    assert [(out.count("cause-"), out.count("evidence: trace")) for out in (brief, full)] == [(4, 0), (6, 6)]
+    assert "innocent" not in brief + full
+    for text in ("error 6 (cost 12 steps and 42 s)", "error, cost 2 steps and 7 s: cause-6", "diverged"):
+        assert text in brief
+    assert cli.json("status")[1]["progress"]["gpt"]["account"]["entries"][0]["is_failure"]

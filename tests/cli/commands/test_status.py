@@ -124,7 +124,7 @@ def test_problems_are_always_shown_and_wrapped(cli: Cli, serve: Serve, flags: tu
     for label in ("unprotected", "not durable", "latest failure", "reduced redundancy", "must match on all nodes"):
         assert f"{label}: {reason}" in text
     assert "the daemon exits when step 12 of gpt is durable" in text
-    assert "died on this node: rank 0" in text
+    assert "died on node-a: rank 0" in text
     assert "lost: gpu-node-0001 (no heartbeat for 90 s)" in text
 
 
@@ -269,7 +269,7 @@ def test_status_of_a_job_that_is_not_there_is_an_error(cli: Cli, serve: Serve) -
     server = serve({StatusRequest: _InTurn([nothing, STATUS])})
     code, out, err = cli("status", "--job", "nope")
     assert (code, out) == (1, "")
-    assert f"job nope is not running on {STATUS.node}. Jobs on this node: gpt. Run `baftd list --job nope`" in err
+    assert f"job nope is not running on {STATUS.node}. Jobs on node-a: gpt. Run `baftd list --job nope`" in err
     server.answers[StatusRequest] = [nothing]
     code, document = cli.json("status", "--job", "nope")
     assert (code, document["kind"]) == (1, "error")

@@ -78,12 +78,13 @@ def assert_shown(node, incident):
         return [job["incident"] for job in json.loads(get(f"{url}api/overview")[1])["jobs"]]
 
     url = node.daemon.status().http_url
-    assert incident.reason in node.baftd("status").output
+    assert (incident.reason in node.baftd("status").output) == incident.is_ongoing
     shown = json.loads(node.baftd("status", "--json").output)["progress"]["job"]["incident"]
     assert shown == {name: getattr(incident, name) for name in ("kind", "reason", "at", "is_ongoing")} | {
         "suspects": ["b"]
     }
-    wait_until(lambda: any(one and one["reason"] == incident.reason for one in page()), "the page shows it")
+    expected = [incident.reason if incident.is_ongoing else None]
+    wait_until(lambda: [one and one["reason"] for one in page()] == expected, "the page agrees")
     metrics = scrape_until(node.daemon, lambda one: one.value("job_incident_time_seconds", kind=incident.kind))
     assert metrics.value("job_incident", kind=incident.kind) == incident.is_ongoing
     assert metrics.value("job_incident_suspect", node_name="b") == 1
@@ -109,7 +110,6 @@ def test_all_views_agree(node_zygote):
         first.daemon.request(RosterSync("job", RunReport(instance="x", nnodes=(2, 2)), roster.revision, roster))
         shown = assert_shown(second, roster.history.incidents[0])
         assert json.loads(second.baftd("nodes", "--json").output)["jobs"]["job"]["incident"] == shown
-        assert PAST.reason in second.baftd("nodes").output
 
 
 @pytest.mark.slow

@@ -13,12 +13,14 @@ const TONES = {
   restarting: "warning",
   drained: "warning",
   stopped: "warning",
+  terminated: "warning",
   diverged: "warning",
   unknown: "warning",
   unavailable: "warning",
   degraded: "bad",
   stalled: "bad",
   failed: "bad",
+  vanished: "bad",
   dead: "bad",
   lost: "bad",
   evicted: "bad",
@@ -31,7 +33,7 @@ const SOURCES = { memory: "memory", peer: "a peer replica", durable: "the durabl
 const stateBadge = (state) => badge(sentence(state), TONES[state]);
 const optional = (value, format) => (value === null || value === undefined ? null : format(value));
 const isOverBudget = (job, daemon) => job.overhead !== null && job.overhead > daemon.overhead_limit;
-const isRemote = (job, daemon) => job.nodes.length > 0 && !job.nodes.includes(daemon.node);
+const timeColumn = (now) => ["Time", ({ at }) => html("span", { title: ago(now - at) }, dateTime(at))];
 /** Show a trainer's exception exactly as it is. */
 const exception = (text) => text && html("samp", {}, text);
 
@@ -41,12 +43,12 @@ function failure({ rank, node, step, error }) {
   return html("p", { class: "issue bad" }, text, exception(error));
 }
 
-function incident({ title, reason, is_ongoing: isOngoing }) {
-  return html("p", { class: isOngoing ? "issue warning" : "issue" }, `${sentence(title)}:`, exception(reason));
+function incident({ title, reason }) {
+  return html("p", { class: "issue warning" }, `${sentence(title)}:`, exception(reason));
 }
 
 function issue({ severity, text }) {
-  const parts = sentence(text).split(/`([^`]+)`/); // every second part is a command
+  const parts = sentence(text).split(/`((?:baftd |ckpt\.)[^`]+)`/); // other backticks may be part of an error
   const content = parts.map((part, index) => (index % 2 ? html("code", {}, part) : part));
   return html("p", { class: `issue ${TONES[severity]}` }, content);
 }
@@ -102,7 +104,7 @@ export function renderJobs({ daemon, jobs, omitted_jobs: omitted }, selected) {
     ["Last step", (job) => optional(job.step_age, ago), "number optional"],
     ...TIERS.map((tier) => [sentence(tier), (job) => optional(job.tiers[tier]?.step, integer), "number optional"]),
     ["Overhead", overhead, "number optional"],
-    ["Restarts", (job) => (isRemote(job, daemon) ? null : integer(job.restarts)), "number optional"],
+    ["Restarts", (job) => (job.is_remote ? null : integer(job.restarts)), "number optional"],
   ];
   update(
     byId("jobs"),
@@ -115,21 +117,39 @@ export function renderJob(job, { daemon, now }) {
     `Step ${integer(job.step)}`,
     job.step_age !== null && `last step ${ago(job.step_age)}`,
     job.world && plural(job.world, "rank"),
-    isRemote(job, daemon) && `on ${job.nodes.length > 4 ? plural(job.nodes.length, "other node") : job.nodes.join(", ")}`,
+    job.is_remote &&
+      job.nodes.length &&
+      `on ${job.nodes.length > 4 ? plural(job.nodes.length, "other node") : job.nodes.join(", ")}`,
     job.step_seconds && `${duration(job.step_seconds)} per step`,
     job.memory_bytes && `${bytes(job.memory_bytes)} shared memory`,
     job.ended_at && `ended ${dateTime(job.ended_at)}`,
   ];
   update(byId("job-head"), html("h2", {}, job.name), stateBadge(job.state), muted(facts.filter(Boolean).join(" · ")));
-  const ownFailure = job.failure?.has_followed ? null : job.failure;
-  const causes = [job.incident && incident(job.incident), ownFailure && failure(ownFailure)];
+  const size = job.size_note && issue({ severity: "warning", text: job.size_note });
+  const causes = [job.incident && incident(job.incident), job.failure && failure(job.failure), size];
   update(byId("job-issues"), ...causes, job.issues.map(issue));
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
-  const local = isRemote(job, daemon) ? [] : [restartsTile(job, now), goodputTile(job)];
+  const local = job.is_remote ? [] : [restartsTile(job, now), goodputTile(job)];
   update(byId("tiles"), tiers, overheadTile(job, daemon), local);
+  renderAccount(job, now);
   renderEvents(job, now);
   renderRanks(job);
   renderRoles(job, daemon);
+}
+
+function renderAccount({ account }, now) {
+  byId("account-card").hidden = !account?.rows.length;
+  if (!account) return;
+  const columns = [
+    timeColumn(now),
+    ["Cause", (row) => badge(sentence(row.cause), row.is_failure ? "bad" : "")],
+    ["Step", (row) => (row.step ? integer(row.step) : null), "number optional"],
+    ["Reason and evidence", (row) => [row.reason, exception(row.evidence.join("\n"))], "prose"],
+    ["Action", (row) => row.action || null, "prose"],
+    ["Cost", (row) => row.cost || null],
+  ];
+  update(byId("account-note"), account.totals);
+  update(byId("account"), table(columns, account.rows));
 }
 
 function renderRoles({ roles, role_counts: counts }, daemon) {
@@ -167,7 +187,7 @@ function tierTile(job, tier, daemon, now) {
   }
   if (tier === "peer" && !daemon.replicates) return tile(label, "Off", "No replication", { absent: true });
   if (tier === "durable" && !daemon.durable) return tile(label, "Off", "No durable tier is set", { absent: true });
-  if (isRemote(job, daemon)) return tile(label, "Unknown", "See the job's nodes", { absent: true });
+  if (job.is_remote) return tile(label, "Unknown", "See the job's nodes", { absent: true });
   return tile(label, "None", job.state === "finished" ? "The job has finished" : "No step in this tier", { absent: true });
 }
 
@@ -184,14 +204,14 @@ function overheadTile(job, daemon) {
 
 function restartsTile(job, now) {
   const last = job.events.find((event) => event.kind === "resume");
-  const note = last ? `Resumed step ${integer(last.step)}, ${ago(now - last.at)}` : "No resume recorded";
+  const note = last ? `Resumed step ${integer(last.step)}, ${ago(now - last.at)}` : "No resume on this node";
   return tile("Restarts", integer(job.restarts), note);
 }
 
 function goodputTile(job) {
   if (job.goodput === null) return tile("Goodput", "Unknown", "No step recorded", { absent: true });
   const note = job.lost_seconds ? `${duration(job.lost_seconds)} lost to restarts` : "No time lost to restarts";
-  return tile("Goodput", percent(job.goodput, 1), note);
+  return tile("Goodput", percent(job.goodput, 1), job.account ? "Measured on this node" : note);
 }
 
 function describeEvent(event) {
@@ -213,11 +233,12 @@ function describeEvent(event) {
 function renderEvents(job, now) {
   const kinds = { death: ["Failure", "bad"], resume: ["Resume", "good"], start: ["Start"], cost: ["Caught up"] };
   const columns = [
-    ["Time", (event) => html("span", { title: ago(now - event.at) }, dateTime(event.at))],
+    timeColumn(now),
     ["Event", (event) => badge(...kinds[event.kind])],
     ["Details", describeEvent, "prose"],
   ];
-  update(byId("events"), job.events.length ? table(columns, job.events) : empty("No failures or resumes recorded."));
+  update(byId("events-title"), job.account ? "Resumes on this node" : "Failures and resumes on this node");
+  update(byId("events"), job.events.length ? table(columns, job.events) : empty("None recorded."));
 }
 
 function renderRanks(job) {

@@ -1,0 +1,68 @@
+"""Describe a job's `Account` in the same words for `baftd status`, `baftd nodes` and the web page."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any, NamedTuple
+
+from msgspec import to_builtins
+
+from baftd.checkpoint.model._account import END, Account, Entry
+from baftd.checkpoint.model._incident import CANCELED_STATUS
+from baftd.display import format_age, pluralize
+from baftd.supervision._account import public_entry
+
+_OUTCOMES = {None: "vanished", 0: "finished", CANCELED_STATUS: "canceled"} | {
+    128 + number: "terminated" for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+}
+
+
+class Row(NamedTuple):
+    """An entry in words. `reason`, `evidence` and `action` can quote the user's text."""
+
+    at: float
+    cause: str
+    is_failure: bool
+    step: int
+    reason: str
+    evidence: tuple[str, ...]
+    action: str
+    cost: str
+
+
+def outcome_of(status: int | None) -> str:
+    """Return `JobProgress.outcome` for the exit status of a run."""
+    return _OUTCOMES.get(status, "failed")
+
+
+def final_entry(account: Account | None) -> Entry | None:
+    """Return the newest entry if it ends a run."""
+    return account.entries[-1] if account and account.entries and account.entries[-1].kind == END else None
+
+
+def public_account(account: Account | None) -> dict[str, Any] | None:
+    """Return an account as JSON output has it."""
+    if account is None:
+        return None
+    return {"entries": [public_entry(one) for one in account.entries], "totals": to_builtins(account.totals)}
+
+
+def describe_entry(entry: Entry) -> Row:
+    """Put an entry into words."""
+    cause = f"run {outcome_of(entry.status)}" if entry.kind == END else entry.kind
+    is_failure = public_entry(entry)["is_failure"] or cause in ("run failed", "run vanished")
+    action = "; ".join(filter(None, (entry.action.rstrip("."), f"exit status {entry.status}" if entry.status else "")))
+    cost = _format_cost(entry.steps_lost, entry.seconds_lost)
+    return Row(entry.at, cause, is_failure, entry.step, entry.reason, entry.evidence, action, cost)
+
+
+def format_totals(account: Account) -> str:
+    """Format the count and the cost of each cause, the most expensive first."""
+    totals = sorted(account.totals.items(), key=lambda item: -item[1].seconds_lost)
+    costs = {kind: _format_cost(one.steps_lost or None, one.seconds_lost or None) for kind, one in totals}
+    return ", ".join(f"{kind} {one.count}" + (costs[kind] and f" (cost {costs[kind]})") for kind, one in totals)
+
+
+def _format_cost(steps: int | None, seconds: float | None) -> str:
+    parts = "" if steps is None else pluralize(steps, "step"), "" if seconds is None else format_age(seconds)
+    return " and ".join(filter(None, parts))

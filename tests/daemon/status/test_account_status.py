@@ -1,0 +1,72 @@
+"""The account of a job decides its state between attempts and after the run, on every node."""
+
+import json
+import time
+
+import pytest
+
+from baftd.checkpoint.model._account import END, Account, Entry
+from baftd.daemon.status.progress import with_account
+from baftd.wire.messages._incidents import IncidentSync
+from baftd.wire.messages.progress import JobProgress
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import wait_until
+from tests.support.prometheus import get, scrape_until
+
+URL = "https://user:hunter2@store/x"
+ERROR = Entry(number=1, at=90, kind="error", reason=URL, evidence=(URL,), action=URL)
+
+
+def ended(status, at=95):
+    return Account(entries=[ERROR, Entry(number=2, at=at, kind=END, reason="", status=status)])
+
+
+@pytest.mark.parametrize(
+    ("ranks", "step_age", "account", "is_supervised", "expected"),
+    [
+        ("failed", 20, Account(entries=[ERROR]), True, ("restarting", "")),
+        ("finished", 20, Account(entries=[ERROR]), True, ("restarting", "")),
+        ("finished", 1, Account(entries=[ERROR]), True, ("finished", "")),
+        ("failed", 20, Account(), None, ("failed", "")),
+        ("failed", 20, Account(), False, ("failed", "vanished")),
+        ("training", 1, Account(), False, ("training", "")),
+        ("finished", 20, ended(125), False, ("canceled", "canceled")),
+        ("finished", 1, ended(125), False, ("finished", "")),
+        ("finished", 20, ended(0), False, ("finished", "finished")),
+        ("inactive", None, ended(1), False, ("failed", "failed")),
+    ],
+)
+def test_state_and_outcome(ranks, step_age, account, is_supervised, expected):
+    progress = with_account(JobProgress(state=ranks, step_age=step_age), account, 100, is_supervised=is_supervised)
+    assert (progress.state, progress.outcome) == expected
+
+
+@pytest.mark.slow
+def test_an_unrelated_node_shows_the_account_even_without_redis(node_zygote):
+    with Cluster(2, zygote=node_zygote, http_listen="127.0.0.1:0") as cluster:
+        member, other = cluster.nodes.values()
+
+        def wait_for(text, *arguments):
+            wait_until(lambda: text in other.baftd("status", *arguments).output, text, pause=0.3)
+
+        attempt = cluster.launch(["node-a"], steps=50, wait_at=3)
+        attempt.wait_committed(1)
+        attempt.kill()
+        scrape_until(member.daemon, lambda one: one.value("job_state", state="failed"))
+        member.daemon.request(IncidentSync("job", 1, account=Account(entries=[ERROR])))
+        wait_for("job   restarting")
+        page = get(f"{other.daemon.status().http_url}api/overview")[1]
+        assert ("hunter2" in page, page.count("[redacted]@store")) == (False, 3)
+
+        member.daemon.request(IncidentSync("job", 1, account=ended(125, time.time())))
+        wait_for("canceled: job")
+        scrape_until(member.daemon, lambda one: one.value("job_state", state="stopped"))
+        assert member.baftd("status").code == 0
+
+        member.daemon.request(IncidentSync("old", 1, account=ended(0)))
+        wait_for("old   finished", "--job=old")
+        assert list(json.loads(other.baftd("status", "--json").output)["progress"]) == ["job"]
+
+        cluster.redis.kill()
+        wait_for("last known", "--job=job")
+        assert URL in other.baftd("status", "--job=job").output
