@@ -1,4 +1,4 @@
-"""How a command learns its node rank under `baftd run --nnodes`. This module does no I/O.
+"""How a command learns its node rank under `baftd run --nnodes`.
 
 Every command gets variables, which also reach a launcher inside a wrapper script. A launcher that reads none gets
 arguments as well.
@@ -7,10 +7,12 @@ arguments as well.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from baftd.errors import UsageError
+from baftd.launch._rank_table import find_disagreement, read_servers
 
 
 @dataclass(frozen=True)
@@ -22,6 +24,9 @@ class Assignment:
     host: str
     port: int
     attempt_id: str
+    hosts: Sequence[str] = ()
+    nodes: Sequence[str] = ()
+    """The members' addresses and names, by node rank. A daemon of 0.4.0 records no addresses."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +72,8 @@ _HARMLESS = {
     "max_restarts": "0", "standalone": "0", "rdzv_backend": "static", "rdzv_endpoint": "",
     "deepspeed_multinode_launcher": "standard",
 }  # fmt: skip
+_OVERWRITTEN = ("nnodes", "node_rank", "master_addr", "master_port")
+"""The options whose `PET_` variables `configure` replaces. Kubeflow Trainer sets them in every pod."""
 _OUTER_RANKS = re.compile(
     r"RANK|WORLD_SIZE|SLURM_(PROCID|NTASKS|NPROCS|STEP_NUM_TASKS)|(PMI|(OMPI|MV2)_COMM_WORLD)_(RANK|SIZE)"
 )
@@ -89,7 +96,7 @@ def check_conflicts(command: Sequence[str], environment: Mapping[str, str]) -> N
     if launcher is _MSRUN:
         _local_workers(command[start:])
     else:
-        variables = {name: f"PET_{name.upper()}" for name in _TORCHRUN.reserved.split()}
+        variables = {name: f"PET_{name.upper()}" for name in _TORCHRUN.reserved.split() if name not in _OVERWRITTEN}
         given += [(name, f"the variable {key}", environment.get(key)) for name, key in variables.items()]
     if conflicts := [source for name, source, value in given if value not in (None, _HARMLESS.get(name))]:
         raise UsageError(
@@ -100,7 +107,10 @@ def check_conflicts(command: Sequence[str], environment: Mapping[str, str]) -> N
 
 
 def configure(
-    command: Sequence[str], environment: Mapping[str, str], assignment: Assignment
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    assignment: Assignment,
+    report: Callable[[str], None] = lambda _: None,
 ) -> tuple[list[str], dict[str, str]]:
     """Return the command and the environment for one attempt. Call `check_conflicts` first."""
     launcher, start = _find_launcher(command)
@@ -116,10 +126,31 @@ def configure(
     if launcher not in (_TORCHRUN, _MSRUN):  # the command may be the node's only trainer
         address = f"{variables['PET_MASTER_ADDR']}:{port}"
         variables |= {"RANK": rank, "WORLD_SIZE": nnodes, "JAX_COORDINATOR_ADDRESS": address}
+    for name in ("RANK_TABLE_FILE", "MINDSPORE_HCCL_CONFIG_PATH"):
+        if variables.get(name) and not _keeps_rank_table(name, variables[name], assignment, report):
+            del variables[name]
+    if launcher is _ACCELERATE and nnodes != "1" and not _find_option(_ACCELERATE, command[start:], "num_processes"):
+        report(
+            f"warning: devices may stay idle. Accelerate divides num_processes among the {nnodes} nodes, and by "
+            "default counts only one node's devices. Pass --num_processes with the total of all nodes."
+        )
     workers = assignment.nnodes * (_local_workers(command[start:]) if launcher is _MSRUN else 1)
     formats = launcher.arguments if launcher else {}
     added = [f"--{name}={value.format(workers=workers, **vars(assignment))}" for name, value in formats.items()]
     return [*command[:start], *added, *command[start:]], variables
+
+
+def _keeps_rank_table(name: str, path: str, assignment: Assignment, report: Callable[[str], None]) -> bool:
+    if not assignment.attempt_id:  # a spare is preparing, and no table fits both it and the member that it replaces
+        return False
+    try:
+        servers = read_servers(Path(path))
+    except (OSError, ValueError) as error:
+        report(f"warning: cannot check {name}={path}: {error}. Unset it if the ranks fail to connect.")
+        return True
+    if problem := find_disagreement(servers, assignment.nnodes, assignment.nodes, assignment.hosts):
+        report(f"this attempt runs without {name}={path}, because {problem}.")
+    return not problem
 
 
 def torchrun_option(command: Sequence[str], environment: Mapping[str, str], name: str) -> str | None:

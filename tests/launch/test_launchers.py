@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -87,3 +90,59 @@ def test_ranks_derive_a_new_id_for_each_session(monkeypatch: pytest.MonkeyPatch)
     assert len(set(ranks[0])) == 2
     assert "BAFTD_INCARNATION" not in environment
     assert configure(["./t.sh"], {"BAFTD_INCARNATION": "0" * 32}, SECOND)[1]["BAFTD_INCARNATION"] == SECOND.attempt_id
+
+
+@pytest.mark.parametrize("command", [["torchrun", "t.py"], ["./t.sh"]])
+def test_kubeflow_variables_are_replaced(command: list[str]) -> None:
+    names = [f"PET_{name}" for name in ("NNODES", "NODE_RANK", "MASTER_ADDR", "MASTER_PORT", "NPROC_PER_NODE")]
+    injected = dict(zip(names, ["4", "3", "pod-0", "29500", "8"], strict=True))
+    check_conflicts(command, injected)
+    assert [configure(command, injected, SECOND)[1][name] for name in names] == ["3", "1", "node-a", "20001", "8"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "nnodes", "warns"),
+    [("t.py --num_processes 8", 3, True), ("--multi_gpu --num-processes 24 t.py", 3, False), ("t.py", 1, False)],
+)
+def test_accelerate_warns_about_idle_devices(arguments: str, nnodes: int, warns: bool) -> None:
+    command, reports = ["accelerate", "launch", *arguments.split()], []
+    check_conflicts(command, {})
+    configure(command, {}, replace(SECOND, nnodes=nnodes), reports.append)
+    assert ["devices may stay idle" in text for text in reports] == [True] * warns
+
+
+@pytest.mark.parametrize(
+    ("field", "servers", "problem"),
+    [
+        ("pod_ip", "10.0.0.1 10.0.0.2 10.0.0.3", ""),
+        ("server_id", "a b c", ""),
+        ("server_id", "10.9.0.3 10.9.0.2 10.9.0.1", ""),
+        ("pod_ip", "10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4", "4, not 3"),
+        ("container_ip", "10.0.0.1 10.0.0.3 10.0.0.2", "b at node rank 1"),
+        ("server_id", "a b replaced", "c at node rank 2"),
+    ],
+)
+@pytest.mark.parametrize("variable", ["RANK_TABLE_FILE", "MINDSPORE_HCCL_CONFIG_PATH"])
+def test_all_nodes_drop_a_rank_table_that_disagrees(
+    variable: str, field: str, servers: str, problem: str, tmp_path: Path
+) -> None:
+    listed = [
+        {field: name, "device": [{"rank_id": str(8 * index + device)} for device in range(8)]}
+        for index, name in enumerate(servers.split())
+    ]
+    (table := tmp_path / "table.json").write_text(json.dumps({"server_list": listed[::-1]}))
+    members = replace(SECOND, hosts=["10.0.0.1", "10.0.0.2", "10.0.0.3"], nodes=["a", "b", "c"])
+    for rank, program in enumerate(["msrun", "torchrun", "./t.sh"]):
+        reports: list[str] = []
+        _, variables = configure([program], {variable: str(table)}, replace(members, node_rank=rank), reports.append)
+        assert (variable in variables) == (not problem)
+        assert [problem in text for text in reports] == [True] * bool(problem)
+
+
+@pytest.mark.parametrize("text", [None, "", "[]", "{}", '{"server_list": []}', '{"server_list": [{"device": [1]}]}'])
+def test_an_unreadable_rank_table_is_kept(text: str | None, tmp_path: Path) -> None:
+    table, reports = tmp_path / "table.json", []
+    if text is not None:
+        table.write_text(text)
+    assert "RANK_TABLE_FILE" in configure(["msrun"], {"RANK_TABLE_FILE": str(table)}, SECOND, reports.append)[1]
+    assert "cannot check" in reports[0]
