@@ -18,6 +18,7 @@ from pathlib import Path
 
 from baftd.cli.common.options import add_settings, resolve_settings
 from baftd.cli.common.render import print_line
+from baftd.cli.doctor._secrets import check_secrets
 from baftd.errors import UsageError
 from baftd.input_files import read_limited
 from baftd.limits import SETTINGS_FILE
@@ -44,6 +45,8 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         settings = _write_settings(resolve_settings(arguments))
         host = _write_redis_files(settings)
+        for finding in check_secrets(settings):
+            print_line(f"warning: {finding.text}. {finding.advice}")
         _write_keys(settings.keys)
     except OSError as error:
         problem = f"cannot read or create {error.filename2 or error.filename or 'the files'}: {error.strerror}."

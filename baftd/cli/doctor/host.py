@@ -11,6 +11,7 @@ from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 
+from baftd.cli.doctor._secrets import check_secrets
 from baftd.cli.doctor.file_systems import check_writable, nearest_existing, start_check
 from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.logind import LogoutPolicy
@@ -38,14 +39,16 @@ def start_machine_checks(settings: Settings) -> Callable[[], list[Finding]]:
         start_check(f"run directory ({settings.run_dir})", lambda: [check_run_dir(settings.run_dir)]),
         start_check(f"state directory ({settings.state_dir})", lambda: [check_state_dir(node_state_dir(settings))]),
         start_check(f"keys ({settings.keys})", lambda: [check_keys(settings)]),
+        start_check("secrets", lambda: check_secrets(settings)),
     ]
 
     def findings() -> list[Finding]:
-        memory, run_dir, state_dir, keys = (result() for result in pending)
+        memory, run_dir, state_dir, keys, secrets = (result() for result in pending)
         can_resolve_paths = "fail" not in (memory[0].state, run_dir[0].state)
         login = check_login(settings.run_dir, settings.shm_dir) if can_resolve_paths else None
         software = [check_versions(), check_kernel(), check_ticks(), check_engine()]
-        return [*software, *memory, check_limits(), *run_dir, *([login] if login else []), *state_dir, *keys]
+        directories = [*run_dir, *([login] if login else []), *state_dir]
+        return [*software, *memory, check_limits(), *directories, *keys, *secrets]
 
     return findings
 
