@@ -30,6 +30,7 @@ from baftd.daemon.durable._shutdown import last_steps, save_jobs, until_all_stal
 from baftd.daemon.durable.crash_flush import CrashFlusher
 from baftd.daemon.gc import GarbageCollector
 from baftd.daemon.handlers._keepalive import Keepalive
+from baftd.daemon.handlers._operator import OperatorHandler
 from baftd.daemon.handlers._roster import RosterHandler
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
 from baftd.daemon.handlers.peer import PeerHandler
@@ -118,8 +119,18 @@ from baftd.wire.messages import (
     TraceRequest,
     VerifyRequest,
 )
+from baftd.wire.messages._incidents import IncidentSync
+from baftd.wire.messages._operating import RunsRequest
 from baftd.wire.messages._roster import RosterRequest, RosterSync, WarmImports
-from baftd.wire.messages.nodes import CapacityReply, CapacityRequest, NodeReply, NodeRequest, RunProbe
+from baftd.wire.messages.nodes import (
+    CapacityReply,
+    CapacityRequest,
+    NodeReply,
+    NodeRequest,
+    NodeRunRequest,
+    Relay,
+    RunProbe,
+)
 from baftd.wire.server import Incoming, Peer, Server
 
 if TYPE_CHECKING:
@@ -280,8 +291,10 @@ class Service:
             context, self.clients, self.trainers.shards, self.leader, rank_failures, self.job,
             lambda job: job in self.jobs, self.manager,
         ).handle  # fmt: skip
-        self.supervisors = SupervisorHandler(context, self.jobs, rank_failures, requester)
-        self.rosters = RosterHandler(context)
+        self.supervisors = SupervisorHandler(
+            context, self.jobs, rank_failures, requester, self.trainers.terminations.delays_end
+        )
+        self.rosters = RosterHandler(context, self.clients)
         self.rosters.listeners.append(self._on_roster)
         self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)
         http_url = self.http.url if self.http is not None else ""
@@ -290,6 +303,7 @@ class Service:
         )
         context.report_job = self.queries.activity.report
         self.manual_restore = ManualRestoreHandler(context, self.restorer, self.job, self.queries.known_jobs)
+        self.operators = OperatorHandler(context, self.queries, self.manual_restore)
         metadata = NodeInfo(
             settings.node,
             instance_id,
@@ -418,6 +432,10 @@ class Service:
         if isinstance(message, CapacityRequest) and message.evidence_of:
             return CapacityReply(free=0, evidence=self.context.incidents.evidence(*message.evidence_of))
         await self._jobs_reopened.wait()
+        if isinstance(message, Relay):
+            return await self.operators.on_relay(message)
+        if isinstance(message, NodeRunRequest):
+            return self.operators.on_run_request(message)
         if isinstance(message, CapacityRequest) and message.lease_expired:
             return self.host.redis.on_lease_expired(node)
         if isinstance(message, CapacityRequest) and message.status:
@@ -592,7 +610,9 @@ class Service:
         while True:
             incoming = await self.context.server.recv()
             peer, message = incoming.peer, incoming.message
-            if isinstance(message, _QUERIES | SupervisorRequest | RosterSync | RosterRequest | StopRequest):
+            if isinstance(
+                message, _QUERIES | SupervisorRequest | RosterSync | RosterRequest | RunsRequest | StopRequest
+            ):
                 await self._dispatch(incoming)
             elif not isinstance(message, Begin | Seal | Skip | Timings | TerminationNotice | SaveSignalNotice):
                 error = TryAgain(
@@ -632,6 +652,10 @@ class Service:
             return lambda: self.manager.handle(peer, message, self.clients.of_peer(peer))
         if isinstance(message, GcRequest):
             return lambda: self.garbage_collector.gc(peer, message)
+        if isinstance(message, RunsRequest):
+            return lambda: self.operators.handle(peer, message)
+        if isinstance(message, IncidentSync):
+            self.operators.keep_account(message.job, message.account)
         if isinstance(message, SupervisorRequest):
             return lambda: self.supervisors.handle(peer, message)
         if isinstance(message, RosterSync | RosterRequest | WarmImports):
@@ -700,7 +724,7 @@ class Service:
         shards.spares[name].update()
         if name in self.jobs:
             shards.early_verifier.on_roster(self.jobs[name], roster)
-        return name in self.jobs and self.trainers.terminations.delays_drain(self.jobs[name])
+        return name in self.jobs and self.trainers.terminations.delays_end(self.jobs[name])
 
     async def _handle_prefetch(self, peer: Peer, message: PrefetchRequest) -> None:
         check_job_name(message.job)

@@ -10,12 +10,13 @@ from math import inf
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._incident import Evidence
-from baftd.errors import Degraded
+from baftd.errors import Degraded, UsageError
 from baftd.launch import jobs
 from baftd.launch._evidence import EvidenceCollector
 from baftd.launch._incident_link import IncidentLink
 from baftd.launch._limits import Limits
 from baftd.launch._membership import Membership
+from baftd.launch._run_record import RunRecord
 from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
 from baftd.launch.monitor import AttemptMonitor, Outcome
 from baftd.settings import Settings, format_duration
@@ -45,18 +46,19 @@ class AttemptWatch:
         grace: float,
         membership: Membership,
         link: IncidentLink,
+        record: RunRecord,
         report: Callable[[str], None],
     ) -> None:
         self.collector = EvidenceCollector(membership.shared_time)
         self.is_abandoned = False
         self._settings, self._limits, self._membership, self._link = settings, limits, membership, link
-        self._report = report
+        self._record, self._report = record, report
         self._liveness = LivenessMonitor(limits, grace)
         self._began = time.monotonic()
-        self._expired = ""
+        self._expired = self._not_resumed = ""
         self._lost: Sequence[str] = ()
         self._reported: set[tuple[str, float, bool]] = set()
-        link.bad_state = None
+        link.bad_state = link.request = None
 
     def evidence(self) -> Evidence:
         """Return all that this node knows about the attempt."""
@@ -66,6 +68,7 @@ class AttemptWatch:
             self.collector.evidence(), is_late=is_due and liveness.is_slow and liveness.is_overdue,
             expired=self._expired, lost=tuple(self._lost), bad_state=self._link.bad_state,
             start_seconds=liveness.start_seconds, longest_gap=liveness.longest_gap, unattended=self._limits.unattended,
+            request=self._link.request, not_resumed=self._not_resumed,
         )  # fmt: skip
 
     def wait(self, monitor: AttemptMonitor) -> Outcome:
@@ -78,19 +81,30 @@ class AttemptWatch:
         if outcome.status:
             has_waited = self._liveness.is_slow or now - self._began >= RENDEZVOUS_TIME
             self.collector.on_exit(now, outcome.status, outcome.description, has_waited=has_waited)
-        if self._limits.unattended and not monitor.is_terminating:
-            self._link.sync(self._membership)
-            if not outcome.status and (bad := self._link.bad_state) is not None:
-                return Outcome(Degraded.exit_code, f"the command has succeeded, but job {bad.job} has diverged")
-        return outcome
+        if monitor.is_terminating:
+            return outcome
+        self._link.sync(self._membership, has_exited=self._limits.unattended)
+        if self._limits.unattended and not outcome.status and (bad := self._link.bad_state) is not None:
+            outcome = Outcome(Degraded.exit_code, f"the command has succeeded, but job {bad.job} has diverged")
+        return self._follow_operator(monitor.read_ranks(), has_succeeded=not outcome.status) or outcome
+
+    def _follow_operator(self, ranks: Sequence[RankState], *, has_succeeded: bool = False) -> Outcome | None:
+        """End the attempt if an operator asks for that, or if it has not resumed the job that one has restarted."""
+        if (request := self._link.request) is not None:
+            return Outcome(128 + signal.SIGTERM, f"the command was terminated because {request.reason}")
+        if job := self._limits.history.interrupted:
+            self._not_resumed = self._record.explain_not_resumed(job, ranks, has_succeeded=has_succeeded)
+        return Outcome(UsageError.exit_code, "the command was terminated") if self._not_resumed else None
 
     def _judge(self, monitor: AttemptMonitor, ranks: Sequence[RankState]) -> Outcome | None:
         self.collector.observe(time.monotonic(), ranks, is_overdue=self._liveness.is_overdue)
         job, epoch = max(((one.job, one.epoch) for one in ranks if one.epoch and one.is_attached), default=("", 0))
-        if (interruption := self._membership.interruption(job, epoch)) is not None:
+        if (interruption := self._membership.interruption(job, epoch, self.collector.progress)) is not None:
             cause, is_planned = interruption
             self.is_abandoned = not is_planned
             return Outcome(128 + signal.SIGTERM, f"the command was terminated because {cause}")
+        if (outcome := self._follow_operator(ranks)) is not None:
+            return outcome
         if (verdict := self._ask_liveness(monitor, ranks)) is not None:
             return None if monitor.is_terminating else self._apply(verdict)
         self._probe(monitor)

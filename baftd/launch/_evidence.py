@@ -15,8 +15,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import Evidence, Failure, RankEvidence
-from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.checkpoint.model._incident import Evidence, Failure, Progress, RankEvidence
 from baftd.launch._step_clock import RankKey, rank_key
 from baftd.launch.signals import signal_name
 from baftd.supervision._errors import classify
@@ -53,6 +52,7 @@ class EvidenceCollector:
     """Follows the local ranks of one attempt. `shared_time` converts a monotonic time for comparison between nodes."""
 
     def __init__(self, shared_time: Callable[[float], float]) -> None:
+        self.progress: Progress | None = None
         self._shared_time = shared_time
         self._watches: dict[RankKey, _Watch] = {}
         self._current: list[_Watch] = []
@@ -94,6 +94,22 @@ class EvidenceCollector:
             self._frozen_at = now
             for rank in ranks:
                 self._watches[rank_key(rank)].rank = rank
+        self._record_progress(now, ranks)
+
+    def _record_progress(self, now: float, ranks: Sequence[RankState]) -> None:
+        current = {rank_key(watch.rank) for watch in self._current}
+        if not (resumed := [rank for rank in ranks if rank.epoch and rank_key(rank) in current]):
+            return
+        slowest, known = min(resumed, key=lambda rank: rank.step), self.progress
+        if known is None or (known.job, known.resumed) != (slowest.job, slowest.resumed_step):
+            known = self.progress = Progress(job=slowest.job, resumed=slowest.resumed_step, step=slowest.resumed_step)
+        if slowest.phase is Phase.FINISHED and not (slowest.is_signaled or self._has_ended):
+            known = self.progress = replace(known, is_finished=True)
+        if (step := slowest.step) > known.step:
+            at = self._shared_time(now)
+            self.progress = replace(
+                known, step=step, first_step=known.first_step or step, first_at=known.first_at or at, last_at=at
+            )
 
     def _record_failure(self, watch: _Watch, rank: RankState, last_alive: float, is_overdue: bool) -> None:
         who, error = f"rank {rank.rank} (pid {rank.pid})", rank.error
@@ -159,7 +175,7 @@ class EvidenceCollector:
         """Return what the ranks and the command have shown."""
         ranks = tuple(sorted(map(self._describe, self._current), key=lambda one: one.rank))
         world = self._current[0].rank.world if ranks else 0
-        return Evidence(ranks=ranks, world=world, steps=self._steps, failure=self._command)
+        return Evidence(ranks=ranks, world=world, steps=self._steps, failure=self._command, progress=self.progress)
 
     def _describe(self, watch: _Watch) -> RankEvidence:
         rank, probe, is_silent = watch.rank, watch.probe or Probe(), watch.is_silent(self._frozen_at)
@@ -179,16 +195,6 @@ class EvidenceCollector:
             collectives=dict(probe.collectives), collectives_at_boundary=dict(probe.collectives_at_boundary),
             lines=tuple(probe.lines), lines_at_boundary=tuple(probe.lines_at_boundary), place=watch.place,
         )  # fmt: skip
-
-
-def format_positions(ranks: Sequence[RankEvidence]) -> list[str]:
-    """Return one line for each set of ranks in the same place."""
-    places: dict[str, list[int]] = {}
-    for rank in ranks:
-        place = "in " + " < ".join(rank.stack) if rank.stack else "no stack"
-        place += f"; collectives entered: {sum(rank.collectives.values())}" if rank.collectives else ""
-        places.setdefault(f"after step {rank.step}, {place}", []).append(rank.rank)
-    return [f"  {format_ranks(group)}: {place}" for place, group in places.items()]
 
 
 def _was_raised_at(probe: Probe | None, traceback: str) -> bool:

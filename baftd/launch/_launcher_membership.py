@@ -8,16 +8,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
-from baftd.checkpoint.model._incident import Evidence, History, Incident
-from baftd.errors import Degraded
+from msgspec.structs import replace
+
+from baftd.checkpoint.model._account import Account, Exit
+from baftd.checkpoint.model._incident import CANCELED_STATUS, Evidence, History, Incident, Progress, Request
 from baftd.launch import jobs
 from baftd.launch._incident_link import IncidentLink
-from baftd.launch._membership import Membership, Start
+from baftd.launch._membership import Membership, Notify, Save, Start
 from baftd.launch._run_record import RunRecord
 from baftd.launch.restart_policy import AttemptResult, RankZeroWait
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.settings import Settings
-from baftd.supervision._actions import respond
+from baftd.supervision import _account
+from baftd.supervision._actions import learn, on_operator_restart, respond
 from baftd.supervision._diagnosis import diagnose, diagnose_ongoing
 from baftd.wire.messages.supervision import HeadReply
 
@@ -41,12 +44,14 @@ class LauncherMembership(Membership):
         report: Callable[[str], None],
         *,
         is_warm: bool,
+        notify: Notify | None = None,
     ) -> None:
         self._settings, self._record, self._link, self._signals, self._report = settings, record, link, signals, report
-        self._is_warm = is_warm
-        self._history = History()
+        self._is_warm, self._notify = is_warm, notify
+        self._history, self._account = History(), Account()
+        self._cancellation: Request | None = None
         self._incident: Incident | None = None
-        self._attempts = self._status = 0
+        self._attempts = self._failures = self._status = 0
         self._began = self._compare_at = self._interval = 0.0
         self._heads: Mapping[str, HeadReply] = {}
         """How far each job had come in the cluster when that was last asked."""
@@ -60,16 +65,32 @@ class LauncherMembership(Membership):
     def incident(self) -> Incident | None:
         return self._incident
 
+    @property
+    def own_account(self) -> Account:
+        return self._account
+
     def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:
         if restarts := self._attempts:
-            self._wait_for_restart(delay)
+            if self._cancellation is None:
+                self._wait_for_restart(delay)
+                self._take_request()
+            if self._cancellation is not None:
+                return None
             if self._signals.termination is not None:
                 self._report(f"received {signal_name(self._signals.termination)}. Not restarting.")
                 return None
         self._first_heads, self._began = self._query_heads(), time.monotonic()
         self._attempts += 1
         self.share(None)
-        return Start(restarts, restarts)
+        _account.complete_action(self._account, "restarted")
+        return Start(restarts, self._failures)
+
+    def _take_request(self) -> Request | None:
+        if (request := self._link.take_request()) is not None and request.kind == "cancel":
+            self._cancellation = request
+        elif request is not None:
+            on_operator_restart(self._history, self._account.progress)
+        return request
 
     def _wait_for_restart(self, delay: float) -> None:
         restart_at, announced = time.monotonic() + delay, False
@@ -81,11 +102,16 @@ class LauncherMembership(Membership):
             if not announced:
                 announced = True
                 self._report(f"waiting for the attempt to end on node {node}, which has rank 0.")
+            self._link.poll(self)
             time.sleep(0.2)
-        if wait.members and self._is_warm:
-            restart_at = max(restart_at, time.monotonic() + LAUNCHER_EXIT_TIME)
-        while self._signals.termination is None and time.monotonic() < restart_at:
+        earliest = time.monotonic() + LAUNCHER_EXIT_TIME * bool(wait.members and self._is_warm)
+        while self._signals.termination is None and time.monotonic() < max(earliest, restart_at):
+            self._link.poll(self)
+            restart_at = 0.0 if self._link.request else restart_at
             time.sleep(0.05)
+
+    def interruption(self, job: str, epoch: int, progress: Progress | None) -> None:
+        _account.on_progress(self._account, progress)
 
     def shared_time(self, monotonic: float) -> float:
         return monotonic + time.time() - time.monotonic()
@@ -117,10 +143,19 @@ class LauncherMembership(Membership):
         if len(evidence.ranks) < evidence.world:
             self._link.sync(self)
 
-    def conclude(self, status: int, evidence: Evidence, save: Callable[[], str]) -> AttemptResult:
+    def conclude(self, status: int, evidence: Evidence, save: Save) -> AttemptResult | None:
         self._status, duration = status, time.monotonic() - self._began
+        _account.on_attempt_end(self._account, time.time(), [evidence.progress])
+        if self._link.request is not None and (status or self._signals.termination is not None):
+            learn({self._link.node: evidence}, self._history)
+            if (request := self._take_request()) is not None and request.kind != "cancel":
+                self._report(f"attempt {self._attempts} is over: {request.reason}.")
+                _account.add_entry(self._account, time.time(), request.kind, request.reason, attempt=self._attempts)
+                self._announce()
+            return None
         if not status or self._signals.termination is not None:
             return AttemptResult(status)
+        self._failures += 1
         if not self._record.resumed and self._advanced_job(self._first_heads):  # this node has waited as a spare
             is_over = all(head.finished or jobs.has_finished(self._settings, job) for job, head in self._heads.items())
             return AttemptResult(status, duration=duration, advanced_in_cluster=True, finished_in_cluster=is_over)
@@ -130,13 +165,29 @@ class LauncherMembership(Membership):
             incident = self._incident = diagnose(nodes, _node_ranks(nodes), self._history, time.time())
             if incident.kind != "unknown" or len(evidence.ranks) >= evidence.world:
                 break
-        if len(nodes) > 1 or incident.kind not in ("error", "unknown"):  # otherwise it adds nothing to the traceback
+        if len(nodes) > 1 or incident.kind not in ("error", "unknown", "not_resumed"):  # otherwise it adds nothing
             self._report(f"attempt {self._attempts} is over: {incident.reason}.")
-        status = Degraded.exit_code if incident.kind == "diverged" else status
-        return AttemptResult(status, action=respond(incident, nodes, self._history))
+        action = respond(incident, nodes, self._history)
+        _account.add_incident(self._account, self._attempts, incident, nodes, replace(action, readmit=()))
+        self._announce()
+        return AttemptResult(action.status or status, action=action)
 
     def exit_status(self) -> int:
-        return self._status
+        if self._cancellation is None:
+            return self._status
+        self._report(f"the job has stopped: {self._cancellation.reason}.")
+        return CANCELED_STATUS
+
+    def on_exit(self, end: Exit) -> None:
+        end = replace(end, reason=self._cancellation.reason) if self._cancellation else end
+        _account.on_attempt_end(self._account, time.time())
+        _account.add_end(self._account, time.time(), self._attempts, end)
+        self._announce()
+        self._link.sync(self)
+
+    def _announce(self) -> None:
+        if self._notify is not None:
+            self._notify(next(iter(self._record.current_epochs()), None), self._link.node, self._account.entries[-1])
 
     def _query_heads(self) -> Mapping[str, HeadReply]:
         """Return how far each job has come in the cluster. If the daemon cannot tell, its previous answer stands."""

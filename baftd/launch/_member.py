@@ -2,44 +2,61 @@
 
 from __future__ import annotations
 
+import copy
+import hashlib
+import os
+import secrets
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import Action, Evidence, History, Incident
-from baftd.checkpoint.model._roster import SAVING, Roster
-from baftd.display import join_limited, pluralize
+from baftd.checkpoint.model._account import Exit
+from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, History, Incident, Progress
+from baftd.checkpoint.model._roster import SAVING, Roster, RunReport
+from baftd.coordination._roster_spares import LEAVING
+from baftd.display import format_age, join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, Unreachable, UsageError
 from baftd.launch._launchers import Assignment
-from baftd.launch._membership import Membership, Start
-from baftd.launch._preflight import check_health, choose_endpoint
+from baftd.launch._membership import Membership, Notify, Save, Start
+from baftd.launch._preflight import check_health, choose_endpoint, find_devices
 from baftd.launch._roster_link import RosterLink
 from baftd.launch.restart_policy import AttemptResult
 from baftd.launch.signals import SignalInbox
 from baftd.settings import Settings, format_duration
+from baftd.supervision._account import add_end
 from baftd.supervision._diagnosis import diagnose, failures_in_order
 
 POLL_INTERVAL = 0.05
 RECHECK_INTERVAL = 30.0
-"""Seconds after which a failed health check is repeated."""
+"""Seconds after which an idle node repeats its health check."""
 NOTICE_DELAY = 2.0
 """Seconds after which a wait is explained."""
 REFUSAL_TIME = 8.0
 """Seconds for which the daemon may refuse this process, because it still counts on one that was killed."""
 EXIT_TIMEOUT = 30.0
 """Seconds for which a node that is about to exit tries to reach Redis."""
+SIGNAL_SKEW = 2.0
+"""Seconds within which a signal to the whole job reaches all nodes, and the roster learns of it."""
+HAND_OVER_TIMEOUT = 600.0
 
 
 @dataclass(frozen=True)
 class MemberOptions:
-    """The values of `--nnodes`, `--health-check` and `--join-timeout`."""
+    """The values of `--nnodes`, `--health-check` and `--join-timeout`, the command, and `--on-incident`."""
 
     nnodes: tuple[int, int]
     health_check: str | None = None
     join_timeout: float | None = None
+    command: Sequence[str] = ()
+    notify: Notify | None = None
+
+
+def _last_ended(roster: Roster) -> tuple[float, int]:
+    """Identify the newest attempt that is no longer running."""
+    return roster.created_at, roster.generation - (roster.phase == "running")
 
 
 class Member(Membership):
@@ -49,8 +66,13 @@ class Member(Membership):
         self, job: str, options: MemberOptions, settings: Settings, signals: SignalInbox, report: Callable[[str], None]
     ) -> None:
         self._job, self._options, self._signals, self._report = job, options, signals, report
-        self._link = RosterLink(settings, job, options.nnodes, lambda: signals.termination is not None)
-        self._attempt_id = self._loss = ""
+        digest = hashlib.sha256(ascii(list(options.command)).encode()).hexdigest()[:12]  # arguments may be secret
+        first = RunReport(
+            instance=secrets.token_hex(8), nnodes=options.nnodes, command=digest, unattended=settings.unattended,
+            devices=find_devices(os.environ),
+        )  # fmt: skip
+        self._link = RosterLink(settings, job, first, signals, options.notify)
+        self._attempt_id, self._leaving_since = "", inf
         self._environment: Mapping[str, str] = {}
         self._health: tuple[tuple[float, int], str] | None = None
         """After which attempt the health check has last run, and its finding."""
@@ -89,43 +111,62 @@ class Member(Membership):
         """Offer this node until it has a node rank. The health check precedes every attempt."""
         link, checked, recheck_at, self._environment = self._link, None, inf, environment
         offer_at = time.monotonic() + delay
-        while not self._is_over() and time.monotonic() < offer_at:
+        while not (self._is_over() or (link.roster and link.roster.request)) and time.monotonic() < offer_at:
             time.sleep(POLL_INTERVAL)
         for roster in self._wait() if self._status is None else ():
+            if self._is_canceled() and roster.phase == "forming":
+                break
             is_member = link.node in roster.members and roster.nodes.get(link.node) == link.report.instance
             was_offered = link.report.state == "ready" and roster.generation == link.report.generation + 1
             if is_member and was_offered and roster.phase in ("running", "ending"):
                 self._attempt_id, rank = roster.attempt_id, roster.members.index(link.node)
-                link.update(state="running", generation=roster.generation)
-                assignment = Assignment(rank, len(roster.members), roster.host, roster.port, roster.attempt_id)
-                return Start(roster.attempts - 1, roster.failures, assignment)
-            ended = roster.generation - (roster.phase == "running")
-            if (roster.created_at, ended) != checked or time.monotonic() >= recheck_at:
-                checked, known, self._health = (roster.created_at, ended), self._health, None
-                problem = known[1] if known is not None and known[0] == checked else self._check_health()
-                if self._is_over():
-                    break
-                recheck_at = time.monotonic() + RECHECK_INTERVAL if problem else inf
-                host, port = choose_endpoint(link.host, roster.port)
-                # A running attempt may list this node for an earlier process, whose node rank this one must not take.
-                state = "unhealthy" if problem else "checking" if roster.phase == "running" else "ready"
-                link.update(
-                    state=state,
-                    generation=ended,
-                    detail=problem,
-                    host=host,
-                    port=port,
-                    epoch=0,
-                    steps=0,
-                    failed_at=None,
-                    evidence=None,
+                link.update(state="running", generation=roster.generation, deadline=0.0)
+                assignment = Assignment(
+                    rank,
+                    len(roster.members),
+                    roster.host,
+                    roster.port,
+                    roster.attempt_id,
+                    hosts=roster.hosts,
+                    nodes=roster.members,
                 )
+                return Start(roster.attempts - 1, roster.failures, assignment)
+            is_due = time.monotonic() >= recheck_at and (roster.phase == "running" or link.report.state == "unhealthy")
+            if link.node in roster.unavailable:  # a check might disturb the job that has the devices
+                if link.report.state in ("ended", "done"):
+                    link.update(state="checking")
+            elif _last_ended(roster) != checked or is_due:
+                checked = _last_ended(roster)
+                self._offer(roster)
+                recheck_at = time.monotonic() + RECHECK_INTERVAL
             on_idle()
         return None
 
-    def _check_health(self) -> str:
+    def _offer(self, roster: Roster) -> None:
+        """Report this node's health, and that it is ready unless an attempt is running."""
+        link, ended, known, self._health = self._link, _last_ended(roster), self._health, None
+
+        def is_outdated() -> bool:
+            return link.roster is not None and _last_ended(link.roster) != ended
+
+        problem = known[1] if known is not None and known[0] == ended else self._check_health(is_outdated)
+        if self._is_over() or self._is_canceled() or is_outdated():
+            return
+        host, port = choose_endpoint(link.host, roster.port)
+        # A running attempt may list this node for an earlier process, whose node rank this one must not take.
+        state = "unhealthy" if problem else "checking" if roster.phase == "running" else "ready"
+        link.update(
+            state=state, generation=ended[1], detail=problem, host=host, port=port, epoch=0, steps=0, failed_at=None,
+            evidence=None, progress=None,
+        )  # fmt: skip
+
+    def _check_health(self, is_outdated: Callable[[], bool] = lambda: False) -> str:
+        def is_needless() -> bool:
+            return self._is_over() or self._is_canceled() or is_outdated()
+
         command = self._options.health_check
-        return check_health(command, self._environment, self._is_over) if command else ""
+        problem = check_health(command, self._environment, is_needless) if command and not is_needless() else ""
+        return "" if is_needless() else problem
 
     def shared_time(self, monotonic: float) -> float:
         return self._link.server_time(monotonic)
@@ -134,12 +175,13 @@ class Member(Membership):
         if evidence != self._link.report.evidence:
             self._link.update(evidence=evidence)
 
-    def interruption(self, job: str, epoch: int) -> tuple[str, bool] | None:
+    def interruption(self, job: str, epoch: int, progress: Progress | None) -> tuple[str, bool] | None:
         roster = self.roster
         assert roster is not None
         self._print_events(roster)
-        if (job, epoch) != (self._link.report.job, self._link.report.epoch):
-            self._link.update(job=job, epoch=epoch)
+        report, progress = self._link.report, progress if self.node in roster.members[:1] else None
+        if (job, epoch, progress) != (report.job, report.epoch, report.progress):
+            self._link.update(job=job, epoch=epoch, progress=progress)
         if roster.attempt_id != self._attempt_id:
             return "the job has restarted without this node", False
         return None if roster.phase == "running" else (roster.cause or "a new run has begun", roster.is_planned)
@@ -153,7 +195,7 @@ class Member(Membership):
         if status or self._signals.termination is not None:
             self._link.update(state="stopping", status=status, steps=evidence.steps, evidence=evidence)
 
-    def conclude(self, status: int, evidence: Evidence, save: Callable[[], str]) -> AttemptResult | None:
+    def conclude(self, status: int, evidence: Evidence, save: Save) -> AttemptResult | None:
         """Wait for the attempt to end on all nodes.
 
         A node whose command has succeeded waits too, because the job needs it if the command fails elsewhere.
@@ -167,12 +209,12 @@ class Member(Membership):
             if roster.phase == "forming" or roster.attempt_id != self._attempt_id:
                 break
             if is_done and roster.phase == "running" and roster.status == self._link.report.status == SAVING:
-                self._loss = save()[:4000].encode(errors="replace").decode().rstrip(".")
-                self._link.update(status=Degraded.exit_code if self._loss else 0, detail=self._loss)
+                text, is_safe = save()
+                self._link.update(status=0 if is_safe else Degraded.exit_code, detail=text.rstrip("."))
         else:
             self._status = status
             return None
-        if roster.is_planned or self.was_replaced or self.node in roster.evicted:
+        if roster.is_planned or roster.request or self.was_replaced or self.node in roster.evicted:
             return None
         if roster.incident is None:
             self._report("warning: the attempt was not diagnosed. Upgrade the daemons of all nodes.")
@@ -193,10 +235,13 @@ class Member(Membership):
         self._link.update(state="ended", evidence=evidence)
 
     def exit_status(self) -> int:
+        if self._is_canceled() and self.roster and self.roster.request:
+            self._report(f"job {self._job} has stopped: {self.roster.request.reason}.")
+            return CANCELED_STATUS
         if self.result is None:
             return 128 + (self._signals.termination or 0) if self._status is None else self._status
         status, reason = self.result
-        if (status and not self._loss) or self.was_replaced:
+        if (status and (self._link.report.state, self._link.report.status) != ("done", status)) or self.was_replaced:
             self._report(f"job {self._job} has {f'stopped: {reason}' if status else 'finished'}.")
         return status
 
@@ -207,6 +252,44 @@ class Member(Membership):
             if self.was_replaced or self.node in roster.evicted:
                 return
 
+    def is_replaceable(self) -> bool:
+        roster, now = self.roster, time.monotonic()
+        self._leaving_since = min(self._leaving_since, now)
+        if roster is None or self._link.error is not None or self.node not in roster.unavailable:
+            return False
+        return now >= self._leaving_since + SIGNAL_SKEW and len(roster.usable()) >= roster.sizes[0]
+
+    def hand_over(self, check: Callable[[], None]) -> bool:
+        deadline = time.monotonic() + HAND_OVER_TIMEOUT
+        while self.was_replaced and (roster := self.roster) and roster.phase == "running":
+            if all(one.steps_lost is not None for one in roster.account.entries if one.kind == "left"):
+                return True
+            if time.monotonic() >= min(deadline, self._link.synced_at + SIGNAL_SKEW):
+                break
+            check()
+            time.sleep(POLL_INTERVAL)
+        return False
+
+    def on_exit(self, end: Exit) -> None:
+        link = self._link
+        if self._is_canceled():
+            link.update(state="quit", detail="the job was canceled", exit=end)
+            for _ in self._wait(EXIT_TIMEOUT):
+                if not self._is_canceled():
+                    break
+        link.update(exit=end, is_leaving=True)
+        # The last node to leave has the end of the run to announce.
+        deadline = time.monotonic() + SIGNAL_SKEW
+        while (roster := link.roster) and link.error is None and time.monotonic() < deadline:
+            if roster.nodes.get(self.node) != link.report.instance or roster.unavailable.get(self.node) == LEAVING:
+                return
+            time.sleep(POLL_INTERVAL)
+        # Without Redis, the nodes cannot agree on one. Of these two, one is probably not in the rack that has failed.
+        is_unannounced = roster and roster.nodes and link.error and not (roster.has_end_entry or self._is_over())
+        if is_unannounced and roster and self._options.notify and self.node in (min(roster.nodes), max(roster.nodes)):
+            entry = add_end(copy.deepcopy(roster.account), time.time(), roster.attempts, end)
+            self._options.notify(self._job, self.node, entry)
+
     def close(self) -> None:
         """Leave the run."""
         is_done = self._link.report.state == "done" and self.result is None
@@ -215,6 +298,10 @@ class Member(Membership):
 
     def _is_over(self) -> bool:
         return self._signals.termination is not None or self.result is not None
+
+    def _is_canceled(self) -> bool:
+        roster = self.roster
+        return roster is not None and roster.is_canceled and roster.nodes.get(self.node) == self._link.report.instance
 
     def _wait(self, outage_timeout: float = inf) -> Iterator[Roster]:
         """Yield the roster regularly, and explain the wait. The join timeout runs while no attempt does."""
@@ -229,13 +316,18 @@ class Member(Membership):
                 return
             self._check_admission(now)
             if roster is not None and error is None:
-                if roster.phase == "running" and len(roster.lost) < len(roster.members):
+                if roster.is_canceled or (roster.phase == "running" and len(roster.lost) < len(roster.members)):
                     stalled_at = now
+                deadline = link.server_time(stalled_at + timeout) if stalled_at < now and timeout < inf else 0.0
+                if abs(deadline - link.report.deadline) > 1:
+                    link.update(deadline=deadline)
                 yield roster
             if (text := f"waiting: {error}" if error else self._describe(roster)) != situation:
                 situation, changed_at = text, now
             elif text and text != printed and now >= changed_at + NOTICE_DELAY:
-                self._report(printed := text)
+                printed, left = text, stalled_at + timeout - now
+                is_timed = left < inf and (error is not None or text.startswith("waiting for more nodes"))
+                self._report(f"{text} The wait ends in {format_age(max(0.0, left))}." if is_timed else text)
             if now >= stalled_at + timeout:
                 raise TryAgain(
                     f"job {self._job} could not start within {format_duration(timeout)}; {text or 'no node answers.'}",
@@ -260,6 +352,10 @@ class Member(Membership):
         job, node = self._job, self.node
         if roster is None or node not in roster.nodes:
             return ""
+        if roster.is_canceled:
+            return "waiting for the last step to be saved."
+        if node in roster.unavailable:
+            return f"this node stays out of job {job}: {roster.unavailable[node]}."
         if node in roster.unhealthy:
             return f"this node fails its health check, and repeats it every {RECHECK_INTERVAL:g} s."
         if node in roster.evicted:
@@ -268,11 +364,11 @@ class Member(Membership):
             return f"job {job} is running on other nodes. This node waits as a spare."
         if roster.phase != "forming":
             return "waiting for the attempt to end on the other nodes."
-        excluded = sorted(roster.nodes.keys() & {*roster.evicted, *roster.unhealthy})
-        if (count := len(roster.nodes) - len(excluded)) >= roster.nnodes[1]:
+        excluded = sorted(roster.nodes.keys() & {*roster.evicted, *roster.unhealthy, *roster.unavailable})
+        if (count := len(roster.nodes) - len(excluded)) >= roster.sizes[1]:
             return "waiting for the other nodes to be ready."
-        others = f", without {join_limited(excluded)} (evicted or unhealthy)" if excluded else ""
-        return f"waiting for more nodes: job {job} has {count} of {pluralize(roster.nnodes[1], 'node')}{others}."
+        others = f", without {join_limited(excluded)} (see `baftd nodes`)" if excluded else ""
+        return f"waiting for more nodes: job {job} has {count} of {pluralize(roster.sizes[1], 'node')}{others}."
 
     def _print_events(self, roster: Roster) -> None:
         """Print the decisions since this node joined."""

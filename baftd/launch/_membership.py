@@ -1,8 +1,8 @@
 """How one `baftd run` agrees with the other nodes on its attempts.
 
 For each attempt, the supervisor calls `next_attempt`, then `share` and `interruption` while the command runs,
-`on_outcome` before it terminates the remaining processes, and `conclude` afterward. `Member` implements this with a
-roster, and `LauncherMembership` without one.
+`on_outcome` before it terminates the remaining processes, and `conclude` afterward. `on_exit` comes last. `Member`
+implements this with a roster, and `LauncherMembership` without one.
 """
 
 from __future__ import annotations
@@ -11,9 +11,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from baftd.checkpoint.model._incident import Evidence, History, Incident
+from baftd.checkpoint.model._account import Account, Entry, Exit
+from baftd.checkpoint.model._incident import Evidence, History, Incident, Progress
 from baftd.launch._launchers import Assignment
 from baftd.launch.restart_policy import AttemptResult
+
+Save = Callable[[], tuple[str, bool]]
+"""Makes the last step durable, and returns what has become of it and whether it is safe."""
+Notify = Callable[[str | None, str, Entry], None]
+"""Gets the job, this node and an entry of the account. It must not block."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +47,19 @@ class Membership(Protocol):
         """Whether the job has had an attempt since this node's last."""
         return False
 
+    @property
+    def own_account(self) -> Account | None:
+        """The run's account, unless a roster has it."""
+        return None
+
+    def is_replaceable(self) -> bool:
+        """Return whether the job can continue without this node, which is leaving."""
+        return False
+
+    def hand_over(self, check: Callable[[], None]) -> bool:
+        """If this node was replaced, wait until the job has loaded its shards, and return whether it has."""
+        return False
+
     def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:
         """Wait for at least `delay` seconds, and until this node is needed. Return None if it is to exit."""
 
@@ -50,9 +69,8 @@ class Membership(Protocol):
     def share(self, evidence: Evidence | None) -> None:
         """Offer the evidence about a running attempt, or None if all is well."""
 
-    def interruption(self, job: str, epoch: int) -> tuple[str, bool] | None:
-        """Report the ranks' job and epoch. If the attempt must end, return why, and whether that is planned."""
-        return None
+    def interruption(self, job: str, epoch: int, progress: Progress | None) -> tuple[str, bool] | None:
+        """Report where the ranks are. If the attempt must end, return why, and whether that is planned."""
 
     def lost_members(self) -> Mapping[str, float]:
         """Return the attempt's lost nodes, with their seconds of silence."""
@@ -65,7 +83,7 @@ class Membership(Protocol):
     def on_outcome(self, status: int, evidence: Evidence) -> None:
         """Tell the other nodes how the attempt has ended here."""
 
-    def conclude(self, status: int, evidence: Evidence, save: Callable[[], str]) -> AttemptResult | None:
+    def conclude(self, status: int, evidence: Evidence, save: Save) -> AttemptResult | None:
         """Diagnose the attempt. Return its result, or None if this node has no say in what follows."""
 
     def quit(self, reason: str) -> None:
@@ -74,3 +92,6 @@ class Membership(Protocol):
 
     def exit_status(self) -> int:
         """Return the status with which to exit once `next_attempt` has returned None."""
+
+    def on_exit(self, end: Exit) -> None:
+        """Record how this `baftd run` ends, and wait until it may."""

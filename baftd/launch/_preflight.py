@@ -1,9 +1,10 @@
-"""What a node does before it offers itself for an attempt: the site's health check, and the choice of an endpoint."""
+"""What a node does before it offers itself for an attempt: check its health, and find its devices and an endpoint."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import glob
 import random
 import select
 import socket
@@ -20,6 +21,23 @@ CHECK_TIMEOUT = 300.0
 """Seconds after which a health check has failed. Tools such as nvidia-smi hang on a broken device."""
 PORTS = range(20000, 30000)
 """Below Linux's ephemeral ports, so that no outgoing connection takes the chosen one before the launcher does."""
+DEVICE_VARIABLES = (
+    "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES", "ASCEND_RT_VISIBLE_DEVICES", "ASCEND_VISIBLE_DEVICES",
+    "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "SLURM_JOB_GPUS", "SLURM_STEP_GPUS",
+)  # fmt: skip
+
+
+def find_devices(environment: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
+    """Return `RunReport.devices`: the lists in the variables that select devices, and a container's device files."""
+    lists = {name: environment.get(name, "all").replace(" ", "") for name in DEVICE_VARIABLES}
+    # A range such as "0-3" cannot be compared with a list, and "void" leaves the choice to the container's runtime.
+    found = {
+        name: tuple(one for one in text.split(",") if one not in ("", "-1"))
+        for name, text in lists.items()
+        if text not in ("all", "void") and not (text[:1].isdigit() and "-" in text) and text.isascii()
+    }
+    files = (*glob.glob("/dev/nvidia[0-9]*"), *glob.glob("/dev/davinci[0-9]*"))
+    return found | ({"files": files} if files else {})
 
 
 def check_health(command: str, environment: Mapping[str, str], is_canceled: Callable[[], bool]) -> str:

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import secrets
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.errors import BaftError
+from baftd.launch._membership import Notify
+from baftd.launch.signals import SignalInbox
 from baftd.settings import Settings
+from baftd.supervision._account import MAX_ENTRIES
 from baftd.wire.client import Connection
 from baftd.wire.messages._roster import RosterSync, RosterSyncReply
 
@@ -25,7 +26,7 @@ REQUEST_TIMEOUT = 5.0
 
 
 class RosterLink:
-    """Keeps a copy of the roster, from which Redis recovers if it loses its data.
+    """Keeps a copy of the roster, from which Redis recovers if it loses its data, and runs its notifications.
 
     Attributes:
         roster: The newest known roster.
@@ -36,13 +37,16 @@ class RosterLink:
         synced_at: When one last succeeded.
     """
 
-    def __init__(self, settings: Settings, job: str, nnodes: tuple[int, int], is_leaving: Callable[[], bool]) -> None:
+    def __init__(
+        self, settings: Settings, job: str, report: RunReport, signals: SignalInbox, notify: Notify | None
+    ) -> None:
         self.roster: Roster | None = None
-        self.report = RunReport(instance=secrets.token_hex(8), nnodes=nnodes)
+        self.report = report
         self.node = self.host = ""
         self.error: BaftError | None = None
         self.synced_at = time.monotonic()
-        self._settings, self._job, self._is_leaving = settings, job, is_leaving
+        self._settings, self._job, self._signals, self._notify = settings, job, signals, notify
+        self._notified: tuple[int, ...] = ()
         self._run = 0
         self._offsets: deque[float] = deque(maxlen=20)
         self._offset = 0.0
@@ -90,9 +94,9 @@ class RosterLink:
         return max(QUIET_INTERVAL if is_quiet else BUSY_INTERVAL, spacing)
 
     def _exchange(self, connection: Connection) -> None:
-        known, report = self.roster, replace(self.report, run=self._run)
-        if self._is_leaving():
-            report = replace(report, is_leaving=True)
+        known, report = self.roster, replace(self.report, run=self._run, notified=self._notify and self._notified)
+        if (end := self._signals.describe_exit()) is not None:
+            report = replace(report, is_leaving=True, exit=report.exit or end)
         request = RosterSync(self._job, report, known.revision if known else None, known if self._wants_copy else None)
         try:
             reply = connection.request(request, REQUEST_TIMEOUT)
@@ -106,7 +110,13 @@ class RosterLink:
         self._offset, self._wants_copy = max(self._offsets), reply.wants_copy
         if (roster := reply.roster) is not None:
             if known is not None and known.created_at != roster.created_at:
-                self._run = 0
+                self._run, self._notified = 0, ()
+            for entry in roster.account.entries:
+                is_ours = roster.notifiers.get(entry.number) == report.instance
+                if is_ours and self._notify is not None and entry.number not in self._notified:
+                    self._notified = (*self._notified[-MAX_ENTRIES:], entry.number)
+                    self._notify(self._job, self.node, entry)
+                    self._wake.set()
             self.roster = roster
             if roster.nodes.get(self.node) == report.instance:
                 self._run = roster.run

@@ -30,12 +30,14 @@ class RunRecord:
         self.epochs: dict[str, int] = {}
         self.audited: set[str] = set()
         self._previous_step = 0
+        self._earlier_jobs: set[str] = set()
 
     def begin_attempt(self) -> None:
         """Close the record of the previous attempt. Its ranks stay until the next `observe`."""
         self.audited |= {r.job for r in self.ranks} - {r.job for r in self.ranks if not r.passed_audit}
         self.audited -= {rank.job for rank in self.ranks if rank.failed_audit}
         self.resumed, self.finished, self._previous_step = {}, {}, self.reached()
+        self._earlier_jobs = set(self.epochs)
 
     def observe(self, ranks: Sequence[RankState]) -> None:
         """Record the state of all ranks of the current attempt."""
@@ -66,6 +68,22 @@ class RunRecord:
     def is_catching_up(self) -> bool:
         """Whether the current attempt has yet to pass the last step of the previous one."""
         return bool(self._previous_step) and self.reached() <= self._previous_step
+
+    def explain_not_resumed(self, job: str, ranks: Sequence[RankState], *, has_succeeded: bool) -> str:
+        """Return what a restarted command has done instead of resuming `job`, with advice, or "" if it still may."""
+        if resumed := [rank.resumed_step for rank in ranks if rank.epoch and rank.job == job]:
+            return (
+                f"the restarted command began job {job} at step 0 instead of resuming it. Remove fresh=True, select a "
+                f"step from `baftd list` with `baftd restore --job {job} --step N`, and launch again"
+            ) * (not any(resumed))
+        if new := {rank.job for rank in ranks if rank.step > rank.resumed_step} - self._earlier_jobs:
+            return (
+                f"the restarted command trained job {min(new)} instead of resuming job {job}. Launch it again with "
+                "the old name, or as it is if you want the other job"
+            )
+        if has_succeeded and self.attached:
+            return f"the restarted command exited without resuming job {job}. Check why it skips its training"
+        return ""
 
     def abandoned(self) -> Iterator[RankState]:
         """Yield an unfinished rank of each job that the attempt shared with other nodes."""

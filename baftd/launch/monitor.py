@@ -9,10 +9,10 @@ import signal
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
-from operator import attrgetter
 
 from baftd.display import join_limited
 from baftd.errors import BaftError
+from baftd.launch._step_clock import rank_key
 from baftd.launch.attempt import Attempt
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.supervision.rank_file import RankDirectory, RankFile
@@ -63,6 +63,7 @@ class AttemptMonitor:
         report: Prints a message.
         on_ranks: Called regularly with the state of all ranks, and once after the last process has exited.
         release: Lets the signaled trainers of a job and epoch exit before their durable write has finished.
+        is_replaceable: Tells whether the job can continue without this node, which has been asked to terminate.
     """
 
     def __init__(
@@ -75,11 +76,12 @@ class AttemptMonitor:
         report: Callable[[str], None],
         on_ranks: Callable[[Sequence[RankState]], None],
         release: Callable[[str, int], None],
+        is_replaceable: Callable[[], bool] = lambda: False,
     ) -> None:
         self._attempt = attempt
         self._ranks = ranks
         self._signals = signals
-        self._release = release
+        self._release, self._is_replaceable = release, is_replaceable
         self._grace = grace
         self._report = report
         self._on_ranks = on_ranks
@@ -135,8 +137,8 @@ class AttemptMonitor:
 
     def _release_signaled(self, ranks: Sequence[RankState]) -> None:
         """Overlap the restart with the durable write after SIGTERM, unless other code may rely on that write."""
-        for rank in ranks if self._signals.termination is None else ():
-            is_unobserved = self._verdict is not None or self._attempt.is_command(rank.pid)
+        for rank in ranks if not self.is_terminating or self._is_replaceable() else ():
+            is_unobserved = self.has_verdict or self.is_terminating or self._attempt.is_command(rank.pid)
             if rank.is_signaled and rank.epoch and is_unobserved and (rank.job, rank.epoch) not in self._released:
                 self._released.add((rank.job, rank.epoch))
                 self._release(rank.job, rank.epoch)
@@ -184,9 +186,8 @@ class AttemptMonitor:
         return [(rank, probe) for rank, file in self._files(ranks) if (probe := file.read_probe()) is not None]
 
     def _files(self, ranks: Sequence[RankState]) -> list[tuple[RankState, RankFile]]:
-        key = attrgetter("pid", "job", "attempt_id", "rank")
-        files = {key(file.identity): file for file in self._ranks.files()}
-        return [(rank, files[key(rank)]) for rank in ranks if key(rank) in files]
+        files = {rank_key(file.identity): file for file in self._ranks.files()}
+        return [(rank, files[rank_key(rank)]) for rank in ranks if rank_key(rank) in files]
 
     def _wait_for_workers(self, judge: Judge) -> Outcome | None:
         """Wait for the workers of a launcher that has returned successfully without them, as msrun does by default.

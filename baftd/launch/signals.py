@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from types import FrameType, TracebackType
 from typing import Any
 
+from baftd.checkpoint.model._account import Exit
+
 __all__ = ["FORWARDED", "TERMINATING", "SignalInbox", "signal_name"]
 
 TERMINATING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -56,6 +58,12 @@ class SignalInbox:
     def is_termination(self, number: int) -> bool:
         """Return whether a signal asks the command to exit."""
         return number in TERMINATING and number != self.save_signal
+
+    def describe_exit(self) -> Exit | None:
+        """Return how `baftd run` ends, if it has been asked to terminate."""
+        if self.termination is None:
+            return None
+        return Exit(status=128 + self.termination, reason=f"`baftd run` received {signal_name(self.termination)}")
 
     @property
     def pending(self) -> list[int]:

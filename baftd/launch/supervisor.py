@@ -2,7 +2,7 @@
 
 1. `Membership.next_attempt` lets the delay pass, and waits until the other nodes need this one.
 2. `_start` has the daemon prefetch the checkpoint, and starts the command.
-3. `AttemptWatch` collects evidence until the command exits, or is found to be broken, hung or diverged.
+3. `AttemptWatch` collects evidence until the command exits, is broken, hangs, diverges or an operator ends it.
 4. `_end` terminates the remaining processes, which save their last step, and notifies the other nodes.
 5. `Membership.conclude` has all nodes' evidence turned into an incident (`diagnose`) and an action (`respond`).
 6. `_decide` asks the daemon what the attempt achieved, and restarts at 1 or stops (`RestartPolicy`).
@@ -21,18 +21,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from baftd.checkpoint.model._incident import Evidence
+from baftd.checkpoint.model._account import Exit
+from baftd.checkpoint.model._incident import CANCELED_STATUS, Evidence
 from baftd.errors import BaftError, Degraded
 from baftd.launch import jobs
 from baftd.launch._attempt_watch import HANG_STATUS, AttemptWatch
-from baftd.launch._evidence import format_positions
 from baftd.launch._incident_link import IncidentLink
 from baftd.launch._last_step import ExpectedStep
 from baftd.launch._launcher_membership import LauncherMembership
 from baftd.launch._launchers import Assignment, configure
 from baftd.launch._limits import Limits
 from baftd.launch._member import Member
-from baftd.launch._membership import Membership, Start
+from baftd.launch._membership import Membership, Notify, Start
 from baftd.launch._run_record import RunRecord
 from baftd.launch._torchrun_store import reopen_rendezvous
 from baftd.launch._tracebacks import keep_traceback
@@ -47,7 +47,8 @@ from baftd.launch.signals import SignalInbox
 from baftd.launch.warm._exchange import RecipeExchange
 from baftd.launch.warm.pool import WarmPool
 from baftd.settings import Settings, format_duration
-from baftd.supervision._environment import RESTART_VARIABLE, STARTED_VARIABLE
+from baftd.supervision._account import format_positions
+from baftd.supervision._environment import RESTART_VARIABLE, RESUME_VARIABLE, STARTED_VARIABLE
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from baftd.supervision.rank_state import RankState
 from baftd.wire.client import Connection
@@ -77,6 +78,7 @@ class RunOptions:
     hang_timeout: float | None
     auto_attach: bool
     start_timeout: float | None = None
+    notify: Notify | None = None
 
 
 class Supervisor:
@@ -126,44 +128,47 @@ class Supervisor:
         self._record = RunRecord(options.job)
         self._link = IncidentLink(settings, self._record)
         self._membership: Membership = member or LauncherMembership(
-            settings, self._record, self._link, signals, report, is_warm=warm is not None
+            settings, self._record, self._link, signals, report, is_warm=warm is not None, notify=options.notify
         )
         self._reported: set[str] = set()
-        self._loss: str | None = None
+        self._saved: tuple[str, bool] | None = None
         """The result of `_save_jobs` for the last attempt."""
+        self._is_preempted = False
+        """Whether a signal has ended this node's attempt. It then saves, even if the job restarts without it."""
         self._restart_costs = RestartCostReporter(settings, report, suggest_warm=warm is None)
         self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
 
     def run(self) -> int:
         """Run the command, save its jobs and return the exit status for `baftd run`."""
+        has_started = True
         try:
-            status = self._run_attempts()
+            status, reason = self._run_attempts()
         except CannotExecute as error:
-            self._report(str(error))
-            if not self._record.epochs:
-                return error.exit_code
-            status = error.exit_code
+            self._report(reason := str(error))
+            status, has_started = error.exit_code, bool(self._record.epochs)
         except (BaftError, OSError) as error:
-            self._report(f"cannot continue to run the command: {error}")
+            self._report(f"cannot continue to run the command: {(reason := str(error))}")
             status = error.exit_code if self._has_roster and isinstance(error, BaftError) else BaftError.exit_code
         self._restart_costs.flush()
-        if self._membership.was_replaced:
-            return status
-        if self._auto_attach is not None:
-            resumed = bool(self._record.epochs) or not self._record.attached
-            for line in self._auto_attach.report().summary(resumed=resumed).splitlines():
-                self._report(line)
-        elif not self._record.attached:
-            self._report("no process of the command attached to baftd on this node.")
-        return (status or Degraded.exit_code) if self._save_jobs() else status
+        saved, is_safe = "", True
+        if has_started and (self._is_preempted or not self._membership.was_replaced):
+            self._report_summary()
+            saved, is_safe = self._save_jobs()
+        end = self._signals.describe_exit() if status != CANCELED_STATUS else None
+        status = status or (0 if is_safe else Degraded.exit_code)
+        end = end or Exit(status=status, reason=_for_report(reason).rstrip(".") or "the command has succeeded")
+        self._membership.on_exit(Exit(status=end.status, reason=end.reason, saved=saved, is_safe=is_safe))
+        return status
 
-    def _run_attempts(self) -> int:
+    def _run_attempts(self) -> tuple[int, str]:
+        """Return the exit status, and the reason if it was decided on this node."""
         membership, initial, delay = self._membership, self._committed_steps(), 0.0
         while (start := membership.next_attempt(self._environment, delay, self._on_idle)) is not None:
             if self._policy.restarts != start.failures:  # the job has had attempts without this node
                 self._policy = self._new_policy()
                 self._policy.restarts = start.failures
             outcome, evidence = self._run_attempt(start)
+            self._is_preempted = self._signals.termination is not None and not membership.was_replaced
             result = membership.conclude(outcome.status, evidence, self._save_jobs)
             self._report_incident(evidence)
             if result is None:
@@ -173,9 +178,9 @@ class Supervisor:
             if isinstance(decision, Stop):
                 if self._signals.termination is None:
                     membership.quit(decision.reason)
-                return 0 if decision.finished_elsewhere else result.status
+                return 0 if decision.finished_elsewhere else result.status, decision.reason
             delay = decision.delay
-        return membership.exit_status()
+        return membership.exit_status(), ""
 
     def _on_idle(self) -> None:
         """Park the command's processes while this node is a spare."""
@@ -185,7 +190,7 @@ class Supervisor:
     def _run_attempt(self, start: Start) -> tuple[Outcome, Evidence]:
         options, membership = self._options, self._membership
         limits = Limits(options.hang_timeout, options.start_timeout, self._settings.unattended, membership.history)
-        watch = AttemptWatch(self._settings, limits, self._grace, membership, self._link, self._report)
+        watch = AttemptWatch(self._settings, limits, self._grace, membership, self._link, self._record, self._report)
         try:
             with self._start(start.restarts, start.assignment) as monitor:
                 outcome = watch.wait(monitor)
@@ -211,7 +216,7 @@ class Supervisor:
         for job in self._record.expected:
             jobs.request_prefetch(self._settings, job)
         self._record.begin_attempt()
-        self._loss = None
+        self._saved = None
         directory = self._directory.path()
         name = f"attempt-{restarts if assignment is None else assignment.attempt_id}"
         ranks = RankDirectory(self._directory.next_attempt(name), probes=True, audited=self._record.audited)
@@ -225,12 +230,14 @@ class Supervisor:
         with contextlib.closing(attempt), contextlib.closing(ranks):
             yield AttemptMonitor(
                 attempt, ranks, self._signals, grace=self._grace, report=self._report, on_ranks=self._on_ranks,
-                release=partial(jobs.announce_restart, self._settings),
+                release=partial(jobs.announce_restart, self._settings), is_replaceable=self._membership.is_replaceable,
             )  # fmt: skip
 
     def _command(self, restarts: int, assignment: Assignment | None) -> tuple[Sequence[str], dict[str, str], list[int]]:
         """Return the arguments, the environment and the ignored signals of an attempt."""
         environment = {**self._environment, RESTART_VARIABLE: str(restarts), STARTED_VARIABLE: str(self._started)}
+        if job := self._membership.history.interrupted:
+            environment[RESUME_VARIABLE] = job
         if self._grace > TORCHRUN_GRACE:
             environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(self._grace)))
         if self._auto_attach is not None:
@@ -242,7 +249,7 @@ class Supervisor:
         if assignment is None:
             command = self._options.command
         else:
-            command, environment = configure(self._options.command, environment, assignment)
+            command, environment = configure(self._options.command, environment, assignment, self._report)
         save_signal = self._signals.save_signal  # it would kill launchers and spawned data loaders
         return command, environment, [] if save_signal is None else [save_signal]
 
@@ -320,11 +327,11 @@ class Supervisor:
 
     # ------------------------------------------------------------ 7. save the last step
 
-    def _save_jobs(self) -> str:
-        """Make the last step of every job durable, once. Return what is lost, or "". Another Ctrl-C stops waiting."""
-        if self._loss is not None:
-            return self._loss
-        interrupts, self._loss = self._signals.interrupts, ""
+    def _save_jobs(self) -> tuple[str, bool]:
+        """See `Save`. It saves every job, once. Another Ctrl-C stops waiting."""
+        if self._saved is not None:
+            return self._saved
+        interrupts, self._saved = self._signals.interrupts, ("", True)
 
         def check() -> None:
             if self._signals.interrupts > interrupts:
@@ -337,14 +344,25 @@ class Supervisor:
                 text, is_saved = jobs.save_last_step(
                     self._settings, job, epoch, expected=expected, report=self._report, check=check
                 )
+                if self._membership.hand_over(check):
+                    text, is_saved = f"job {job} has resumed on other nodes.", True
                 self._report(text)
-                self._loss = self._loss if is_saved else text
+                self._saved = (_for_report(text), is_saved) if self._saved[1] else self._saved
         except KeyboardInterrupt:
-            self._loss = "interrupted before the last step was durable. `baftd list` shows what the daemon has saved."
-            self._report(self._loss)
-        return self._loss
+            text = "interrupted before the last step was durable. `baftd list` shows what the daemon has saved."
+            self._report(text)
+            self._saved = text, False
+        return self._saved
 
     # ------------------------------------------------------------ queries and notices
+
+    def _report_summary(self) -> None:
+        if self._auto_attach is not None:
+            resumed = bool(self._record.epochs) or not self._record.attached
+            for line in self._auto_attach.report().summary(resumed=resumed).splitlines():
+                self._report(line)
+        elif not self._record.attached:
+            self._report("no process of the command attached to baftd on this node.")
 
     def _jobs(self) -> dict[str, int | None]:
         """Return the jobs of this run with their epochs. --job counts only if no trainer has reported."""
@@ -390,3 +408,8 @@ class Supervisor:
                 )
                 if self._auto_attach is not None and not report.python_started:
                     self._report(report.summary())
+
+
+def _for_report(text: str) -> str:
+    """Return as much of a text as other nodes get. A path may have bytes that are not UTF-8."""
+    return text[:4000].encode(errors="replace").decode()

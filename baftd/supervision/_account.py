@@ -1,15 +1,139 @@
-"""Keep a job's `Account`. This module has no I/O."""
+"""Keep a job's `Account`. This module has no I/O.
+
+An entry costs the time from the last step before it until the job makes steps again or fails again, and the time that
+its lost steps had taken.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import asdict
 
-from baftd.checkpoint.model._account import END, PLANNED_KINDS, Entry
+from baftd.checkpoint.model._account import END, PLANNED_KINDS, Account, Entry, Exit, Total
+from baftd.checkpoint.model._incident import Action, Evidence, Incident, Progress, RankEvidence
+from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.supervision._diagnosis import failures_in_order, name_nodes
+
+MAX_ENTRIES, MAX_LINES, MAX_TEXT = 32, 4, 1000
+"""These bound the roster, which every node receives whenever it changes."""
+RESTARTING = "restarting"
 
 
 def public_entry(entry: Entry) -> dict[str, Any]:
     """Return an entry as JSON output has it, with all of its fields."""
     is_failure = entry.kind not in (*PLANNED_KINDS, END)
     return {**asdict(entry), "is_failure": is_failure}
+
+
+def add_entry(account: Account, now: float, kind: str, reason: str, **fields: Any) -> Entry:
+    """Append an entry. Unless `fields` say otherwise, the job stands still for it, and is going to restart."""
+    number, step = account.entries[-1].number + 1 if account.entries else 1, account.progress and account.progress.step
+    fields = {"action": RESTARTING, **fields}
+    entry = Entry(number=number, at=now, kind=kind, reason=_cut(reason, MAX_TEXT), step=step or 0, **fields)
+    account.entries = [*account.entries[1 - MAX_ENTRIES :], entry]
+    if kind != END:
+        account.totals.setdefault(kind, Total()).count += 1
+    return entry
+
+
+def add_incident(
+    account: Account, attempt: int, incident: Incident, evidence: Mapping[str, Evidence], action: Action
+) -> None:
+    """Append an incident that has ended an attempt. Call `on_attempt_end` first."""
+    changes = {"evicted": action.evict, "set aside": action.set_aside, "readmitted": action.readmit}
+    done = "; ".join([*(f"{verb} {name_nodes(nodes)}" for verb, nodes in changes.items() if nodes), RESTARTING])
+    add_entry(
+        account, incident.at, incident.kind, incident.reason, attempt=attempt, suspects=tuple(incident.suspects),
+        evidence=_summarize(incident, evidence), action=done, evicted=action.evict,
+    )  # fmt: skip
+
+
+def add_end(account: Account, now: float, attempt: int, end: Exit) -> Entry:
+    """Append the end of a run. Call `on_attempt_end` first."""
+    complete_action(account, "not restarted")
+    entry = add_entry(account, now, END, end.reason, attempt=attempt, action="", status=end.status)
+    describe_save(entry, end)
+    return entry
+
+
+def describe_save(entry: Entry, end: Exit) -> None:
+    """Add what a node has saved to the end of a run. A loss takes precedence."""
+    if (text := _cut(end.saved.rstrip("."), MAX_TEXT)) and not entry.evidence:
+        entry.action, entry.evidence = (entry.action or text, ()) if end.is_safe else ("", (text,))
+
+
+def complete_action(account: Account, text: str) -> None:
+    """Record what has become of the restart."""
+    for entry in account.entries:
+        if entry.action.endswith(RESTARTING):
+            entry.action = entry.action.removesuffix(RESTARTING) + text
+
+
+def on_attempt_end(account: Account, now: float, reported: Iterable[Progress | None] = ()) -> None:
+    """Close the costs of the earlier entries, and start counting for the next."""
+    progress = max(filter(None, reported), key=lambda one: one.last_at, default=None)
+    if progress is not None and progress.step > progress.first_step > 0:
+        account.step_seconds = (progress.last_at - progress.first_at) / (progress.step - progress.first_step)
+    on_progress(account, progress)
+    _close(account, now)
+    if progress is not None and (progress.last_at or not account.progress or account.progress.job == progress.job):
+        account.progress = progress
+    account.idle_since = (progress and progress.last_at) or now
+
+
+def on_progress(account: Account, progress: Progress | None) -> None:
+    """Fill in the costs that the newest attempt has made known."""
+    is_same_job = progress is not None and account.progress is not None and account.progress.job == progress.job
+    if progress is None or not (is_same_job or progress.first_at):  # A script may first open jobs that have finished.
+        return
+    for index, entry in enumerate([one for one in account.entries if one.kind != END and one.steps_lost is None]):
+        entry.step = max(entry.step if is_same_job and not index else 0, progress.resumed)
+        entry.steps_lost = entry.step - progress.resumed
+        account.totals[entry.kind].steps_lost += entry.steps_lost
+        if entry.seconds_lost is not None:
+            _charge(account, entry, 0.0)
+    if progress.first_at:
+        _close(account, progress.first_at - (progress.first_step - progress.resumed) * account.step_seconds)
+
+
+def _close(account: Account, until: float) -> None:
+    for entry in account.entries:
+        if entry.kind != END and entry.seconds_lost is None:
+            _charge(account, entry, max(0.0, until - account.idle_since))
+
+
+def _charge(account: Account, entry: Entry, idle: float) -> None:
+    seconds, total = idle + (entry.steps_lost or 0) * account.step_seconds, account.totals[entry.kind]
+    entry.seconds_lost = round((entry.seconds_lost or 0.0) + round(seconds, 1), 1)
+    total.seconds_lost = round(total.seconds_lost + round(seconds, 1), 1)
+
+
+def _summarize(incident: Incident, evidence: Mapping[str, Evidence]) -> tuple[str, ...]:
+    """Return a few lines of evidence, with that against the suspects first."""
+    lines = [(node, "stopped reporting") for node in incident.suspects if incident.kind == "lost"]
+    for node, one in evidence.items():
+        lines += [(node, f"health check: {one.health}")] * bool(one.health)
+        if incident.kind == "hang":
+            lines += [(node, line.strip()) for line in format_positions(one.ranks)[:2]]
+        if one.bad_state is not None and not lines:
+            lines.append((node, f"step {one.bad_state.step} is bad, and step {one.bad_state.good_step} was good"))
+    firsts = {one.node: one.failure.summary for one in reversed(failures_in_order(evidence))}
+    lines += [(node, text) for node, text in sorted(firsts.items()) if node in (incident.suspects or firsts)]
+    lines.sort(key=lambda line: line[0] not in incident.suspects)
+    return tuple(_cut(f"{node}: {text}", MAX_TEXT // 3) for node, text in lines[:MAX_LINES])
+
+
+def format_positions(ranks: Sequence[RankEvidence]) -> list[str]:
+    """Return one line for each set of ranks in the same place."""
+    places: dict[str, list[int]] = {}
+    for rank in ranks:
+        place = "in " + " < ".join(rank.stack) if rank.stack else "no stack"
+        place += f"; collectives entered: {sum(rank.collectives.values())}" if rank.collectives else ""
+        places.setdefault(f"after step {rank.step}, {place}", []).append(rank.rank)
+    return [f"  {format_ranks(group)}: {place}" for place, group in places.items()]
+
+
+def _cut(text: str, limit: int) -> str:
+    return (text if len(text) <= limit else f"{text[: limit - 3]}...").encode(errors="replace").decode()

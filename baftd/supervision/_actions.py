@@ -7,14 +7,12 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import Action, Evidence, History, Incident
-from baftd.supervision._diagnosis import failures_in_order, open_incidents
+from baftd.checkpoint.model._incident import Action, Evidence, History, Incident, Progress
+from baftd.errors import Degraded, UsageError
+from baftd.supervision._diagnosis import open_incidents
+from baftd.supervision._trials import add_trial, forget_trials
 
 MAX_INCIDENTS, MAX_PLACES = 8, 32
-SHARED_TRIALS = 2
-"""How often each spare is tried against a symptom that several nodes have had. It is probably no node's fault."""
-LONG_STREAK = 4
-"""After so many incidents with the same suspects, a spare is tried anyway. An outage may have hidden a broken node."""
 
 
 @dataclass(frozen=True)
@@ -26,12 +24,14 @@ class Rule:
         is_excused: Whether the attempt is left out of a crash loop, unless the incident is recurring.
         if_recurring: What an unattended run does when restarts do not help: "try spares", "retry" or "stop".
         unattended: What the setting would do while the incident lasts.
+        status: The exit status if the run ends with it, unless that is the command's.
     """
 
     evicts_after: int = 0
     is_excused: bool = False
     if_recurring: str = "retry"
     unattended: str = ""
+    status: int = 0
 
 
 RULES = {
@@ -41,7 +41,10 @@ RULES = {
     "error": Rule(evicts_after=2),
     "shared_error": Rule(if_recurring="try spares"),
     "lost": Rule(is_excused=True),
-    "diverged": Rule(is_excused=True, if_recurring="stop", unattended="goes back to the last good step"),
+    "diverged": Rule(
+        is_excused=True, if_recurring="stop", unattended="goes back to the last good step", status=Degraded.exit_code
+    ),
+    "not_resumed": Rule(status=UsageError.exit_code),
     "unknown": Rule(if_recurring="try spares"),
 }
 
@@ -61,9 +64,7 @@ def respond(
     rule, earlier = RULES[incident.kind], open_incidents(history, incident.steps)
     unattended, expired = any(one.unattended for one in evidence.values()), {one.expired for one in evidence.values()}
     learn(evidence, history)
-    if not earlier or (incident.steps and incident.signature != earlier[-1].signature):
-        history.tried = {}
-    trials = len(history.tried)
+    forget_trials(incident, history)
     new_place = incident.place if "learned" in expired and not incident.is_tolerated else None
     action = Action(readmit=incident.cleared, keeps_trying=unattended and history.has_trained)
 
@@ -74,9 +75,7 @@ def respond(
         if new_place is None or new_place[0]:  # rank 0 may have long work in several places
             action = replace(action, evict=incident.repeated[:surplus])
     elif incident.is_recurring and rule.if_recurring == "try spares" and action.keeps_trying:
-        trial = _choose_trial(incident, evidence, history, spares)
-        action = replace(action, set_aside=trial, readmit=(*incident.cleared, *history.tried))
-        history.tried |= {node: rank for rank, node in enumerate(evidence) if node in trial}
+        action = add_trial(action, incident, evidence, history, spares)
 
     bad = next((one.bad_state for one in evidence.values() if one.bad_state), None)
     if bad is not None and rule.if_recurring == "stop":
@@ -85,15 +84,15 @@ def respond(
             action = replace(action, stop=f"going back has not helped: {incident.reason}. {bad.advice}".rstrip(". "))
         else:
             action = replace(action, advice=f"going back to step {bad.good_step}, the last good one.")
+    elif incident.kind == "not_resumed":
+        action = replace(action, stop=incident.reason)
     elif new_place is not None:
         history.places = [*history.places[1 - MAX_PLACES :], new_place]
         advice = "if that was long work, such as an evaluation, wrap it in ckpt.paused(). From now on, it gets an hour."
         action = replace(action, advice=advice)
 
-    # The limit of a start doubles each time, so trials must not prolong a run whose starts keep expiring.
-    is_trial_excused = trials < len(history.tried) and (not incident.suspects or trials < SHARED_TRIALS * spares)
-    is_replaced = bool(action.evict) or (is_trial_excused and "start" not in expired)
-    history.action = replace(action, is_excused=is_replaced or (rule.is_excused and not incident.is_recurring))
+    is_excused = action.is_excused or bool(action.evict) or (rule.is_excused and not incident.is_recurring)
+    history.action = replace(action, is_excused=is_excused, status=rule.status)
     history.incidents = [*(replace(one, reason="", cleared=()) for one in earlier[1 - MAX_INCIDENTS :]), incident]
     history.counts[incident.kind] = history.counts.get(incident.kind, 0) + 1
     return history.action
@@ -104,6 +103,8 @@ def learn(evidence: Mapping[str, Evidence], history: History) -> None:
     nodes = evidence.values()
     has_trained = any(one.steps for one in nodes)
     history.has_trained |= has_trained
+    if has_trained:
+        history.interrupted = ""
     history.slowest_start = max([history.slowest_start, *(one.start_seconds for one in nodes)])
     # A node's gaps include the pauses of the other nodes.
     gap = min((one.longest_gap for one in nodes if one.longest_gap), default=0.0)
@@ -114,27 +115,15 @@ def learn(evidence: Mapping[str, Evidence], history: History) -> None:
         history.expired_starts = 0
 
 
+def on_operator_restart(history: History, reached: Progress | None) -> None:
+    """Note that the code may have changed. Earlier failures then say little, and it may not resume the same job."""
+    history.incidents, history.tried, history.bad_steps = [], {}, {}
+    if history.has_trained and reached is not None and reached.step and not reached.is_finished:
+        history.interrupted = reached.job
+
+
 def unproven_evictions(history: History) -> list[str]:
     """Return the nodes to readmit if the run ends in a crash loop, which evicting them has not prevented."""
     if history.action.stop:
         return []
     return [node for one in history.incidents if one.kind in ("error", "hang") for node in one.repeated]
-
-
-def _choose_trial(
-    incident: Incident, evidence: Mapping[str, Evidence], history: History, spares: int
-) -> tuple[str, ...]:
-    """Return the members that change places with spares. Earlier suspects go first, and then the first to fail."""
-    is_streak = [one.suspects for one in history.incidents[-LONG_STREAK:]] == [incident.suspects] * LONG_STREAK
-    if is_streak and 0 < len(incident.suspects) < len(evidence):
-        return incident.repeated[:spares]
-    if not incident.suspects:
-        earlier = (node for one in reversed(history.incidents) for node in one.suspects if node in evidence)
-        ordered = dict.fromkeys([*earlier, *(one.node for one in failures_in_order(evidence)), *evidence])
-        stand_ins = {node for rank, node in enumerate(evidence) if rank in history.tried.values()}
-        candidates = tuple(node for node in ordered if node not in stand_ins)
-    elif len(history.tried) < SHARED_TRIALS * spares and len(incident.suspects) < max(2, len(evidence)):
-        candidates = incident.repeated
-    else:
-        return ()
-    return tuple(node for node in candidates if node not in history.tried)[:spares]

@@ -93,6 +93,8 @@ class _Case:
     def explanations(self, lost: Collection[str]) -> Iterator[Incident]:
         """Yield what may have ended the attempt, from the strongest evidence to the weakest."""
         evidence, failures = self._evidence, self.failures
+        if mistake := next((one.not_resumed for one in evidence.values() if one.not_resumed), ""):
+            yield self._incident("not_resumed", mistake)
         if lost := sorted({*lost}.union(*(one.lost for one in evidence.values()))):
             yield self._incident("lost", f"the job lost {name_nodes(lost)}", lost)
         if broken := {one.node: one.failure for one in reversed(failures) if one.failure.source == "hardware"}:
@@ -203,7 +205,7 @@ class _Case:
     def compare(self, new: Incident) -> Incident:
         """Add what the earlier incidents say about this one."""
         earlier, suspects = open_incidents(self._history, new.steps), new.suspects
-        if new.kind in ("lost", "diverged"):
+        if new.kind in ("lost", "diverged", "not_resumed"):
             return new
         if new.kind == "unhealthy":
             return replace(new, is_recurring=any((one.kind, one.suspects) == (new.kind, suspects) for one in earlier))

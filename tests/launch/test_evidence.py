@@ -7,7 +7,8 @@ import pytest
 from msgspec import msgpack
 
 from baftd.checkpoint.model._incident import RankEvidence
-from baftd.launch._evidence import EvidenceCollector, format_positions
+from baftd.launch._evidence import EvidenceCollector
+from baftd.supervision._account import format_positions
 from baftd.supervision.rank_state import Phase, Probe, RankError, RankState
 
 RANK = RankState("gpt", "a", 0, 4, pid=100, step=5, epoch=1)

@@ -125,4 +125,6 @@ def test_healthy_nodes_keep_their_ranks_and_the_roster_stays_small(seed):
         for node in gone:
             readmit(run.roster, node, 0)
         run.join(choose.choice([node, f"{attempt}-{i}"]) for i, node in enumerate(gone) if node in run.lost)
-    assert len(msgpack.encode(run.roster)) < 5000
+    account = len(msgpack.encode(run.roster.account))
+    assert account < 8000
+    assert len(msgpack.encode(run.roster)) - account < 5000

@@ -4,12 +4,14 @@ import shutil
 import signal
 from functools import partial
 
+from baftd.checkpoint.model._incident import Request
 from baftd.daemon.service import Service
 from baftd.errors import BaftError, TryAgain
 from baftd.settings import load_settings
 from baftd.wire.client import Connection
-from baftd.wire.messages import SaveRequest
+from baftd.wire.messages import RestoreRequest, SaveRequest, StatusRequest
 from baftd.wire.messages._incidents import IncidentSync
+from baftd.wire.messages._operating import RunsRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 from tests.site import launcher
 from tests.site.failures import ERRORS, OTHER_EFFECTS, Fault
@@ -38,6 +40,7 @@ class Node:
         """Whether its ranks raise an ECC error in their next step."""
         self.health_problem = ""
         """Why its health check fails."""
+        self.check_seconds = 0.5
         self.bulk_blocked = False
         """Whether a firewall refuses connections to its bulk port."""
         flags = {f"{kind}_dir": str(site.root / name / kind) for kind in ("run", "state", "shm", "keys")}
@@ -91,6 +94,20 @@ class Node:
         reply = self.request(RosterRequest(JOB, action, node, force))
         return reply.rosters.get(JOB) if isinstance(reply, RosterReply) else reply
 
+    def order(self, kind):
+        """Send what `baftd cancel` or `baftd restart` sends."""
+        request = Request(kind=kind, by="ada@login", at=kernel.now)
+        by_roster = RosterRequest(JOB, "submit", request=request)
+        reply = self.request(by_roster if self.site.spec.nnodes else RunsRequest(JOB, request=request))
+        assert not isinstance(reply, BaftError), reply
+
+    def roll_back(self, step):
+        self.site.oracle.on_rollback(step)
+        assert self.request(RestoreRequest(job=JOB, step=step, force=True)).step == step
+
+    def progress(self):
+        return self.request(StatusRequest(job=JOB)).progress[JOB]
+
     def save(self):
         return self.request(SaveRequest(JOB))
 
@@ -112,6 +129,10 @@ class Site:
         """With `nnodes`, the group that meets at each address and port."""
         self.buggy_rank = None
         """The rank that raises an exception in its next step, on any node."""
+        self.command = ["torchrun"]
+        """That of the next `baftd run`."""
+        self.notified = []
+        """The node and the entry of each call of `--on-incident`."""
         self.faults = []
         self.nodes = []
         self._booted = []
@@ -182,6 +203,10 @@ class Site:
         """The newest roster that any `baftd run` has seen."""
         known = (node.member.roster for node in self.nodes if node.member and node.member.roster)
         return max(known, key=lambda roster: roster.revision)
+
+    @property
+    def account(self):
+        return self.roster.account if self.spec.nnodes else self.nodes[0].service.context.incidents.account(JOB)
 
     @property
     def attempt(self):

@@ -153,8 +153,12 @@ def supervise(site):
         replace(monitor, POLL_INTERVAL=monitor.OBSERVE_INTERVAL)
         replace(_member, POLL_INTERVAL=0.2)
     spec, settings = site.spec, kernel.process.node.trainer_settings
+
+    def notify(job, node, entry):
+        site.notified.append((node, entry))
+
     options = supervisor.RunOptions(
-        ["torchrun"], JOB, None, spec.crash_loop_limit, None, spec.hang_timeout, False, spec.start_timeout
+        site.command, JOB, None, spec.crash_loop_limit, None, spec.hang_timeout, False, spec.start_timeout, notify
     )
     daemon = SimpleNamespace(expedite=lambda: None)
 
@@ -162,7 +166,7 @@ def supervise(site):
         site.log.add("run", text=text)
 
     with SignalInbox(settings.save_signal) as signals:
-        member = kernel.process.node.member = _join(site, settings, signals, report) if site.spec.nnodes else None
+        member = kernel.process.node.member = _join(site, options, signals, report) if site.spec.nnodes else None
         directory = PrivateDirectory(settings)
         status = supervisor.Supervisor(options, settings, {}, directory, signals, daemon, report, None, member).run()
         if member is not None:
@@ -171,12 +175,16 @@ def supervise(site):
         return status
 
 
-def _join(site, settings, signals, report):
-    def check_health(*_):
-        kernel.sleep(0.5)
+def _join(site, run, signals, report):
+    def check_health(command, environment, is_canceled):
+        until = kernel.now + kernel.process.node.check_seconds
+        while kernel.now < until and not is_canceled():
+            kernel.sleep(0.25)
         return kernel.process.node.health_problem
 
     replace(_member, check_health=check_health)
     replace(_member, choose_endpoint=lambda *_: (kernel.process.node.name, kernel.random.getrandbits(30)))
-    options = _member.MemberOptions(site.spec.nnodes, "check" if site.spec.health_check else None, 1800)
-    return _member.Member(JOB, options, settings, signals, report)
+    options = _member.MemberOptions(
+        site.spec.nnodes, "check" if site.spec.health_check else None, site.spec.join_timeout, run.command, run.notify
+    )
+    return _member.Member(JOB, options, kernel.process.node.trainer_settings, signals, report)

@@ -42,6 +42,7 @@ class Oracle:
         self._attempts = {}
         """By epoch."""
         self._floors = {}
+        self._selected = None
         self._losses = 0
         self._losses_before = {}
         """For each attempt, the number of nodes that had lost their memory when it began to resume."""
@@ -63,6 +64,9 @@ class Oracle:
 
     def on_memory_lost(self):
         self._losses += 1
+
+    def on_rollback(self, step):
+        self._selected = step
 
     def on_event(self, event):
         process, fields = kernel.process, event.fields
@@ -127,9 +131,11 @@ class Oracle:
         assert self.lineage[step : step + 1] == [origin], f"step {step} of attempt {origin} had been abandoned"
         if first is not resumed:
             return
+        selected, self._selected = self._selected, None
+        assert selected in (None, step), f"resumed from step {step}, although an operator has selected {selected}"
         for tier, tolerated in (("memory", 0), ("peer", 1), ("durable", np.inf)):
             floor = self._floors[attempt][tier]
-            if step < floor and floor not in self._doubted:
+            if step < floor and floor not in self._doubted and selected is None:
                 losses = self._losses - self._losses_before[self.lineage[floor]] + self._silent[attempt]
                 assert losses > tolerated, f"resumed from step {step}, although the {tier} tier had step {floor}"
             if step < self._finite[tier]:

@@ -15,6 +15,8 @@ class Spec:
     """With one node, there is no Redis."""
     nnodes: tuple[int, int] | None = None
     """The value of `baftd run --nnodes`. Nodes that boot later are spares. Only a data-parallel job can shrink."""
+    reshards: bool = True
+    """Whether the script passes `reshard=True` if that is a range."""
     ranks_per_node: int = 2
     shard_gb: float = 4.0
     uneven: bool = False
@@ -52,7 +54,8 @@ class Spec:
     start_timeout: float | None = None
     crash_loop_limit: int | None = None
     health_check: bool = True
-    """These four are options of `baftd run`. The last needs `nnodes`."""
+    join_timeout: float = 1800
+    """These five are options of `baftd run`. The last two need `nnodes`."""
     polls_slowly: bool = True
     """Whether `baftd run` polls less often than it really does, which saves real time and delays a restart."""
     rates: Rates = field(default_factory=Rates)

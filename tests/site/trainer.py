@@ -143,7 +143,7 @@ def _train(site, group, rank, session):
 
     step, origin = 0, 0
     site.oracle.on_resume(group.attempt, len(site.replaced_and_silent))
-    resumed = session.resume(fresh=group.fresh, reshard=len({*(spec.nnodes or ())}) > 1)
+    resumed = session.resume(fresh=group.fresh, reshard=spec.reshards and len({*(spec.nnodes or ())}) > 1)
     if resumed.image is not None:
         resumed.image.copy_all((source.entry.name, source.address, PIECE) for source in sources)
         step, origin = resumed.step, resumed.image.small["attempt"]

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from baftd.checkpoint.model._incident import Progress
+
 PLANNED_KINDS = ("restart", "rollback", "drain", "left", "resize", "relaunch", "busy")
 """Why an attempt ends without a failure. A node has "left" if its `baftd run` was signaled, as in a preemption."""
 END = "end"
@@ -52,6 +54,17 @@ class Account(Struct, kw_only=True, omit_defaults=True):
     totals: dict[str, Total] = {}
     idle_since: float = 0.0
     """From when the time counts toward the newest entry without `seconds_lost`."""
-    step: int = 0
+    progress: Progress | None = None
     step_seconds: float = 0.0
-    """The step that the job had last reached, and the usual duration of a step."""
+    """How far the job had come at the newest entry, and the mean duration of its steps."""
+
+
+class Exit(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How a `baftd run` ends."""
+
+    status: int | None
+    """None if it has vanished."""
+    reason: str
+    saved: str = ""
+    """What has become of the last step, if that is known."""
+    is_safe: bool = True

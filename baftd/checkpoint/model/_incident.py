@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-KINDS = ("hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "unknown")
+KINDS = ("hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "not_resumed", "unknown")
 CANCELED_STATUS = 125
 """The exit status of `baftd run` after `baftd cancel`. It is the number of ECANCELED."""
 
@@ -76,6 +76,20 @@ class BadState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the script has had time to repair its state, and has not."""
 
 
+class Progress(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How far a node's ranks have come in an attempt, once they have resumed."""
+
+    job: str
+    resumed: int
+    step: int
+    first_step: int = 0
+    first_at: float = 0.0
+    last_at: float = 0.0
+    """The first new step that was seen, its time and that of `step`. All are 0 until there is one."""
+    is_finished: bool = False
+    """Whether they have called `finish()`, and not because they were terminated."""
+
+
 class Evidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What one node knows about an attempt."""
 
@@ -97,6 +111,11 @@ class Evidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
     longest_gap: float = 0.0
     """The seconds until the first step and between two steps, without pauses. 0 if unknown."""
     unattended: bool = False
+    progress: Progress | None = None
+    request: Request | None = None
+    """The operator's command that has ended the attempt, if it came through this node's daemon."""
+    not_resumed: str = ""
+    """What the command has done instead of resuming `History.interrupted`."""
 
 
 class Incident(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -142,6 +161,8 @@ class Action(Struct, frozen=True, kw_only=True, omit_defaults=True):
     stop: str = ""
     """Why the run ends instead."""
     advice: str = ""
+    status: int = 0
+    """The exit status if the run ends here. 0 stands for that of the command."""
 
 
 class History(Struct, kw_only=True, omit_defaults=True):
@@ -164,3 +185,5 @@ class History(Struct, kw_only=True, omit_defaults=True):
     """The latest `BadState.step` of each job."""
     tried: dict[str, int] = {}
     """The nodes that have been set aside since the first of `incidents`, with their node ranks."""
+    interrupted: str = ""
+    """The job that an operator has restarted, until the run makes a step again."""

@@ -9,10 +9,11 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct, field
 
-from baftd.checkpoint.model._account import Account
-from baftd.checkpoint.model._incident import Evidence, History, Incident, Request
+from baftd.checkpoint.model._account import Account, Exit
+from baftd.checkpoint.model._incident import Evidence, History, Incident, Progress, Request
 
 ROSTER_FORMAT = 1
+MAX_EVENTS = 20
 SAVING = -1
 """The `status` of a report that is "done" but has yet to save the last step, and of a roster that waits for that."""
 
@@ -51,6 +52,35 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The epoch and the node rank of the shards in the node's memory. The daemon adds this."""
     evidence: Evidence | None = None
     """Present while something is wrong with the attempt, and once it has ended."""
+    progress: Progress | None = None
+    """Only node rank 0 reports it while the attempt runs."""
+    command: str = ""
+    """A digest of its command. Empty up to 0.4.0."""
+    unattended: bool = False
+    deadline: float = 0.0
+    """When its join timeout ends, while that is running."""
+    notified: tuple[int, ...] | None = None
+    """The latest entries of the account for which it has run `--on-incident`. None without that option."""
+    exit: Exit | None = None
+    devices: dict[str, tuple[str, ...]] = {}
+    """The devices to which each of several mechanisms confines its command."""
+    shares_with: tuple[str, ...] = ()
+    busy_with: tuple[str, ...] = ()
+    """The other jobs on those devices, if it trains on them too, and if it does not. The daemon adds these."""
+    reshards: bool | None = None
+    """Whether its ranks have resumed with `reshard=True`. The daemon adds this."""
+
+
+class Launch(Struct, kw_only=True, omit_defaults=True):
+    """The `baftd run` processes that belong together, by `RunReport.instance`."""
+
+    members: list[str] = []
+    commands: dict[str, str] = {}
+    """`RunReport.command` of those members and of their spares."""
+    outdated: list[str] = []
+    """The processes of earlier launches."""
+    accepted: list[str] = []
+    """Those that an operator has readmitted despite their command."""
 
 
 class Eviction(Struct, kw_only=True):
@@ -97,6 +127,8 @@ class Roster(Struct, kw_only=True):
     port: int = 0
     members: list[str] = []
     """The nodes of the newest attempt, by node rank."""
+    hosts: list[str] = []
+    """Their addresses."""
     nodes: dict[str, str] = {}
     """The `RunReport.instance` of each member, spare and evicted node of this run."""
     joined_at: float = 0.0
@@ -113,7 +145,7 @@ class Roster(Struct, kw_only=True):
     status: int = 0
     """Why the newest attempt has ended, and the exit status of the command that has caused that."""
     is_planned: bool = False
-    """Whether it was ended on purpose, by a drain or by a signal to one node."""
+    """Whether it was ended on purpose."""
     is_excused: bool = False
     """`Action.is_excused`, for a `baftd run` of 0.4.0."""
     blame: Blame = field(default_factory=Blame)
@@ -131,11 +163,37 @@ class Roster(Struct, kw_only=True):
     request: Request | None = None
     """An operator's command, until the next attempt or run starts."""
     unavailable: dict[str, str] = {}
-    """The healthy spares that cannot take a node rank at present, and why."""
+    """The healthy nodes that cannot take a node rank at present, and why."""
     fixed_size: int = 0
     """The number of nodes to which a job that cannot reshard is held, or 0."""
     deadline: float = 0.0
     """While an attempt is forming, when the first `baftd run` reaches its join timeout. 0 if none has one."""
+    plan: str = ""
+    """If `is_planned`, "cancel" or one of `PLANNED_KINDS`."""
+    launch: Launch = field(default_factory=Launch)
+    spare_since: dict[str, float] = {}
+    """Since when each spare has been usable."""
+    shares_with: list[str] = []
+    """The jobs that were launched on the members' devices too, so that a spare may also share its own with them."""
+    trained_size: int = 0
+    reshards: bool | None = None
+    """The number of nodes on which the job has last made steps, and its `RunReport.reshards`."""
+    has_tried_resize: bool = False
+    """Whether `fixed_size` has been lifted on trial since then."""
+    notifiers: dict[int, str] = {}
+    """The instance that has yet to run `--on-incident` for an entry."""
+    has_end_entry: bool = False
+    """Whether the account has the end of this run. That is written as soon as all nodes are leaving."""
+
+    @property
+    def is_canceled(self) -> bool:
+        """Whether an operator has canceled this run."""
+        return self.request is not None and self.request.kind == "cancel"
+
+    def log(self, now: float, text: str) -> None:
+        """Add an event."""
+        number = self.events[-1][0] + 1 if self.events else 1
+        self.events = [*self.events[1 - MAX_EVENTS :], (number, now, text[:4000])]
 
     @property
     def sizes(self) -> tuple[int, int]:

@@ -28,6 +28,8 @@ MAX_WORLD = 1 << 20
 
 PROVISIONAL_SUFFIX = b"nobranch".hex()
 """The last 16 digits of the attempt ID of a provisional epoch; see `baftd.checkpoint.model.history`."""
+MANUAL_SUFFIX = b"operator".hex()
+"""The same for an epoch that `baftd restore` has opened. `baftd run` restarts the attempt that it has fenced."""
 
 _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _INCARNATION = re.compile(r"[0-9a-f]{32}")

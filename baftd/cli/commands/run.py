@@ -35,7 +35,8 @@ _MAX_NODES = 4096
 _EXIT_STATUS = """\
 The command is not restarted after SIGTERM, SIGINT, SIGHUP or SIGQUIT. The exit status is the
 command's, 128+N if signal N killed it, 124 after a hang or a lost rank, 126 or 127 if it cannot be
-executed, and 5 if it succeeded but its last step could not be made durable, or if a divergence recurs."""
+executed, 125 after `baftd cancel`, and 5 if it succeeded but its last step could not be made durable,
+or if a divergence recurs."""
 
 
 class _GivenLimit(argparse.Action):
@@ -67,6 +68,9 @@ def add_arguments(parser: Parser) -> None:
         default=_JOIN_TIMEOUT,
         metavar="DURATION",
         help="with --nnodes, exit if the job has had too few nodes for this long [30 min]",
+    )
+    parser.add_argument(
+        "--on-incident", metavar="COMMAND", help="a shell command that reads each incident and the run's end as JSON"
     )
     parser.add_argument("--max-restarts", type=integer_argument, metavar="N", help="restart at most N times [no limit]")
     parser.add_argument(
@@ -119,6 +123,7 @@ def add_arguments(parser: Parser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Supervise the command and return its exit status."""
+    from baftd.launch._hook import IncidentHook
     from baftd.launch._member import Member, MemberOptions
     from baftd.launch.attempt import CannotExecute
     from baftd.launch.daemon import DaemonExited
@@ -134,9 +139,10 @@ def run(arguments: argparse.Namespace) -> int:
         missing = CannotExecute(command[0], errno.EACCES if os.path.exists(command[0]) else errno.ENOENT)
         _report(str(missing))
         return missing.exit_code
+    hook = IncidentHook(arguments.on_incident, _report) if arguments.on_incident else None
     options = RunOptions(
         command, arguments.job, arguments.max_restarts, arguments.given_limit, arguments.restart_delay,
-        arguments.hang_timeout, arguments.auto_attach, arguments.start_timeout,
+        arguments.hang_timeout, arguments.auto_attach, arguments.start_timeout, hook.notify if hook else None,
     )  # fmt: skip
     settings = resolve_settings(arguments)
     check_responsive("run_dir", settings.run_dir)
@@ -159,10 +165,14 @@ def run(arguments: argparse.Namespace) -> int:
         _describe_daemon(settings, *found)
         environment = _command_environment(settings)
         with contextlib.closing(PrivateDirectory(settings)) as directory, contextlib.ExitStack() as stack:
+            if hook is not None:
+                stack.callback(hook.close)
             warm = stack.enter_context(contextlib.closing(WarmPool(_report))) if arguments.warm_restart else None
             member = None
             if arguments.nnodes:
-                terms = MemberOptions(arguments.nnodes, arguments.health_check, arguments.join_timeout)
+                terms = MemberOptions(
+                    arguments.nnodes, arguments.health_check, arguments.join_timeout, command, options.notify
+                )
                 member = Member(arguments.job, terms, settings, signals, _report)
                 stack.callback(member.close)
             return Supervisor(options, settings, environment, directory, signals, daemon, _report, warm, member).run()

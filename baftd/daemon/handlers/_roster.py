@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._roster import Roster
+from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.coordination._roster import LONG_SILENCE, UNRESPONSIVE, Observation, advance
 from baftd.coordination._roster_access import RosterAccess
+from baftd.daemon.runtime._device_claims import DeviceClaims
 from baftd.daemon.runtime._fanout import ask_nodes, memory_shards
+from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import TryAgain, Unreachable, UsageError
 from baftd.settings.addresses import parse_address
@@ -50,10 +52,11 @@ class RosterHandler:
             returns True, a `baftd run` with a running command is not told of changes.
     """
 
-    def __init__(self, context: DaemonContext) -> None:
+    def __init__(self, context: DaemonContext, clients: ClientTable) -> None:
         self.listeners: list[Callable[[str, Roster], bool | None]] = []
         self._context = context
         self._lease = max(context.settings.node_lease, MIN_LEASE)
+        self._clients, self._claims = clients, DeviceClaims(context.node, context.clock)
         self._runs: dict[str, _LocalRun] = {}
         self._host, self._started_at = "", inf
 
@@ -98,7 +101,7 @@ class RosterHandler:
     async def _sync(self, message: RosterSync) -> RosterSyncReply:
         context, store, job = self._context, self._access.store, message.job
         run = await self._local_run(message)
-        stored = await store.sync(job, context.node, replace(message.report, holds=run.holds), self._lease)
+        stored = await store.sync(job, context.node, self._complete(job, message.report, run), self._lease)
         is_behind = message.known is not None and (stored.roster is None or stored.roster.revision < message.known)
         if is_behind and message.copy is not None:
             stored = await store.write(job, stored.roster, message.copy)
@@ -110,10 +113,23 @@ class RosterHandler:
         reply = RosterSyncReply(context.node, self._host, stored.now, wants_copy=is_behind)
         if (roster := stored.roster) is not None and not is_behind:
             reply.roster = None if roster.revision == message.known else roster
+            if not self._claims.follow(job, message.report, roster, self._training_jobs()):
+                reply.roster = None
             for listener in self.listeners:
                 if listener(message.report.job or job, roster) and message.report.state == "running":
                     reply.roster = None
         return reply
+
+    def _training_jobs(self) -> set[str]:
+        return {client.job for client in self._clients if client.is_present}
+
+    def _complete(self, job: str, report: RunReport, run: _LocalRun) -> RunReport:
+        """Add what only the daemon knows to a report."""
+        # A trainer that has reconnected to this daemon has sent its options to an earlier one.
+        ranks = [one for one in self._clients.of_job(report.job) if one.is_training and one.resume.requested_at]
+        reshards = any(one.resume.options[2] for one in ranks) if ranks else None
+        report = self._claims.annotate(job, report, self._training_jobs())
+        return replace(report, holds=run.holds, reshards=reshards, devices={})
 
     async def _local_run(self, message: RosterSync) -> _LocalRun:
         context, run, now = self._context, self._runs.get(message.job), self._context.clock()

@@ -132,7 +132,15 @@ class RendezvousClient:
         """Keep the epoch from opening until the previous attempt's last step is durable, or its time is up."""
         context, began = self._context, self._context.clock()
         limit = max(job.durable.final_writes.values(), default=began) - began
-        while job.durable.final_writes and (await asyncio.wait(set(job.durable.final_writes), timeout=1.0))[1]:
+
+        def has_moved() -> bool:
+            """Return whether the write is for a preempted node, whose shards other nodes have by now."""
+            roster, view = context.roster(job.name), job.view
+            return bool(roster and roster.plan == "left" and view and view.peer and view.peer == view.committed)
+
+        while (writes := set(job.durable.final_writes)) and not has_moved():
+            if not (await asyncio.wait(writes, timeout=1.0))[1]:
+                return
             text, waited = "the last step of the previous attempt is being made durable", context.clock() - began
             self._send_waiting(job, attempt, RendezvousReply(phase="waiting", text=text, waited=waited, deadline=limit))
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
-from baftd.checkpoint.model._incident import BadState
-from baftd.checkpoint.model.ids import FencingToken, check_job_name
+from baftd.checkpoint.model._incident import BadState, Request
+from baftd.checkpoint.model.ids import MANUAL_SUFFIX, FencingToken, check_job_name
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
 from baftd.daemon.job._bad_state import BadStateWatch
 from baftd.daemon.job.local_job import LocalJob
@@ -47,7 +47,9 @@ class SupervisorHandler:
         jobs: Mapping[str, LocalJob],
         notifier: RankFailureNotifier,
         requester: SnapshotRequester,
+        delays_end: Callable[[LocalJob], bool],
     ) -> None:
+        self._delays_end = delays_end
         self._context = context
         self._jobs = jobs
         self._notifier = notifier
@@ -79,10 +81,9 @@ class SupervisorHandler:
 
     async def _sync(self, message: IncidentSync) -> IncidentSyncReply:
         context, name = self._context, check_job_name(message.job)
-        is_diagnosed = bool(message.counts) and message.counts != context.incidents.read(name)[1]  # the restart waits
         context.incidents.post(message)
-        bad_state = await self._bad_state(name, message.epoch, may_wait=not is_diagnosed)
-        reply = IncidentSyncReply(node=context.node, bad_state=bad_state)
+        bad_state = await self._bad_state(name, message.epoch, may_wait=message.has_exited)
+        reply = IncidentSyncReply(node=context.node, bad_state=bad_state, request=self._request(message))
         if message.ask_nodes and context.coordinator.is_multi_node:
             with contextlib.suppress(Unreachable, asyncio.TimeoutError):  # The last known nodes will do.
                 self._peers = await asyncio.wait_for(live_peers(context), REQUEST_TIMEOUT / 4)
@@ -91,6 +92,17 @@ class SupervisorHandler:
             answers = await ask_nodes(context, self._peers, request, CapacityReply, REQUEST_TIMEOUT)
             reply.others = {node: one.evidence for node, one in answers.replies.items() if one.evidence is not None}
         return reply
+
+    def _request(self, message: IncidentSync) -> Request | None:
+        """Return what ends the attempt now. A rollback is read from the history, so no notice of it can get lost."""
+        job = self._jobs.get(message.job)
+        if (pending := self._context.incidents.pending(message.job)) is not None:
+            return None if job is not None and self._delays_end(job) else pending
+        if job is None or job.token is None or not 0 < message.epoch < job.token.epoch:
+            return None
+        later = [one.token for one in job.machine.history.epochs() if one.token.epoch > message.epoch]
+        is_manual = {one.incarnation.endswith(MANUAL_SUFFIX) for one in later if not one.is_provisional}
+        return Request(kind="rollback", at=message.epoch) if is_manual == {True} else None
 
     async def _bad_state(self, name: str, epoch: int, *, may_wait: bool) -> BadState | None:
         job = self._jobs.get(name)

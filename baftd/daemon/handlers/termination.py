@@ -97,10 +97,10 @@ class TerminationHandler:
             self._context.tasks.start(self._request_newest(job, client, after=0), f"last write of {job.name}")
         return step
 
-    def delays_drain(self, job: LocalJob) -> bool:
-        """Return True until the step at which a drain began is committed. That can take longer than `exit_wait`."""
+    def delays_end(self, job: LocalJob) -> bool:
+        """Return True until the step at which a planned end began is committed. That can outlast `exit_wait`."""
         context, token, end = self._context, job.token, job.end
-        if token is None or not context.is_ending_for_drain(job.name) or end.has_lost_node:
+        if token is None or not context.is_ending_without_hurry(job.name) or end.has_lost_node or end.failure:
             return False
         trainers = [one for one in job.clients.of_attempt(job.name, token.incarnation) if one.is_present]
         if not trainers or not is_alive_here(context.report_job(job.name)):

@@ -81,7 +81,8 @@ class Spare:
             commits = (view.committed, view.peer, view.durable) if view and not is_unconfirmed else None
             state = (node_rank, roster.generation, roster.phase, commits)
             try:
-                if self._slots is not None and (role not in ("spare", "member") or self._slots.is_outdated):
+                is_usable = role in ("spare", "member") and context.node not in roster.unavailable
+                if self._slots is not None and (not is_usable or self._slots.is_outdated):
                     await self._release()
                     handled = None
                 if state != handled:
@@ -91,7 +92,7 @@ class Spare:
                     )
                     await self._prefetcher.replace(self._name, self._open_job, shards)
                 elif node_rank is None and not took_part and context.clock() >= self._allocate_at:
-                    await self._prepare(roster, is_spare=role == "spare")
+                    await self._prepare(roster, is_spare=is_usable and role == "spare")
             except (BaftError, OSError) as error:  # The restore allocates and fetches what is missing.
                 self._allocate_at = context.clock() + RETRY_DELAY
                 context.log.info("spare_not_ready", job=self._name, why=str(error))

@@ -191,7 +191,10 @@ class Prefetcher:
                 # Unlike `gather`'s default, this also waits for all threads after a cancellation.
                 fetches = [self._fetch(job, prefetch, shard) for shard in prefetch.shards.values()]
                 await gather_all(fetches)
-                await asyncio.sleep(RETENTION)
+                while True:
+                    await asyncio.sleep(RETENTION)
+                    if self._context.roster(name) is None:  # Otherwise `Spare` cancels what the job will not need.
+                        break
         except (BaftError, OSError) as error:  # the restore reports it, if it lasts
             self._context.log.info("not_prefetched", job=name, why=str(error))
         finally:

@@ -181,11 +181,17 @@ class DaemonContext:
         return roster if is_current and self.clock() - seen_at < ROSTER_LIFETIME else None
 
     def is_ending_for_drain(self, job: str) -> bool:
-        """Return True if the job's attempt is ending because of `baftd drain`, which leaves all memory intact."""
+        """Return True if the job's attempt is ending for `baftd drain` or to grow, which leaves all memory intact."""
         roster = self.roster(job)
         if roster is None or roster.phase != "ending" or not roster.is_planned:
             return False
-        return any(one.is_drain and node in roster.members for node, one in roster.evicted.items())
+        return roster.plan == "resize" or any(one.is_drain and n in roster.members for n, one in roster.evicted.items())
+
+    def is_ending_without_hurry(self, job: str) -> bool:
+        """Return True if the job's attempt is ending on purpose, and no node is about to be taken away."""
+        roster = self.roster(job)
+        is_asked = roster is not None and roster.phase == "ending" and roster.plan in ("cancel", "restart", "relaunch")
+        return is_asked or self.is_ending_for_drain(job) or self.incidents.pending(job) is not None
 
     def available_memory(self, job: str) -> int:
         """Return the bytes that the job may hold on this node in total, including those that it holds now.

@@ -26,6 +26,8 @@ class IncidentSync(Message, tag="incident_sync"):
     """The random ID of the `baftd run`."""
     handled: Request | None = None
     """The last request that it has carried out."""
+    has_exited: bool = False
+    """Whether the command has just exited, so that `bad_state` should cover its last snapshot."""
 
 
 class IncidentSyncReply(Message, tag="incident_sync_reply"):

@@ -1,0 +1,59 @@
+"""Try spares in place of members when restarts do not help, and no node is clearly at fault. This module has no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from baftd.checkpoint.model._incident import Action, Evidence, History, Incident
+from baftd.supervision._diagnosis import failures_in_order, open_incidents
+
+SHARED_TRIALS = 2
+"""How often each spare is tried against a symptom that several nodes have had. It is probably no node's fault."""
+LONG_STREAK = 4
+"""After so many incidents with the same suspects, a spare is tried anyway. An outage may have hidden a broken node."""
+
+
+def forget_trials(incident: Incident, history: History) -> None:
+    """Start over if the job has recovered since the last trial, or now has another symptom."""
+    earlier = open_incidents(history, incident.steps)
+    if not earlier or (incident.steps and incident.signature != earlier[-1].signature):
+        history.tried = {}
+
+
+def add_trial(
+    action: Action, incident: Incident, evidence: Mapping[str, Evidence], history: History, spares: int
+) -> Action:
+    """Return `action` with the next trial. It readmits the nodes of earlier ones, which have not helped."""
+    tried, trial = history.tried, _choose_trial(incident, evidence, history, spares)
+    history.tried = tried | {node: rank for rank, node in enumerate(evidence) if node in trial}
+    is_new = len(tried) < len(history.tried) and (not incident.suspects or len(tried) < SHARED_TRIALS * spares)
+    # The limit of a start doubles each time, so trials must not prolong a run whose starts keep expiring.
+    is_excused = is_new and not any(one.expired == "start" for one in evidence.values())
+    return replace(action, set_aside=trial, readmit=(*action.readmit, *tried), is_excused=is_excused)
+
+
+def penalties(history: History, set_aside: Collection[str], members: Collection[str]) -> dict[str, int]:
+    """Return the nodes that yield a node rank to those with a lower penalty. A member on trial yields to all."""
+    doubted = {*history.tried}.union(*(one.suspects for one in history.incidents))
+    return dict.fromkeys(doubted.difference(members), 1) | {node: 2 + (node in members) for node in set_aside}
+
+
+def _choose_trial(
+    incident: Incident, evidence: Mapping[str, Evidence], history: History, spares: int
+) -> tuple[str, ...]:
+    """Return the members that change places with spares. Earlier suspects go first, and then the first to fail."""
+    is_streak = [one.suspects for one in history.incidents[-LONG_STREAK:]] == [incident.suspects] * LONG_STREAK
+    if is_streak and 0 < len(incident.suspects) < len(evidence):
+        return incident.repeated[:spares]
+    if not incident.suspects:
+        earlier = (node for one in reversed(history.incidents) for node in one.suspects if node in evidence)
+        ordered = dict.fromkeys([*earlier, *(one.node for one in failures_in_order(evidence)), *evidence])
+        stand_ins = {node for rank, node in enumerate(evidence) if rank in history.tried.values()}
+        candidates = tuple(node for node in ordered if node not in stand_ins)
+    elif len(history.tried) < SHARED_TRIALS * spares and len(incident.suspects) < max(2, len(evidence)):
+        candidates = incident.repeated
+    else:
+        return ()
+    return tuple(node for node in candidates if node not in history.tried)[:spares]
