@@ -10,6 +10,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
 
+from baftd.checkpoint.model.ids import MANUAL_SUFFIX
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.daemon.job._restore_spec import RestoreSpec
@@ -73,7 +74,7 @@ class ManualRestoreHandler:
 
     async def _restore(self, job: LocalJob, peer: Peer | None, message: RestoreRequest, started: float) -> RestoreReply:
         spec = RestoreSpec(
-            secrets.token_hex(16),
+            secrets.token_hex(8) + MANUAL_SUFFIX,
             takeover=message.force,
             step=message.step,
             at_most=message.at_most,
