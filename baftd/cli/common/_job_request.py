@@ -18,12 +18,14 @@ from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.coordination._roster_access import UPGRADE_HINT, refuse_outdated
 from baftd.display import format_age
-from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable
+from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.inspection._roles import describe_run
+from baftd.supervision._account import RESTARTING
 from baftd.wire.messages._operating import RunsReply, RunsRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 
-POLL_INTERVAL = 0.5
+POLL_INTERVAL = 0.25
+"""Short, because a batch script may stop Redis soon after the job has ended."""
 SILENCE_TIMEOUT = 60.0
 """Seconds for which Redis, a daemon or a `baftd run` may be unreachable during the wait."""
 
@@ -77,11 +79,15 @@ class JobRequest:
         job, ask = self._job, self._route.ask
         stored = ask(RosterRequest(job), RosterReply)
         if (roster := stored.rosters.get(job)) is not None and roster.phase != "over":
-            self._known = {"": _last_number(roster.account.entries)}
+            if self._request.kind == "restart" and not roster.attempts:
+                raise BaftError(f"job {job} has not started its first attempt.", hint="`baftd nodes` shows why.")
+            self._known = {"": self._last_known(roster.account.entries)}
             try:
                 ask(RosterRequest(job, "submit", request=self._request), RosterReply)
+            except UsageError as error:  # The job is ending, which has the same exit status without a roster.
+                raise BaftError(error.message, hint=error.hint) from error
             except ProtocolError as error:
-                if error.field == "action":
+                if error.field.endswith("action"):
                     error.message, error.hint = "this node's daemon is too old for this command.", UPGRADE_HINT
                 raise
             return
@@ -108,9 +114,14 @@ class JobRequest:
                 raise BaftError(
                     f"job {job} is ending: {one.pending.reason}.", hint="Launch it again once it has ended."
                 )
-            self._known[node] = _last_number(one.account.entries)
+            self._known[node] = self._last_known(one.account.entries)
         for node, text in (found.errors | ask(RunsRequest(job, [*runs], self._request), RunsReply).errors).items():
             print_stderr(f"a `baftd run` on {node} may miss the request: {text}")
+
+    def _last_known(self, entries: list[Entry]) -> int:
+        """Between attempts, a restart gets no entry, and its result appears in that of the previous attempt."""
+        is_between = self._request.kind == "restart" and bool(entries) and entries[-1].action.endswith(RESTARTING)
+        return entries[-1].number - is_between if entries else 0
 
     def _read_roster(self) -> list[list[Entry]]:
         if (roster := self._route.ask(RosterRequest(self._job), RosterReply).rosters.get(self._job)) is None:
@@ -118,7 +129,8 @@ class JobRequest:
         entries = [one for one in roster.account.entries if one.number > self._known[""]]
         if roster.phase == "over" and not _has_ended(entries):
             raise Unreachable("none of its nodes reports.")
-        if not entries and roster.request is None:  # Redis has lost it in a failover.
+        is_due = roster.phase != "over" and (self._request.kind == "cancel" or not entries)
+        if is_due and roster.request is None:  # Redis has lost it in a failover.
             self._route.ask(RosterRequest(self._job, "submit", request=self._request), RosterReply)
         if roster.request is None:
             self._state = f"attempt {roster.attempts} is starting"
@@ -140,12 +152,9 @@ class JobRequest:
             run = reply.runs.get(node)
             if run is None or run.account is None or not (run.is_running or _has_ended(run.account.entries)):
                 raise Unreachable(reply.errors.get(node, f"its `baftd run` on {node} no longer reports."))
-            accounts.append([one for one in run.account.entries if one.number > known])
+            is_pending = run.is_running and run.pending is not None  # Its entries are then about earlier attempts.
+            accounts.append([] if is_pending else [one for one in run.account.entries if one.number > known])
         return accounts
-
-
-def _last_number(entries: list[Entry]) -> int:
-    return entries[-1].number if entries else 0
 
 
 def _has_ended(entries: list[Entry]) -> bool:

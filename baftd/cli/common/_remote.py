@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.cli.common._route import NoDaemon
+from baftd.cli.common.options import NoDaemon
 from baftd.cli.common.progress import ProgressLine
 from baftd.coordination._roster import UNRESPONSIVE
 from baftd.coordination._roster_access import UPGRADE_HINT, RosterAccess, is_outdated

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from baftd.cli.common.options import connect, error_fields, request_reply
+from baftd.cli.common.options import NoDaemon, connect, error_fields, request_reply
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.errors import Degraded, Unreachable, UsageError
@@ -14,11 +14,9 @@ if TYPE_CHECKING:
     from baftd.cli.common._remote import RemoteCluster
     from baftd.settings import Settings
 
+__all__ = ["NoDaemon", "Route"]
+
 R = TypeVar("R")
-
-
-class NoDaemon(Unreachable):
-    """Redis answers, but no daemon of the cluster does."""
 
 
 class Route:

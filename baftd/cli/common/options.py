@@ -15,7 +15,7 @@ from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.cli.common.setting_groups import EVERYDAY, group_settings
 from baftd.display import format_bytes, format_json
-from baftd.errors import BaftError, FormatError, JobNameError, ProtocolError, UsageError
+from baftd.errors import BaftError, FormatError, JobNameError, ProtocolError, Unreachable, UsageError
 from baftd.limits import LARGEST
 from baftd.text import shorten
 
@@ -156,6 +156,10 @@ def parse_argument(parse: Callable[[str], R], text: str) -> R:
 
 
 # ---------------------------------------------------------------- the daemon
+
+
+class NoDaemon(Unreachable):
+    """Redis answers, but no daemon of the cluster does."""
 
 
 class FixedTimeout(argparse.Action):

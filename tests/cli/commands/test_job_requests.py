@@ -4,10 +4,11 @@ import pytest
 
 from baftd.checkpoint.model._account import END, Account, Entry
 from baftd.checkpoint.model._incident import Request
+from baftd.checkpoint.model._roster import Roster
 from baftd.cli.common import _job_request
 from baftd.cli.common._route import Route
 from baftd.wire.messages._operating import RunsReply, RunState
-from baftd.wire.messages._roster import RosterReply
+from baftd.wire.messages._roster import RosterReply, RosterRequest
 
 RUNNING = RunState(True, Account(), None)
 CANCELED = {"kind": END, "status": 125, "action": "step 7 is durable"}
@@ -66,3 +67,16 @@ def test_no_restart(cli, answer, reply, code, text):
     answer(reply)
     status, _, err = cli("restart", "--job=j", "--timeout=1ms")
     assert (status, text in err) == (code, True)
+
+
+def test_a_restart_between_attempts_reports_the_next_one(cli, answer):
+    waiting = RunsReply({"a": state([{"kind": "error", "action": "restarting"}])})
+    unaware = RunState(True, state([RESUMED | {"step": 2}]).account, Request(kind="restart"))
+    answer(waiting, waiting, RunsReply({"a": unaware}), RunsReply({"a": state([RESUMED | {"kind": "error"}])}))
+    assert cli.json("restart", "--job=j", "--timeout=10s")[1]["step"] == 6
+
+
+def test_a_request_that_redis_has_lost_is_repeated(cli, serve):
+    server = serve({RosterRequest: RosterReply({"j": Roster(created_at=0, phase="running", attempts=1)})})
+    assert cli("cancel", "--job=j", "--timeout=1ms")[0] == 75
+    assert [one.action for one in server.received[:4]] == ["list", "submit", "list", "submit"]
