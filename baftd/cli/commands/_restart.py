@@ -47,7 +47,7 @@ def _find_resume(job: str, accounts: list[list[Entry]]) -> tuple[int, int] | Non
                 hint = "Launch it again to continue."
                 raise Degraded(f"job {job} has ended with status {one.status}: {one.reason.rstrip('.')}.", hint=hint)
             if index and one.kind not in (*PLANNED_KINDS, END):  # The first entry is that of the old attempt.
-                hint = f"`baftd run` treats this as any other failure; see `baftd status --job {job}`."
+                hint = f"`baftd status --job {job}` shows the evidence, and whether the job tries again."
                 raise Degraded(f"the new attempt of job {job} has failed: {one.reason.rstrip('.')}.", hint=hint)
         if (last := next((e for e in reversed(entries) if e.kind != END), None)) and last.steps_lost is not None:
             resumed.append((last.step - last.steps_lost, last.steps_lost))
