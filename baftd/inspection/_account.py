@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from typing import Any, NamedTuple
 
 from msgspec import to_builtins
@@ -11,10 +10,6 @@ from baftd.checkpoint.model._account import END, Account, Entry
 from baftd.checkpoint.model._incident import CANCELED_STATUS
 from baftd.display import format_age, pluralize
 from baftd.supervision._account import public_entry
-
-_OUTCOMES = {None: "vanished", 0: "finished", CANCELED_STATUS: "canceled"} | {
-    128 + number: "terminated" for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
-}
 
 
 class Row(NamedTuple):
@@ -30,14 +25,23 @@ class Row(NamedTuple):
     cost: str
 
 
-def outcome_of(status: int | None) -> str:
-    """Return `JobProgress.outcome` for the exit status of a run."""
-    return _OUTCOMES.get(status, "failed")
+def outcome_of(status: int | None, reason: str) -> str:
+    """Return `JobProgress.outcome` for the end of a run. The reason matters: a command can fail with any status."""
+    if status == CANCELED_STATUS and reason.endswith("ran `baftd cancel`"):
+        return "canceled"
+    if reason.startswith(("`baftd run` received", "every `baftd run` has exited")):
+        return "terminated"
+    return "vanished" if status is None else "failed" if status else "finished"
 
 
 def final_entry(account: Account | None) -> Entry | None:
     """Return the newest entry if it ends a run."""
     return account.entries[-1] if account and account.entries and account.entries[-1].kind == END else None
+
+
+def has_moved_on(account: Account | None, job: str) -> bool:
+    """Return whether the script has gone on to another job, so that its fate is not that of a finished `job`."""
+    return account is not None and account.progress is not None and account.progress.job != job
 
 
 def public_account(account: Account | None) -> dict[str, Any] | None:
@@ -48,12 +52,13 @@ def public_account(account: Account | None) -> dict[str, Any] | None:
 
 
 def describe_entry(entry: Entry) -> Row:
-    """Put an entry into words."""
-    cause = f"run {outcome_of(entry.status)}" if entry.kind == END else entry.kind
+    """Put an entry into words, without the evidence that its reason quotes."""
+    cause = f"run {outcome_of(entry.status, entry.reason)}" if entry.kind == END else entry.kind
     is_failure = public_entry(entry)["is_failure"] or cause in ("run failed", "run vanished")
     action = "; ".join(filter(None, (entry.action.rstrip("."), f"exit status {entry.status}" if entry.status else "")))
     cost = _format_cost(entry.steps_lost, entry.seconds_lost)
-    return Row(entry.at, cause, is_failure, entry.step, entry.reason, entry.evidence, action, cost)
+    evidence = tuple(line for line in entry.evidence if line.split(": ", 1)[-1] not in entry.reason)
+    return Row(entry.at, cause, is_failure, entry.step, entry.reason, evidence, action, cost)
 
 
 def format_totals(account: Account) -> str:

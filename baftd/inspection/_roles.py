@@ -10,17 +10,17 @@ from baftd.inspection._account import final_entry, outcome_of
 from baftd.wire.messages.progress import NodeRole, RunStatus
 
 ROLES: tuple[str, ...] = (*get_args(Role), "unavailable")
-RUN_STATES = ("waiting", "starting", "running", "restarting", "canceling", "failed", "over")
+RUN_STATES = ("waiting", "starting", "running", "restarting", "stopping", "failed", "over")
 
 
 def run_outcome(roster: Roster) -> str:
     """Return `JobProgress.outcome`. A daemon of 0.4.0 stores only the result."""
     if roster.phase != "over" or not roster.run:
         return ""
-    (run, status, _), end = roster.result, final_entry(roster.account)
-    if end is not None and end.at > max(roster.joined_at, roster.started_at):
-        return outcome_of(end.status)
-    return outcome_of(status if run == roster.run else None)
+    (run, status, reason), end = roster.result, final_entry(roster.account)
+    if end is not None and roster.has_end_entry:
+        return outcome_of(end.status, end.reason)
+    return outcome_of(status, reason) if run == roster.run else "vanished"
 
 
 def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
@@ -39,8 +39,8 @@ def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
     missing, deadline = roster.sizes[0] - len(roster.usable()), None
     if run_outcome(roster) == "failed":
         state, detail = "failed", "; ".join(filter(None, (roster.cause, roster.result[2])))
-    elif roster.phase != "over" and roster.request is not None and roster.request.kind == "cancel":
-        state, detail = "canceling", roster.request.reason
+    elif roster.phase != "over" and (roster.is_canceled or roster.has_end_entry):
+        state, detail = "stopping", roster.request.reason if roster.request else "all nodes are leaving"
     elif roster.phase in ("running", "over"):
         state, detail = roster.phase, ""
     elif roster.phase == "forming" and missing > 0:

@@ -26,7 +26,7 @@ __all__ = [
     "peer_faults",
 ]
 
-RUNNING_STATES = ("waiting", "starting", "restarting", "canceling", "training", "paused", "stalled")
+RUNNING_STATES = ("waiting", "starting", "restarting", "stopping", "training", "paused", "stalled")
 MAX_PEER_FAULTS = 16
 """Distinct faults of other nodes that are described."""
 
@@ -112,6 +112,10 @@ def _run_issues(progress: JobProgress) -> Iterator[Issue]:
         yield Issue("warning", f"the roles and incidents may be {age} old, because Redis cannot be read", "last known")
     elif (run := progress.run) is not None and run.detail and not (progress.outcome and progress.account):
         yield Issue("warning", run.detail, run.state)
+    if progress.outcome and progress.account:
+        yield from (
+            Issue("warning", text) for end in progress.account.entries[-1:] if end.status for text in end.evidence
+        )
     if progress.outcome == "vanished":
         yield Issue("warning", "no node of the last run reports any more, and none has recorded its end", "vanished")
 
@@ -133,8 +137,8 @@ def daemon_issues(status: StatusReply) -> Iterator[Issue]:
         hint = fault.hint if fault is not None and fault.hint else "Run `baftd doctor` to diagnose it."
         yield Issue(
             "degraded",
-            f"the coordinator has been unavailable for {format_age(status.coordinator_away)}{cause} Training "
-            "continues, and snapshots are taken while slots are free, but none is committed until the coordinator is "
+            f"the coordinator has been unavailable for {format_age(status.coordinator_away)}{cause} Running "
+            "jobs train on and take snapshots while slots are free, but none is committed until the coordinator is "
             f"back ({pluralize(status.waiting, 'report')} queued). {hint}",
         )
     yield from (Issue("degraded", text, "incompatible") for text in status.incompatible)

@@ -22,6 +22,8 @@ import numpy as np, baft_client
 rank = int(os.environ["RANK"])
 with baft_client.attach_arrays("j", {"w": np.full(8, rank)}) as ckpt:
     for step in itertools.count(ckpt.resume()):
+        if os.path.exists("error"):
+            raise RuntimeError(pathlib.Path("error").read_text())
         time.sleep(0.5 if os.path.exists("slow") else 0.05)
         marks = [pathlib.Path(sys.argv[1], f"{os.environ['BAFT_ATTEMPT_ID']}-{step}-{one}") for one in (0, 1)]
         marks[rank].touch()
@@ -66,6 +68,54 @@ def test_a_straggler_is_named_everywhere_and_keeps_its_rank(job):
         browser.wait_for_text("#job-issues", "Straggler: rank 1 on node-b")
         assert browser.errors() == []
     assert json.loads(first.baftd("nodes", "--json").output)["jobs"]["j"]["attempt"] == 1
+
+
+def test_the_page_and_status_give_one_account_on_every_node(job):
+    cluster, runs = job
+    first, broken, spare = cluster.nodes.values()
+    error = "CUDA error: uncorrectable ECC error encountered at 0000:ab:00.0 <img id=injected> `x`"
+
+    def account(node):
+        return json.loads(node.baftd("status", "--job=j", "--json").output)["progress"]["j"]["account"]
+
+    def wait_for_cost():
+        wait_until(lambda: account(first)["entries"][-1]["seconds_lost"] is not None, "the cost", timeout=60, pause=1)
+
+    assert first.baftd("restart", "--job=j", timeout=90).code == 0
+    wait_for_cost()
+    for node in (first, broken):
+        assert 'baftd_job_failures_total{training_job="j"} 0' in metrics(node)
+    (broken.dirs.base / "error").write_text(error)
+    wait_for("evicted: node-b", lambda: first.baftd("status").output)
+    wait_for_cost()
+    entries = account(first)["entries"]
+    assert (entries[0]["kind"], entries[-1]["evicted"]) == ("restart", ["node-b"])
+    with open_browser() as browser:
+        browser.emulate(width=390)
+        for node in (first, broken, spare):
+            browser.driver.get(node.daemon.status().http_url)
+            browser.wait_for_text("#account", error)
+            status = node.baftd("status", "--job=j").output
+            for shown in (browser.text("#account"), " ".join(status.split())):
+                assert all(text in shown for one in entries for text in (one["reason"], one["action"]))
+            assert browser.evaluate("return document.getElementById('injected')") is None
+            assert browser.evaluate("return document.documentElement.scrollWidth") <= 390
+        assert first.baftd("cancel", "--job=j", timeout=90).code == 0
+        assert [run.wait() for run in runs] == [125] * 3
+        browser.wait_for_text("#jobs", "Canceled")
+        assert browser.errors() == []
+    for node in (first, broken, spare):
+        result = node.baftd("status", "--job=j")
+        assert (result.code, result.output.splitlines()[0].split()[1], "warning" in result.output) == (
+            0,
+            "canceled,",
+            False,
+        )
+        assert 'state="failed",training_job="j"} 1' not in metrics(node)
+    for node in (first, broken, spare):
+        node.die()
+        output = first.baftd("status", "--job=j").output
+        assert ("run canceled" in output, "this node" in output) == (True, False)
 
 
 def test_keys_descriptors_and_files_do_not_grow(job):

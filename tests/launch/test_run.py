@@ -409,7 +409,7 @@ def test_auto_attach_says_when_nothing_attached(daemon: Daemon) -> None:
 @pytest.mark.slow
 def test_status_tells_a_failure_from_a_stop_and_a_finish(launch: Launch, daemon: Daemon, cli: Cli) -> None:
     assert launch(trainer(faults=[["raise", 4, 0]]), "--max-restarts=0").wait() == 1
-    wait_until(lambda: "the last attempt failed" in cli("status")[1], "the failure is shown")
+    wait_until(lambda: "run failed" in cli("status")[1], "the failure is shown")
 
     run = launch(trainer(steps=10**6))
     wait_until(lambda: any(job.highest_step > 6 for job in daemon.status().jobs), "the job trains", timeout=TIMEOUT)

@@ -2,7 +2,7 @@
 
 For each job, the output lists its state on all nodes, its health, the time since its last step,
 the newest committed step in each tier, the snapshot interval and overhead, any problems, and its
-latest incidents. --job lists all incidents with their evidence, also after the run has ended.
+latest incidents. --job lists more of them, with their evidence, also after the run has ended.
 Use --verbose to add counters, the planner's reasoning and a table of ranks.
 
 Exits with 5 if a job is degraded, a directory or Redis does not work on any node, or a peer is
@@ -182,7 +182,7 @@ def _print_status(reply: StatusReply, job: str | None, where: str, *, verbose: b
     ended = {name: ("finished", step) for name, step in reply.finished.items()}
     for name, progress in others.items():
         state = progress.outcome or progress.state
-        is_notable = state in (*health.RUNNING_STATES, "failed", "vanished") or name in reply.unsaved
+        is_notable = state in (*health.RUNNING_STATES, "failed") or any(health.job_issues(reply, name))
         if is_notable or (progress.account and not (is_brief and progress.outcome)):
             print_wrapped(_headline(reply, name, progress.state, progress.step, progress.world))
             for line in (*_progress_lines(reply, name, where), *map(str, health.job_issues(reply, name))):
@@ -221,7 +221,7 @@ def _print_account(job: str, account: Account | None, *, is_brief: bool) -> None
         for label, text in (*(("evidence", one) for one in row.evidence if not is_brief), ("action", row.action)):
             if text:
                 print_wrapped(f"{label}: {' '.join(text.splitlines())}", indent=6)
-    if is_brief and (entries != account.entries or any(one.evidence for one in entries)):
+    if is_brief and (entries != account.entries or any(describe_entry(one).evidence for one in entries)):
         print_wrapped(f"`baftd status --job {job}` shows the evidence and any earlier incidents", indent=4)
 
 

@@ -215,6 +215,7 @@ class LocalOperations:
             for client in self._clients.of_job(name):
                 self._clients.remove(client)
             self._context.activity.remove(name)
+            self._context.incidents.forget(name)
             await self._context.coordinator.forget(name)
 
     async def _wait_until_idle(self, job: LocalJob) -> None:

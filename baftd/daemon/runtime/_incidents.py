@@ -37,6 +37,10 @@ class IncidentBoard:
         self._reports = dict(list(self._reports.items())[-MAX_ENTRIES:])
         self._evidence = dict(list(self._evidence.items())[-MAX_ENTRIES:])
 
+    def forget(self, job: str) -> None:
+        """Drop the report of a job that was removed."""
+        self._reports.pop(job, None)
+
     def account(self, job: str) -> Account | None:
         """Return the account of the job's latest `baftd run`, unless that has a roster."""
         return self._reports[job][1].account if job in self._reports else None

@@ -101,7 +101,7 @@ def with_account(progress: JobProgress, account: Account, now: float, *, is_supe
     """Add the account of a run without a roster. `is_supervised` is None unless it is known whether that is alive."""
     age = now - account.entries[-1].at if account.entries else inf
     if (end := final_entry(account)) is not None or is_supervised is False:
-        return _with_outcome(progress, account, outcome_of(end.status if end else None), age)
+        return _with_outcome(progress, account, outcome_of(end.status, end.reason) if end else "vanished", age)
     has_ended = progress.state == "failed" or (progress.state not in _WITH_RANKS and age < _idle_seconds(progress))
     return replace(progress, account=account, state="restarting" if is_supervised and has_ended else progress.state)
 
@@ -112,7 +112,7 @@ def _with_outcome(progress: JobProgress, account: Account | None, outcome: str, 
     if has_run_since or progress.state in _WITH_RANKS:
         return progress
     state = {"terminated": "stopped", "failed": "failed", "canceled": "canceled"}.get(outcome, progress.state)
-    step = progress.step or (account.step if account else 0)
+    step = progress.step or (account.entries[-1].step if account and account.entries else 0)
     return replace(progress, state=state, step=step, account=account, outcome=outcome)
 
 

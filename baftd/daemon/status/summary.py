@@ -34,6 +34,7 @@ from baftd.daemon.status.progress import summarize_job, with_account, with_roste
 from baftd.daemon.status.ranks import rank_progress
 from baftd.daemon.status.tracker import MAX_JOBS, RETENTION, ActivityTracker
 from baftd.errors import BaftError
+from baftd.inspection._account import has_moved_on
 from baftd.inspection.health import RUNNING_STATES
 from baftd.settings import SETTINGS
 from baftd.wire.messages import (
@@ -176,6 +177,8 @@ class StatusReporter:
         for name in sorted({*reports, *runs.rosters, *runs.accounts}):
             roster, account, by_node = runs.rosters.get(name), runs.accounts.get(name), reports.get(name, {})
             one = summarize(by_node, roster=roster, now=time.time())
+            if one.state == "finished" and has_moved_on(account, name):
+                account = None
             if account is not None and (roster is None or roster.phase == "over"):
                 is_alive = any(report.is_supervised for report in by_node.values())
                 is_supervised = is_alive if is_alive or (is_complete and stale is None) else None

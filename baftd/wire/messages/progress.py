@@ -115,7 +115,7 @@ class RunStatus(Struct, frozen=True):
     """The newest run of a job under `baftd run --nnodes`."""
 
     state: Text
-    """starting, waiting, running, restarting, canceling, failed or over."""
+    """starting, waiting, running, restarting, stopping, failed or over."""
     detail: Text
     attempt: Count
     nnodes: tuple[Count, Count]

@@ -26,7 +26,7 @@ def test_the_page_shows_an_incompatible_peer() -> None:
         ({"durable_failure": "disk full"}, "warning", "Not durable: disk full"),
         ({"incomplete": IncompleteStatus(4, 9.0, "no slot", True)}, "degraded", "No snapshot has completed for 9 s"),
         ({"node_loss": NodeLossStatus(steps=4, step=8, tier="peer", why="b is full")}, "warning", "b is full"),
-        ({"clients": [ClientStatus(rank=1, pid=7, state="dead")]}, "warning", "Died on this node: rank 1"),
+        ({"clients": [ClientStatus(rank=1, pid=7, state="dead")]}, "warning", "Died on node-a: rank 1"),
     ],
 )
 def test_the_page_explains_a_jobs_health(changes: dict[str, Any], health: str, text: str) -> None:

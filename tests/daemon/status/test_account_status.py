@@ -1,24 +1,29 @@
 """The account of a job decides its state between attempts and after the run, on every node."""
 
 import json
+import sys
 import time
 
 import pytest
 
 from baftd.checkpoint.model._account import END, Account, Entry
+from baftd.checkpoint.model._incident import Request
+from baftd.coordination._roster import TERMINATED
 from baftd.daemon.status.progress import with_account
 from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages.progress import JobProgress
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import wait_until
+from scripts.harness.cluster import Cluster, Node
+from scripts.harness.daemon import Daemon, wait_until
 from tests.support.prometheus import get, scrape_until
+from tests.support.supervised import SupervisedRun
 
 URL = "https://user:hunter2@store/x"
-ERROR = Entry(number=1, at=90, kind="error", reason=URL, evidence=(URL,), action=URL)
+ERROR = Entry(number=1, at=90, kind="error", reason=URL, evidence=(f"GET {URL}",), action=URL)
 
 
-def ended(status, at=95):
-    return Account(entries=[ERROR, Entry(number=2, at=at, kind=END, reason="", status=status)])
+def ended(status, at=95, reason=None):
+    reason = reason or (Request(kind="cancel").reason if status == 125 else "")
+    return Account(entries=[ERROR, Entry(number=2, at=at, kind=END, reason=reason, status=status)])
 
 
 @pytest.mark.parametrize(
@@ -33,6 +38,9 @@ def ended(status, at=95):
         ("finished", 20, ended(125), False, ("canceled", "canceled")),
         ("finished", 1, ended(125), False, ("finished", "")),
         ("finished", 20, ended(0), False, ("finished", "finished")),
+        ("failed", 20, ended(125, reason="crash loop"), False, ("failed", "failed")),
+        ("failed", 20, ended(143, reason="crash loop"), False, ("failed", "failed")),
+        ("failed", 20, ended(143, reason=TERMINATED.reason), False, ("stopped", "terminated")),
         ("inactive", None, ended(1), False, ("failed", "failed")),
     ],
 )
@@ -70,3 +78,50 @@ def test_an_unrelated_node_shows_the_account_even_without_redis(node_zygote):
         cluster.redis.kill()
         wait_for("last known", "--job=job")
         assert URL in other.baftd("status", "--job=job").output
+
+
+SCRIPT = """
+import os, signal, sys, time
+import numpy as np, baft_client
+
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+with baft_client.attach_arrays("j", {"w": np.zeros(8)}) as ckpt:
+    ckpt.resume()
+    while not signals:
+        time.sleep(0.05)
+        ckpt.step()
+        print("stepped", flush=True)
+    exec(sys.argv[1])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("outcome", "last_line"),
+    [
+        ("canceled", "ckpt.finish()"),
+        ("canceled", "ckpt.save(durable=False); os._exit(1)"),
+        ("terminated", "ckpt.close()"),
+    ],
+)
+def test_a_planned_end_on_one_node_is_no_failure_and_outlasts_the_daemon(run_dirs, node_zygote, outcome, last_line):
+    node = Node("node", run_dirs, node_zygote)
+    with Daemon(run_dirs, zygote=node_zygote, http_listen="127.0.0.1:0") as daemon:
+        run = SupervisedRun(run_dirs, [sys.executable, "-c", SCRIPT, last_line], "--job=j")
+        try:
+            run.wait_for_text("stepped")
+            if outcome == "canceled":
+                assert node.baftd("cancel", "--job=j").code == 0
+            else:
+                run.process.terminate()
+            run.wait()
+        finally:
+            run.close()
+        metrics = get(f"{daemon.status().http_url}metrics")[1]
+        assert 'baftd_job_state{state="stopped",training_job="j"} 1' in metrics
+        assert 'baftd_job_failures_total{training_job="j"} 0' in metrics
+        assert daemon.terminate() == 0
+        daemon.start()
+        output = node.baftd("status", "--job=j").output
+        assert (f"j   {outcome}" in output, f"run {outcome}" in output, "warning" in output) == (True, True, False)

@@ -107,7 +107,7 @@ export class Timeline {
     byId("timeline-empty").hidden = Boolean(trace);
     if (!trace) {
       update(byId("timeline-note"));
-      update(byId("timeline-empty"), "No rank has reported step timings since this daemon started.");
+      update(byId("timeline-empty"), "No rank on this node has reported step timings since this daemon started.");
       return;
     }
     const rows = selectSteps(trace.ranks, Number(this.#stepCount.value));
@@ -141,7 +141,9 @@ export class Timeline {
     const [first, last] = [Math.min(...numbers), Math.max(...numbers)];
     const notes = [
       first === last ? `Step ${integer(last)}` : `Steps ${integer(first)}–${integer(last)}`,
-      this.#job.state !== "training" ? "last recorded" : !this.#trace.is_newest && "newest snapshot",
+      this.#job.state !== "training" || this.#job.is_remote
+        ? "last recorded"
+        : !this.#trace.is_newest && "newest snapshot",
       this.#trace.omitted_ranks > 0 && `${plural(this.#trace.omitted_ranks, "rank")} not shown`,
       this.#zoom ? "double-click to zoom out" : "drag to zoom",
     ];
