@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 import yaml
 
+from baftd.checkpoint.model._incident import CANCELED_STATUS
 from baftd.cli.main import build_parser
 from baftd.daemon.job._attempt_end import ACTIONS
 from baftd.daemon.runtime.peer_links import CONTROL_PORT
@@ -140,6 +141,13 @@ def test_the_example_job_has_a_spare_and_no_special_pod() -> None:
     assert name in load_pod("daemonset.yaml", "DaemonSet")["containers"][0]["env"], "evictions must outlast pods"
 
 
+def test_a_canceled_pod_ends_the_example_job() -> None:
+    first = yaml.safe_load((KUBERNETES / "job.yaml").read_text())["spec"]["podFailurePolicy"]["rules"][0]
+    pod = load_pod("job.yaml", "Job")
+    codes = {"containerName": pod["containers"][0]["name"], "operator": "In", "values": [CANCELED_STATUS]}
+    assert (first, pod["restartPolicy"]) == ({"action": "FailJob", "onExitCodes": codes}, "Never")
+
+
 def test_a_quota_admits_the_priority_class_of_the_daemons() -> None:
     resources = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())["resources"]
     documents = [one for file in resources for one in yaml.safe_load_all((KUBERNETES / file).read_text())]
@@ -175,14 +183,14 @@ def submit(
 ) -> subprocess.CompletedProcess[str]:
     """Run a batch script for four nodes, with stand-ins for Slurm's commands, baftd and Redis."""
     programs = {
-        "srun": 'while [ "$1" != bash ]; do shift; done; exec "$@"',
+        "srun": 'while [ "$1" != bash ]; do shift; done; export BATCH_PID=$PPID; "$@"; exit ${SRUN_STATUS:-$?}',
         "squeue": f"echo {state}",
         "scontrol": 'echo "scontrol $*"',
         "scancel": 'echo "scancel $*"',
         "baftd": f'[ "$1" = run ] || exit 0; printf "<%s>" "$@"; {launcher}',
         "torchrun": "",
         "redis-server": "",
-        "python3": "echo 1",
+        "python3": f'exec {shlex.quote(sys.executable)} -S "$@"',
     }
     for name, body in programs.items():
         (directory / name).write_text(f"#!/bin/sh\n{body}\n")
@@ -232,7 +240,7 @@ def test_the_value_of_an_option_is_not_mistaken_for_the_directory(tmp_path: Path
     assert (done.returncode, "--nnodes=VALUE" in done.stderr) == (2, True)
 
 
-def test_only_success_keeps_later_array_tasks_from_running(tmp_path: Path) -> None:
+def test_success_keeps_later_array_tasks_from_running(tmp_path: Path) -> None:
     for launcher in ("exit 7", f"trap 'exit 0' TERM; {AWAIT_FORWARDED_SIGTERM}"):
         assert "scancel" not in submit(tmp_path, ARRAY, launcher=launcher).stdout
     assert "scancel --quiet --state=PENDING 10\n" in submit(tmp_path, ARRAY).stdout
@@ -246,6 +254,8 @@ def test_only_success_keeps_later_array_tasks_from_running(tmp_path: Path) -> No
     [
         ("exit 0", "RUNNING", 0, False),
         ("exit 7", "RUNNING", 7, False),
+        (f"exit {CANCELED_STATUS}", "RUNNING", CANCELED_STATUS, False),
+        (f"trap 'exit {CANCELED_STATUS}' TERM; {AWAIT_FORWARDED_SIGTERM}", "RUNNING", CANCELED_STATUS, False),
         (f"trap 'exit 1' TERM; {AWAIT_FORWARDED_SIGTERM}", "RUNNING", 143, True),
         (f"trap 'exit 0' TERM; {AWAIT_FORWARDED_SIGTERM}", "RUNNING", 143, True),
         (f"trap 'exit 1' TERM; {AWAIT_FORWARDED_SIGTERM}", "COMPLETING", 143, False),
@@ -258,3 +268,47 @@ def test_only_a_terminated_job_that_was_not_canceled_is_requeued(
     assert (done.returncode, f"scontrol requeue {job}\n" in done.stdout) == (status, requeued), done.stderr
     assert "not forwarded" not in done.stdout
     assert list(tmp_path.rglob(".secrets*")) == []
+
+
+@pytest.mark.parametrize("script", [SBATCH, ARRAY])
+def test_a_canceled_job_does_not_start_again(script: Path, tmp_path: Path) -> None:
+    done = submit(tmp_path, script, launcher=f"exit {CANCELED_STATUS}")
+    assert ("scancel --quiet --state=PENDING 10\n" in done.stdout) == (script == ARRAY)
+    late = submit(tmp_path, script, SLURM_RESTART_COUNT="1")
+    assert (late.returncode, late.stdout) == (CANCELED_STATUS, f"{script.name}: the job was canceled\n")
+    assert "<run>" in submit(tmp_path, script, SLURM_JOB_ID="22", SLURM_ARRAY_JOB_ID="20").stdout
+
+
+@pytest.mark.parametrize("script", [SBATCH, ARRAY])
+@pytest.mark.parametrize("final", [0, CANCELED_STATUS])
+def test_an_earlier_oom_kill_does_not_change_the_outcome(script: Path, final: int, tmp_path: Path) -> None:
+    done = submit(tmp_path, script, launcher=AWAIT_FORWARDED_SIGTERM, SRUN_STATUS="1")
+    assert (done.returncode, "scontrol requeue" in done.stdout) == (143, True)
+    assert "requeue" not in submit(tmp_path, script, launcher="exit 7").stdout
+    assert submit(tmp_path, script, launcher=f"exit {final}", SRUN_STATUS="1").returncode == final
+
+
+@pytest.mark.parametrize("final", [0, CANCELED_STATUS])
+def test_a_node_that_left_earlier_does_not_cause_a_requeue(final: int, tmp_path: Path) -> None:
+    done = submit(tmp_path, SBATCH, launcher=f'touch "$BAFT_JOB_DIR/status.143"; exit {final}', SRUN_STATUS="143")
+    assert (done.returncode, "scontrol requeue" in done.stdout) == (final, False)
+
+
+def test_a_signal_to_the_batch_shell_reaches_an_array_task(tmp_path: Path) -> None:
+    done = submit(tmp_path, ARRAY, launcher=AWAIT_FORWARDED_SIGTERM.replace("$PPID", "$BATCH_PID"))
+    assert (done.returncode, "scontrol requeue" in done.stdout, "not forwarded" in done.stdout) == (143, True, False)
+
+
+def test_a_login_host_gets_the_settings_and_the_outcome(tmp_path: Path) -> None:
+    home = tmp_path / 'a "b" \\ $c é'
+    home.mkdir()
+    hook = 'for one; do case $one in --on-incident=*) echo {} | sh -c "${one#*=}";; esac; done'
+    submit(home, SBATCH, launcher=f'cp "$BAFT_JOB_DIR/baftd.toml" seen; env | grep ^BAFTD_ >used; {hook}; {hook}')
+    seen = load_settings(environ={}, files=[home / "seen"])
+    used = load_settings(environ=dict(re.findall(r"(\w+)=(.*)", (home / "used").read_text())), files=[])
+    for name in ("redis", "redis_password_file", "keys_dir", "durable_dir"):
+        assert getattr(seen, name) == getattr(used, name)
+    job = home / "my run/jobs/12"
+    after = load_settings(environ={}, files=[job / "baftd.toml"])
+    assert (after.redis, after.durable_dir) == ("", used.durable_dir)
+    assert (job / "incidents.jsonl").read_text() == "{}\n{}\n"

@@ -11,6 +11,9 @@ spec:
   podReplacementPolicy: Failed
   podFailurePolicy:
     rules:
+      # `baftd cancel` is final, even for a pod that is being preempted. The first rule that matches applies.
+      - action: FailJob
+        onExitCodes: {containerName: trainer, operator: In, values: [125]}
       # Preemption and node drains do not count against backoffLimit.
       - action: Ignore
         onPodConditions:

@@ -4,7 +4,7 @@
 #   sbatch --array=1-5 [SBATCH-OPTIONS] array.sbatch --job NAME --nnodes 4 [OPTIONS] -- COMMAND [ARGUMENTS...]
 #
 # The arguments are those of `baftd run`. Submit it from a shared directory that `baftd init` has prepared, while
-# Redis runs outside the array.
+# Redis runs outside the array. `baftd status` and `baftd cancel` work in that directory too.
 #
 #SBATCH --job-name=train
 #SBATCH --nodes=1
@@ -15,26 +15,58 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
+# shellcheck disable=SC2317,SC2329  # srun and a trap call the functions
+CANCELED=125 # by `baftd cancel`
 TERMINATED=143
+
+# Run the job, record its status and stop the daemon. This is a job step, because only steps get a preemption's GraceTime.
+run_node() {
+    trap ': >"$node_dir/terminated"; [ -n "$!" ] || exit "$TERMINATED"; kill -TERM "$!" 2>/dev/null' TERM
+    echo $$ >"$node_dir/pid"
+    [ ! -e "$node_dir/terminated" ] || exit "$TERMINATED"
+    # On an evicted node this keeps running, so the slots stay while the other nodes need them.
+    baftd run --unattended "$@" &
+    while kill -0 $! 2>/dev/null; do wait $!; done # the trap interrupts wait
+    trap '' TERM
+    wait $!
+    status=$?
+    [ ! -e "$node_dir/terminated" ] || [ "$status" = "$CANCELED" ] || status=$TERMINATED
+    # Slurm replaces a step's status if any of its processes was killed for lack of memory.
+    echo "$status" >"$node_dir/status"
+    if [ "$status" = 0 ] || [ "$status" = "$CANCELED" ]; then
+        if [ "$status" = 0 ]; then touch "$record.finished"; else touch "$record.canceled"; fi
+        scancel --quiet --state=PENDING "$SLURM_ARRAY_JOB_ID"
+    fi
+    baftd stop >/dev/null
+    exit "$status"
+}
+
+# Pass SIGTERM on to the step's shell. srun would answer it by killing the step.
+terminate() {
+    : >"$node_dir/terminated"
+    [ ! -s "$node_dir/pid" ] || kill -TERM "$(<"$node_dir/pid")" 2>/dev/null
+}
 
 if [ -z "$SLURM_ARRAY_JOB_ID" ] || [[ " $*" != *" --nnodes"*" -- "* ]]; then
     echo "array.sbatch: usage: sbatch --array=1-TASKS array.sbatch --job NAME --nnodes N -- COMMAND" >&2
     exit 2
 fi
 task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
-finished=logs/$SLURM_ARRAY_JOB_ID.finished
+record=logs/$SLURM_ARRAY_JOB_ID
 mkdir -p logs || exit
 
 # A task that Slurm requeues after the end would begin a new run, and wait for other nodes.
-if [ -e "$finished" ]; then
+if [ -e "$record.finished" ]; then
     echo "array.sbatch: the job has already finished"
     exit 0
+elif [ -e "$record.canceled" ]; then
+    echo "array.sbatch: the job was canceled"
+    exit "$CANCELED"
 fi
 
-terminated=""
-trap '[ -n "$!" ] || exit "$TERMINATED"; terminated=yes; kill -TERM "$!" 2>/dev/null' TERM
 node_dir=$(mktemp -d /dev/shm/baftd-slurm.XXXXXX) || exit
 trap 'rm -rf "$node_dir"' EXIT
+trap terminate TERM
 # An eviction applies to this name, so it must be the machine's and not the task's.
 export BAFTD_NODE=$SLURMD_NODENAME BAFTD_SHM_DIR=$node_dir
 export BAFTD_RUN_DIR=$node_dir/run BAFTD_STATE_DIR=$node_dir/state
@@ -46,23 +78,18 @@ if [[ ${SLURM_TOPOLOGY_ADDR_PATTERN:-} == *.node ]] && ! grep -qs '^ *domain *='
     export BAFTD_DOMAIN=${BAFTD_DOMAIN-${leaf:0:128}}
 fi
 
-# On an evicted node this keeps running, so the slots stay while the other nodes need them.
-baftd run --unattended "$@" &
+srun --ntasks=1 --ntasks-per-node=1 --cpu-bind=none --export=ALL \
+    bash -c "$(declare -p CANCELED TERMINATED node_dir record; declare -f run_node); run_node \"\$@\"" run_node "$@" &
+while kill -0 $! 2>/dev/null; do wait $!; done
+trap '' TERM # requeueing signals every process, which must not interrupt the cleanup
 wait $!
 status=$?
-while kill -0 $! 2>/dev/null; do wait $!; done # the trap interrupts wait
-trap '' TERM # requeueing signals every process, which must not interrupt the cleanup
-[ -z "$terminated" ] || status=$TERMINATED
-
-if [ "$status" = 0 ]; then
-    touch "$finished"
-    scancel --quiet --state=PENDING "$SLURM_ARRAY_JOB_ID"
-fi
-baftd stop >/dev/null
+[ ! -s "$node_dir/status" ] || status=$(<"$node_dir/status")
 cp "$BAFTD_RUN_DIR/baftd.log" "logs/$task.${SLURM_RESTART_COUNT:-0}.$BAFTD_NODE.log"
 
 # A task that was canceled, or that Slurm is already requeueing, is no longer RUNNING.
-if [ -n "$terminated" ] && [ "$(squeue --noheader --format=%T --jobs="$task")" = RUNNING ]; then
+if [ -e "$node_dir/terminated" ] && [ "$status" = "$TERMINATED" ] && [ ! -e "$record.canceled" ] &&
+    [ "$(squeue --noheader --format=%T --jobs="$task")" = RUNNING ]; then
     echo "array.sbatch: requeueing task $task"
     scontrol requeue "$task"
 fi

@@ -6,6 +6,7 @@
 # The options go to `baftd run`. With --nnodes=N, the allocation's other nodes wait as spares. The first node runs this
 # script and Redis, so its loss ends the allocation; array.sbatch has no such node.
 # DIRECTORY must be on a file system that all nodes share. The checkpoints go to DIRECTORY/checkpoints.
+# Run `baftd status` or `baftd cancel` in DIRECTORY/jobs/JOBID, where incidents.jsonl also records the outcome.
 # baftd, torchrun and redis-server must be on PATH. NPROC_PER_NODE [gpu] sets the number of ranks per node.
 #
 #SBATCH --job-name=train
@@ -21,6 +22,7 @@
 # shellcheck disable=SC2317,SC2329  # srun and a trap call the functions
 set -euo pipefail
 
+CANCELED=125 # by `baftd cancel`
 TERMINATED=143
 
 die() {
@@ -29,6 +31,7 @@ die() {
 }
 
 # Run the job on one node, with a daemon of its own. Exit with $TERMINATED if Slurm sent SIGTERM.
+# The status also goes to a file, because Slurm replaces it if any process of the step was killed for lack of memory.
 run_node() {
     local status terminated=""
     # Depending on its configuration, Slurm signals every process or only this shell.
@@ -45,12 +48,14 @@ run_node() {
         export BAFTD_DOMAIN=${BAFTD_DOMAIN-${leaf:0:128}}
     fi
     baftd run "$@" &
+    while kill -0 $! 2>/dev/null; do wait $!; done # the trap interrupts wait
+    trap '' TERM
     wait $!
     status=$?
-    while kill -0 $! 2>/dev/null; do wait $!; done # the trap interrupts wait
+    [ -z "$terminated" ] || [ "$status" = "$CANCELED" ] || status=$TERMINATED
+    touch "$BAFT_JOB_DIR/status.$status"
     baftd stop >/dev/null
     cp "$BAFTD_RUN_DIR/baftd.log" "$LOG_DIR/$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}.$BAFTD_NODE.log"
-    [ -z "$terminated" ] || status=$TERMINATED
     exit "$status"
 }
 
@@ -64,12 +69,22 @@ free_port() {
     python3 -c 'import socket; s = socket.socket(); s.bind(("", 0)); print(s.getsockname()[1])'
 }
 
+# Store the named settings for commands on a login host. The job itself does not need the file.
+write_settings() {
+    python3 -c 'import json, os, sys
+for name in sys.argv[1:]:
+    print(name, "=", json.dumps(os.environ["BAFTD_" + name.upper()], ensure_ascii=False))' "$@" >"$BAFT_JOB_DIR/baftd.toml" || true
+}
+
 clean_up() {
     [ -z "${redis_pid:-}" ] || kill -KILL "$redis_pid" 2>/dev/null || true
     rm -rf "$secrets"
+    write_settings durable_dir
 }
 
 options=(--job=train "--nnodes=${SLURM_JOB_NUM_NODES:-}" --unattended --join-timeout=10m)
+# shellcheck disable=SC2016  # the hook's shell expands it
+options+=('--on-incident=cat >>"$BAFT_JOB_DIR/incidents.jsonl"')
 while [[ ${1:-} == --* ]]; do
     [[ $1 =~ =|^--(warm-restart|auto-attach)$ ]] || die "write $1 as $1=VALUE"
     options+=("$1")
@@ -80,9 +95,17 @@ done
 for program in baftd torchrun redis-server python3; do
     command -v "$program" >/dev/null || die "$program is not on PATH"
 done
-mkdir -p -- "$1/checkpoints" "$1/logs"
+mkdir -p -- "$1/checkpoints" "$1/logs" "$1/jobs/$SLURM_JOB_ID"
 directory=$(realpath -- "$1")
 shift
+export BAFT_JOB_DIR=$directory/jobs/$SLURM_JOB_ID BAFTD_DURABLE_DIR=$directory/checkpoints
+
+# Slurm itself requeues a job whose node fails or is preempted, even just after `baftd cancel`.
+if [ -e "$BAFT_JOB_DIR/status.$CANCELED" ]; then
+    echo "train.sbatch: the job was canceled"
+    exit "$CANCELED"
+fi
+rm -f "$BAFT_JOB_DIR"/status.*
 
 # When Slurm ends the job, keep this script and Redis running until the trainers have saved their last step.
 trap : TERM
@@ -106,10 +129,13 @@ disown
 
 head_node=$(hostname)
 export BAFTD_REDIS=redis://$head_node:$redis_port BAFTD_REDIS_PASSWORD_FILE=$secrets/redis-password
-export BAFTD_KEYS_DIR=$secrets BAFTD_DURABLE_DIR=$directory/checkpoints
+export BAFTD_KEYS_DIR=$secrets
 # Port 0 is any free port, since jobs may share a node. Submit with BAFTD_BULK_LISTEN=ib0:0 to replicate over ib0.
 export BAFTD_LISTEN=0.0.0.0:0 BAFTD_BULK_LISTEN=${BAFTD_BULK_LISTEN:-0.0.0.0:0}
-export TERMINATED LOG_DIR=$directory/logs
+export CANCELED TERMINATED LOG_DIR=$directory/logs
+
+write_settings redis redis_password_file keys_dir durable_dir
+echo "train.sbatch: to inspect or cancel this job, run baftd in $BAFT_JOB_DIR"
 
 status=0
 srun --ntasks-per-node=1 --cpu-bind=none --no-kill --kill-on-bad-exit=0 --wait=0 --export=ALL \
@@ -117,6 +143,11 @@ srun --ntasks-per-node=1 --cpu-bind=none --no-kill --kill-on-bad-exit=0 --wait=0
     "${options[@]}" -- torchrun --nproc-per-node "${NPROC_PER_NODE:-gpu}" "$@" || status=$?
 
 trap '' TERM # requeueing signals every process, which must not interrupt the cleanup
+
+# The last match counts: a node that was terminated may have left before the others ended the run.
+for recorded in "$TERMINATED" 0 "$CANCELED"; do
+    [ ! -e "$BAFT_JOB_DIR/status.$recorded" ] || status=$recorded
+done
 
 # A job that was canceled, or that Slurm is already requeueing, is no longer RUNNING.
 if [ "$status" = "$TERMINATED" ] && [ "$(squeue --noheader --format=%T --jobs="$SLURM_JOB_ID")" = RUNNING ]; then
