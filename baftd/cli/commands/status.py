@@ -113,7 +113,7 @@ def _fetch(route: Route, job: str | None) -> StatusReply:
     try:
         return route.ask(StatusRequest(job=job, remains=True), StatusReply)
     except NoDaemon as error:
-        from baftd.daemon.status.progress import with_account, with_roster
+        from baftd.inspection._runs import with_account, with_roster
         from baftd.wire.messages._roster import RosterReply, RosterRequest
         from baftd.wire.messages.progress import JobProgress
 

@@ -30,11 +30,12 @@ from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
 from baftd.daemon.status.peers import REPORT_TIMEOUT
-from baftd.daemon.status.progress import summarize_job, with_account, with_roster
+from baftd.daemon.status.progress import summarize_job
 from baftd.daemon.status.ranks import rank_progress
 from baftd.daemon.status.tracker import MAX_JOBS, RETENTION, ActivityTracker
 from baftd.errors import BaftError
 from baftd.inspection._account import has_moved_on
+from baftd.inspection._runs import with_account, with_roster
 from baftd.inspection.health import RUNNING_STATES
 from baftd.settings import SETTINGS
 from baftd.wire.messages import (

@@ -9,7 +9,7 @@ import pytest
 from baftd.checkpoint.model._account import END, Account, Entry
 from baftd.checkpoint.model._incident import Request
 from baftd.coordination._roster import TERMINATED
-from baftd.daemon.status.progress import with_account
+from baftd.inspection._runs import with_account
 from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages.progress import JobProgress
 from scripts.harness.cluster import Cluster, Node
