@@ -285,7 +285,7 @@ class Service:
         rank_failures, requester = RankFailureNotifier(context), SnapshotRequester(context, self.jobs)
         self.leader = RendezvousLeader(context, self.restorer, self.job)
         self._local = LocalOperations(context, self.clients, self.jobs, self.release)
-        self.manager = CheckpointManager(context, self.restorer, self._local, self.job, requester)
+        self.manager = CheckpointManager(context, self.restorer, self._local, self.job, requester, self._flush_lost)
         self.trainers = TrainerHandler(context, rank_failures, requester, self.manager)
         context.handle_peer_request = PeerHandler(
             context, self.clients, self.trainers.shards, self.leader, rank_failures, self.job,
@@ -713,6 +713,10 @@ class Service:
             return  # queued before the trainer died; its sealed snapshots were read from the slots
         job = self.jobs.get(client.job) or await self.job(client.job)
         await self.trainers.handle(job, client, message)
+
+    async def _flush_lost(self, name: str) -> None:
+        if name in self.jobs and hasattr(self, "crash_flusher"):
+            await self.crash_flusher.flush_before_save(self.jobs[name])
 
     def _on_roster(self, name: str, roster: Roster) -> bool:
         context, shards = self.context, self.trainers.shards

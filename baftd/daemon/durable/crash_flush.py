@@ -57,6 +57,15 @@ class CrashFlusher:
         if any(job.durable.requests.flush_failure not in ("", before) for job, before in failures.items()):
             await asyncio.sleep(STATUS_GRACE)
 
+    async def flush_before_save(self, job: LocalJob) -> None:
+        """Persist a crashed job at once if it has lost a node, because a save can write only what is in slots."""
+        roster = self._context.roster(job.name)
+        has_lost_node = job.end.has_lost_node or (roster is not None and bool(roster.lost))
+        if has_lost_node and self._has_crashed(job) and job.name not in self._tasks:
+            self._start_flush(job)
+        if job.name in self._tasks and (has_lost_node or (job.token is not None and job.token.is_provisional)):
+            await asyncio.wait([self._tasks[job.name]])
+
     def is_due(self, job: LocalJob) -> bool:
         """Return True if an attempt that trained here stopped without finishing, and its flush is due."""
         end, now = job.end, self._context.clock()

@@ -54,8 +54,10 @@ class CheckpointManager:
         local: LocalOperations,
         open_job: Callable[[str], Awaitable[LocalJob]],
         requester: SnapshotRequester,
+        flush_lost: Callable[[str], Awaitable[None]],
     ) -> None:
-        self.saver = JobSaver(context, requester)
+        self.saver = JobSaver(context, requester, self._recover_shards)
+        self._flush_lost = flush_lost
         self._requester = requester
         self._context = context
         self._restorer = restorer
@@ -78,6 +80,14 @@ class CheckpointManager:
         finally:
             task.cancel()
         self._context.server.send(peer, structs.replace(task.result(), id=request.id))
+
+    async def _recover_shards(self, name: str) -> None:
+        """Load the shards of lost nodes from their replicas. Raises `TryAgain` while another node is doing that."""
+        await self._flush_lost(name)
+        view = await self._context.coordinator.view(name)
+        if view.token is not None and view.token.is_provisional and view.restored != view.durable:
+            async with self._restorer.exclusive(await self._open_job(name), "a save"):
+                pass
 
     def _progress(self, request: ManagementRequest) -> Progress:
         """Report the bytes that a fork has copied or that this node has written for a save, if there are any."""

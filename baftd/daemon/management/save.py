@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import FIRST_RELEASE, running_nodes
@@ -36,7 +36,10 @@ _Replies = Mapping[str, NodeSnapshotReply]
 class JobSaver:
     """Coordinates saves: requests a snapshot from all ranks, waits for its commit and makes it durable."""
 
-    def __init__(self, context: DaemonContext, requester: SnapshotRequester) -> None:
+    def __init__(
+        self, context: DaemonContext, requester: SnapshotRequester, recover_shards: Callable[[str], Awaitable[None]]
+    ) -> None:
+        self._recover_shards = recover_shards
         self._context = context
         self._requester = requester
         self._signaled: dict[tuple[str, FencingToken], int] = {}
@@ -163,6 +166,8 @@ class JobSaver:
     async def _save_stopped(self, request: SaveRequest) -> SaveReply:
         """Persist the newest checkpoint of a job without trainers, unless it is durable already."""
         context, name = self._context, request.job
+        if not request.memory:
+            await self._recover_shards(name)
         catalog = await read_catalog(context, name)  # waits for snapshots that are being verified or salvaged
         view, history = await context.coordinator.view(name), await context.coordinator.history(name)
         valid = [one for one in catalog.checkpoints if not history.is_abandoned(one) and one not in view.quarantined]
