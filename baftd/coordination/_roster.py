@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from baftd.checkpoint.model._account import END, Exit
 from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, Failure, History, Incident, Request
 from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Launch, Roster, RunReport
+from baftd.coordination._roster_notifiers import name_notifiers
 from baftd.coordination._roster_size import growth, observe_size, reconsider_size, undo_resize
 from baftd.coordination._roster_spares import LEAVING, OTHER_LAUNCH, by_preference, update_availability
 from baftd.display import join_limited, pluralize
@@ -38,8 +39,8 @@ another job uses. A restart waits as long for the health check of a spare that h
 SECOND_CHANCE = 300.0
 """Seconds for which a job waits for a missing node before it tries an evicted one again, or an unlikely size."""
 ENDED_STATUS = 124
-VANISHED = Exit(status=None, reason="all of its nodes stopped reporting")
-TERMINATED = Exit(status=143, reason="every `baftd run` has exited")
+VANISHED = Exit(status=None, reason="all of its nodes stopped reporting", outcome="vanished")
+TERMINATED = Exit(status=143, reason="every `baftd run` has exited", outcome="terminated")
 
 
 @dataclass
@@ -167,7 +168,9 @@ class _Turn:
         deadlines = (one.deadline for one in self._reports().values() if one.deadline and not one.is_leaving)
         roster.deadline = min(deadlines, default=0.0) if roster.phase == "forming" else 0.0
         self._name_successors()
-        self._name_notifiers()
+        known = self._earlier | self._reports()
+        able = {node: one for node, one in known.items() if self._seen.silent[node] < UNRESPONSIVE}
+        name_notifiers(roster, self._seen.reports.values(), able, after=self._last_entry)
 
     def _reports(self) -> dict[str, RunReport]:
         """Return the reports of the roster's nodes."""
@@ -235,7 +238,8 @@ class _Turn:
                 roster.unhealthy[node] = report.detail
                 if node not in known:
                     self._log(f"node {node} gets no node rank while its health check fails: {report.detail}.")
-                    self._record_unhealthy(node, report.detail)
+                    if node not in roster.evicted:
+                        _account.add_unhealthy(roster.account, self._seen.now, roster.attempts, node, report.detail)
             elif node in roster.nodes and node in known:
                 self._log(f"node {node} passes its health check again.")
 
@@ -389,6 +393,7 @@ class _Turn:
             if unproven := [one for one in unproven_evictions(roster.history) if one in roster.evicted]:
                 self._log("evicting nodes has not helped, so the script or its setup is probably the cause.")
             self._readmit(unproven)
+            self._record_end(Exit(status=roster.status, reason=reports[node].detail))
             self._finish(roster.status, reports[node].detail)
             return
         ready = [n for n in usable if self._state(n) == "ready" and n in self._responsive]
@@ -472,14 +477,13 @@ class _Turn:
         roster = self._roster
         assert roster.request is not None
         roster.status = CANCELED_STATUS
-        if all(
-            one.state in ("quit", "left") or not one.command for one in map(self._reports().get, self._members) if one
-        ):
+        savers = [one for node, one in self._reports().items() if node in self._members and one.command]
+        if all(one.state in ("quit", "left") for one in savers):
+            self._record_end(Exit(status=CANCELED_STATUS, reason=roster.request.reason, outcome="canceled"))
             self._finish(CANCELED_STATUS, roster.request.reason)
 
     def _finish(self, status: int, reason: str) -> None:
         roster = self._roster
-        self._record_end(Exit(status=status, reason=reason))
         roster.phase, roster.result, roster.nodes, roster.unavailable = "over", (roster.run, status, reason), {}, {}
         self._responsive = {}
 
@@ -501,8 +505,6 @@ class _Turn:
                 if (end := self._seen.reports[node].exit) is not None and self._seen.reports[node].run == roster.run:
                     _account.describe_save(last, end)
 
-    # ------------------------------------------------------------------ the account
-
     def _close_costs(self, *, has_vanished: bool = False) -> None:
         roster = self._roster
         reports = [
@@ -516,30 +518,3 @@ class _Turn:
             self._close_costs(has_vanished=end is VANISHED)
             _account.add_end(self._roster.account, self._seen.now, self._roster.attempts, end)
             self._roster.has_end_entry = True
-
-    def _record_unhealthy(self, node: str, problem: str) -> None:
-        """Record a failed health check, unless the node's latest entry has that or its eviction already."""
-        roster = self._roster
-        last = next((one for one in reversed(roster.account.entries) if node in one.suspects), None)
-        if node not in roster.evicted and (last is None or (last.kind, last.attempt) != ("unhealthy", roster.attempts)):
-            _account.add_entry(
-                roster.account, self._seen.now, "unhealthy", f"node {node} failed the health check: {problem}",
-                attempt=roster.attempts, suspects=(node,), action="left out until it passes", steps_lost=0,
-                seconds_lost=0.0,
-            )  # fmt: skip
-
-    def _name_notifiers(self) -> None:
-        """Have one node run `--on-incident` for each new entry, and another if that one falls silent first."""
-        roster, seen = self._roster, self._seen
-        hooks = {node: one for node, one in (self._earlier | self._reports()).items() if one.notified is not None}
-        able = [node for node, one in hooks.items() if seen.silent[node] < UNRESPONSIVE and one.state != "left"]
-        assigned, roster.notifiers = roster.notifiers, {}
-        for entry in (one for one in roster.account.entries if one.number > self._last_entry or one.number in assigned):
-            instance = assigned.get(entry.number)
-            if any(one.instance == instance and entry.number in (one.notified or ()) for one in seen.reports.values()):
-                continue
-            if instance and (entry.kind == END or not able or any(hooks[node].instance == instance for node in able)):
-                roster.notifiers[entry.number] = instance
-            elif able:
-                _, _, node = min((hooks[node].is_leaving, node in entry.suspects, node) for node in able)
-                roster.notifiers[entry.number] = hooks[node].instance

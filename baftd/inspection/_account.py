@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 from msgspec import to_builtins
 
 from baftd.checkpoint.model._account import END, Account, Entry
-from baftd.checkpoint.model._incident import CANCELED_STATUS
 from baftd.display import format_age, pluralize
 from baftd.supervision._account import public_entry
 
@@ -23,15 +22,6 @@ class Row(NamedTuple):
     evidence: tuple[str, ...]
     action: str
     cost: str
-
-
-def outcome_of(status: int | None, reason: str) -> str:
-    """Return `JobProgress.outcome` for the end of a run. The reason matters: a command can fail with any status."""
-    if status == CANCELED_STATUS and reason.endswith("ran `baftd cancel`"):
-        return "canceled"
-    if reason.startswith(("`baftd run` received", "every `baftd run` has exited")):
-        return "terminated"
-    return "vanished" if status is None else "failed" if status else "finished"
 
 
 def final_entry(account: Account | None) -> Entry | None:
@@ -53,7 +43,7 @@ def public_account(account: Account | None) -> dict[str, Any] | None:
 
 def describe_entry(entry: Entry) -> Row:
     """Put an entry into words, without the evidence that its reason quotes."""
-    cause = f"run {outcome_of(entry.status, entry.reason)}" if entry.kind == END else entry.kind
+    cause = f"run {entry.outcome}" if entry.kind == END else entry.kind
     is_failure = public_entry(entry)["is_failure"] or cause in ("run failed", "run vanished")
     action = "; ".join(filter(None, (entry.action.rstrip("."), f"exit status {entry.status}" if entry.status else "")))
     cost = _format_cost(entry.steps_lost, entry.seconds_lost)

@@ -6,7 +6,7 @@ from typing import get_args
 
 from baftd.checkpoint.model._roster import Role, Roster
 from baftd.display import format_age, pluralize
-from baftd.inspection._account import final_entry, outcome_of
+from baftd.inspection._account import final_entry
 from baftd.wire.messages.progress import NodeRole, RunStatus
 
 ROLES: tuple[str, ...] = (*get_args(Role), "unavailable")
@@ -17,10 +17,10 @@ def run_outcome(roster: Roster) -> str:
     """Return `JobProgress.outcome`. A daemon of 0.4.0 stores only the result."""
     if roster.phase != "over" or not roster.run:
         return ""
-    (run, status, reason), end = roster.result, final_entry(roster.account)
+    (run, status, _), end = roster.result, final_entry(roster.account)
     if end is not None and roster.has_end_entry:
-        return outcome_of(end.status, end.reason)
-    return outcome_of(status, reason) if run == roster.run else "vanished"
+        return end.outcome
+    return "vanished" if run != roster.run else "failed" if status else "finished"
 
 
 def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
@@ -38,7 +38,8 @@ def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
     nodes.sort(key=lambda one: (ROLES.index(one.label), one.node_rank or 0, one.name))
     missing, deadline = roster.sizes[0] - len(roster.usable()), None
     if run_outcome(roster) == "failed":
-        state, detail = "failed", "; ".join(filter(None, (roster.cause, roster.result[2])))
+        reason = end.reason if (end := final_entry(roster.account)) else roster.result[2]
+        state, detail = "failed", "; ".join(filter(None, (roster.cause, reason)))
     elif roster.phase != "over" and (roster.is_canceled or roster.has_end_entry):
         state, detail = "stopping", roster.request.reason if roster.request else "all nodes are leaving"
     elif roster.phase in ("running", "over"):

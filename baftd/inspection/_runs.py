@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._roster import Roster
-from baftd.inspection._account import final_entry, outcome_of
+from baftd.inspection._account import final_entry
 from baftd.inspection._roles import describe_run, run_outcome
 from baftd.wire.messages.progress import JobProgress
 
@@ -36,7 +36,7 @@ def with_account(progress: JobProgress, account: Account, now: float, *, is_supe
     """Add the account of a run without a roster. `is_supervised` is None unless it is known whether that is alive."""
     age = now - account.entries[-1].at if account.entries else inf
     if (end := final_entry(account)) is not None or is_supervised is False:
-        return _with_outcome(progress, account, outcome_of(end.status, end.reason) if end else "vanished", age)
+        return _with_outcome(progress, account, end.outcome if end else "vanished", age)
     has_ended = progress.state == "failed" or (progress.state not in _WITH_RANKS and age < _idle_seconds(progress))
     return replace(progress, account=account, state="restarting" if is_supervised and has_ended else progress.state)
 

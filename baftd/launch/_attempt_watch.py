@@ -94,7 +94,7 @@ class AttemptWatch:
             return Outcome(128 + signal.SIGTERM, f"the command was terminated because {request.reason}")
         if job := self._limits.history.interrupted:
             self._not_resumed = self._record.explain_not_resumed(job, ranks, has_succeeded=has_succeeded)
-        return Outcome(UsageError.exit_code, "the command was terminated") if self._not_resumed else None
+        return Outcome(UsageError.exit_code, f"job {job} was not resumed") if self._not_resumed else None
 
     def _judge(self, monitor: AttemptMonitor, ranks: Sequence[RankState]) -> Outcome | None:
         self.collector.observe(time.monotonic(), ranks, is_overdue=self._liveness.is_overdue)

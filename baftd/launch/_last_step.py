@@ -16,9 +16,11 @@ class ExpectedStep:
         reason: Why they think that it may be missing.
         fenced: Why they were fenced, unless a later session of the same command has done that.
         divergence: The last report that they have received of a state that is not finite.
+        is_canceled: Whether an operator has canceled the job.
     """
 
-    def __init__(self, ranks: Iterable[RankState] = ()) -> None:
+    def __init__(self, ranks: Iterable[RankState] = (), *, is_canceled: bool = False) -> None:
+        self.is_canceled = is_canceled
         resumed = [(rank, rank.epoch, _result_of(rank)) for rank in ranks if rank.epoch is not None]
         # A launcher may have restarted them, and a script may open its job again only to read it.
         newest = max((epoch for _, epoch, result in resumed if result.required), default=None)
@@ -28,6 +30,8 @@ class ExpectedStep:
         steps = [result.step for result in results] or [0]
         self.is_known, self.step = bool(resumed), max(steps) if have_finished else min(steps)
         self._required = max((one.required for one in results if have_finished or one.step == self.step), default=0)
+        if is_canceled and any(len(results) < rank.world for rank, _, _ in resumed):  # so may those of other nodes
+            self._required = min(self._required, max(1, self.step - 1))
         self._final_step = max((result.final_step for result in results), default=0)
         is_superseded = newest is not None and any(epoch > newest for _, epoch, _ in resumed)
         self.fenced = "" if is_superseded else _first(result.fenced for result in results)

@@ -162,12 +162,12 @@ class LauncherMembership(Membership):
         for delay in (0.0, REPORT_DELAY):
             time.sleep(delay)
             nodes = self._gather(evidence)
-            incident = self._incident = diagnose(nodes, _node_ranks(nodes), self._history, time.time())
+            incident = diagnose(nodes, _node_ranks(nodes), self._history, time.time())
             if incident.kind != "unknown" or len(evidence.ranks) >= evidence.world:
                 break
         if len(nodes) > 1 or incident.kind not in ("error", "unknown", "not_resumed"):  # otherwise it adds nothing
             self._report(f"attempt {self._attempts} is over: {incident.reason}.")
-        action = respond(incident, nodes, self._history)
+        self._incident, action = incident, respond(incident, nodes, self._history)
         _account.add_incident(self._account, self._attempts, incident, nodes, replace(action, readmit=()))
         self._announce()
         return AttemptResult(action.status or status, action=action)

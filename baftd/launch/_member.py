@@ -259,21 +259,23 @@ class Member(Membership):
             return False
         return now >= self._leaving_since + SIGNAL_SKEW and len(roster.usable()) >= roster.sizes[0]
 
-    def hand_over(self, check: Callable[[], None]) -> bool:
+    def hand_over(self, check: Callable[[], None]) -> None:
         deadline = time.monotonic() + HAND_OVER_TIMEOUT
-        while self.was_replaced and (roster := self.roster) and roster.phase == "running":
-            if all(one.steps_lost is not None for one in roster.account.entries if one.kind == "left"):
-                return True
-            if time.monotonic() >= min(deadline, self._link.synced_at + SIGNAL_SKEW):
-                break
+        while self.was_replaced and self.roster and self.roster.phase == "running":
             check()
+            if time.monotonic() >= min(deadline, self._link.synced_at + REFUSAL_TIME):
+                return
             time.sleep(POLL_INTERVAL)
-        return False
+
+    @property
+    def has_handed_over(self) -> bool:
+        left = [one for one in self.roster.account.entries if one.kind == "left"] if self.roster else []
+        return self.was_replaced and bool(left) and left[-1].steps_lost is not None
 
     def on_exit(self, end: Exit) -> None:
         link = self._link
         if self._is_canceled():
-            link.update(state="quit", detail="the job was canceled", exit=end)
+            link.update(state="quit", detail=end.reason, exit=end)
             for _ in self._wait(EXIT_TIMEOUT):
                 if not self._is_canceled():
                     break

@@ -56,8 +56,13 @@ class Membership(Protocol):
         """Return whether the job can continue without this node, which is leaving."""
         return False
 
-    def hand_over(self, check: Callable[[], None]) -> bool:
-        """If this node was replaced, wait until the job has loaded its shards, and return whether it has."""
+    def hand_over(self, check: Callable[[], None]) -> None:
+        """If this node was replaced, stay while the job may load its shards. `check` raises to end the wait."""
+        return
+
+    @property
+    def has_handed_over(self) -> bool:
+        """Whether the job has resumed without this node, which is leaving."""
         return False
 
     def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:

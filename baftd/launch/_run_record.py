@@ -71,6 +71,7 @@ class RunRecord:
 
     def explain_not_resumed(self, job: str, ranks: Sequence[RankState], *, has_succeeded: bool) -> str:
         """Return what a restarted command has done instead of resuming `job`, with advice, or "" if it still may."""
+        # Trainers up to 0.4.0, and explicit sessions, do not ignore `fresh` after an operator's restart.
         if resumed := [rank.resumed_step for rank in ranks if rank.epoch and rank.job == job]:
             return (
                 f"the restarted command began job {job} at step 0 instead of resuming it. Remove fresh=True, select a "

@@ -168,7 +168,8 @@ def save_last_step(
                     time.sleep(RETRY_INTERVAL)
                 continue
             status = next(iter(daemon.jobs), None)
-            if status is not None and _belongs_to_another_run(status, epoch):
+            # A save from replicas opens an epoch too, and a canceled job must not exit before that has finished.
+            if status is not None and not expected.is_canceled and _belongs_to_another_run(status, epoch):
                 where = f"job {job} now belongs to another run, and was left alone."
                 return _judge(settings, job, expected, where, status.restored or 0)
             saved = _save(settings, job, on_wait)

@@ -63,7 +63,8 @@ class SignalInbox:
         """Return how `baftd run` ends, if it has been asked to terminate."""
         if self.termination is None:
             return None
-        return Exit(status=128 + self.termination, reason=f"`baftd run` received {signal_name(self.termination)}")
+        reason = f"`baftd run` received {signal_name(self.termination)}"
+        return Exit(status=128 + self.termination, reason=reason, outcome="terminated")
 
     @property
     def pending(self) -> list[int]:

@@ -21,6 +21,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from msgspec import structs
+
 from baftd.checkpoint.model._account import Exit
 from baftd.checkpoint.model._incident import CANCELED_STATUS, Evidence
 from baftd.errors import BaftError, Degraded
@@ -79,6 +81,10 @@ class RunOptions:
     auto_attach: bool
     start_timeout: float | None = None
     notify: Notify | None = None
+
+
+class _HandedOver(Exception):
+    """This node has nothing left to save."""
 
 
 class Supervisor:
@@ -150,14 +156,17 @@ class Supervisor:
             self._report(f"cannot continue to run the command: {(reason := str(error))}")
             status = error.exit_code if self._has_roster and isinstance(error, BaftError) else BaftError.exit_code
         self._restart_costs.flush()
-        saved, is_safe = "", True
+        saved, is_safe, is_canceled = "", True, status == CANCELED_STATUS and not reason
         if has_started and (self._is_preempted or not self._membership.was_replaced):
             self._report_summary()
-            saved, is_safe = self._save_jobs()
-        end = self._signals.describe_exit() if status != CANCELED_STATUS else None
+            saved, is_safe = self._save_jobs(is_canceled=is_canceled)
         status = status or (0 if is_safe else Degraded.exit_code)
-        end = end or Exit(status=status, reason=_for_report(reason).rstrip(".") or "the command has succeeded")
-        self._membership.on_exit(Exit(status=end.status, reason=end.reason, saved=saved, is_safe=is_safe))
+        end = Exit(status=status, reason=_for_report(reason).rstrip(".") or "the command has succeeded")
+        if is_canceled:
+            end = Exit(status=status, reason="the job was canceled", outcome="canceled")
+        else:
+            end = self._signals.describe_exit() or end
+        self._membership.on_exit(structs.replace(end, saved=saved, is_safe=is_safe))
         return status
 
     def _run_attempts(self) -> tuple[int, str]:
@@ -327,7 +336,7 @@ class Supervisor:
 
     # ------------------------------------------------------------ 7. save the last step
 
-    def _save_jobs(self) -> tuple[str, bool]:
+    def _save_jobs(self, *, is_canceled: bool = False) -> tuple[str, bool]:
         """See `Save`. It saves every job, once. Another Ctrl-C stops waiting."""
         if self._saved is not None:
             return self._saved
@@ -336,18 +345,21 @@ class Supervisor:
         def check() -> None:
             if self._signals.interrupts > interrupts:
                 raise KeyboardInterrupt
+            if self._membership.has_handed_over:
+                raise _HandedOver
 
         self._daemon.expedite()
         try:
             for job, epoch in sorted(self._jobs().items()):
-                expected = ExpectedStep(rank for rank in self._record.ranks if rank.job == job)
+                expected = ExpectedStep([one for one in self._record.ranks if one.job == job], is_canceled=is_canceled)
                 text, is_saved = jobs.save_last_step(
                     self._settings, job, epoch, expected=expected, report=self._report, check=check
                 )
-                if self._membership.hand_over(check):
-                    text, is_saved = f"job {job} has resumed on other nodes.", True
+                self._membership.hand_over(check)  # The restart cancels the write, and may still be fetching.
                 self._report(text)
                 self._saved = (_for_report(text), is_saved) if self._saved[1] else self._saved
+        except _HandedOver:
+            self._report("the job has resumed on other nodes.")
         except KeyboardInterrupt:
             text = "interrupted before the last step was durable. `baftd list` shows what the daemon has saved."
             self._report(text)

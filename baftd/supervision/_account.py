@@ -7,6 +7,7 @@ its lost steps had taken.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Any
 
 from msgspec.structs import asdict
@@ -18,7 +19,8 @@ from baftd.supervision._diagnosis import failures_in_order, name_nodes
 
 MAX_ENTRIES, MAX_LINES, MAX_TEXT = 32, 4, 1000
 """These bound the roster, which every node receives whenever it changes."""
-RESTARTING = "restarting"
+RESTARTING, LEFT_OUT = "restarting", "left out until it passes"
+"""The action until the next attempt starts, and that for an idle node's health check, which ends no attempt."""
 
 
 def public_entry(entry: Entry) -> dict[str, Any]:
@@ -50,10 +52,21 @@ def add_incident(
     )  # fmt: skip
 
 
+def add_unhealthy(account: Account, now: float, attempt: int, node: str, problem: str) -> None:
+    """Append an idle node's failed health check, at most once for each attempt."""
+    this_run = takewhile(lambda one: one.kind != END, reversed(account.entries))
+    if not any(node in one.suspects and one.attempt == attempt for one in this_run):
+        add_entry(
+            account, now, "unhealthy", f"node {node} failed the health check: {problem}", attempt=attempt,
+            suspects=(node,), action=LEFT_OUT, steps_lost=0, seconds_lost=0.0,
+        )  # fmt: skip
+
+
 def add_end(account: Account, now: float, attempt: int, end: Exit) -> Entry:
     """Append the end of a run. Call `on_attempt_end` first."""
     complete_action(account, "not restarted")
-    entry = add_entry(account, now, END, end.reason, attempt=attempt, action="", status=end.status)
+    outcome = end.outcome or ("failed" if end.status else "finished")
+    entry = add_entry(account, now, END, end.reason, attempt=attempt, action="", status=end.status, outcome=outcome)
     describe_save(entry, end)
     return entry
 

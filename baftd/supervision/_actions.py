@@ -103,7 +103,7 @@ def learn(evidence: Mapping[str, Evidence], history: History) -> None:
     nodes = evidence.values()
     has_trained = any(one.steps for one in nodes)
     history.has_trained |= has_trained
-    if has_trained:
+    if has_trained and not any(one.not_resumed for one in nodes):
         history.interrupted = ""
     history.slowest_start = max([history.slowest_start, *(one.start_seconds for one in nodes)])
     # A node's gaps include the pauses of the other nodes.

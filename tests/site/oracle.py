@@ -74,6 +74,8 @@ class Oracle:
             self._on_decision(event)
         if event.name == "quarantined":
             self._quarantine_reasons[fields["step"]].add(_without_numbers(fields["why"]))
+            if "hold the same ranges" in fields["why"]:  # The daemon then asks the other node for the tensor's name.
+                self._quarantine_reasons[fields["step"]].add("the replicas of 'w#'")
             if not self._has_differed(fields["step"]):
                 kernel.errors.append(f"an intact checkpoint was quarantined: {event}")
         elif event.name == "steps_in_doubt":

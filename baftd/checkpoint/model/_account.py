@@ -5,6 +5,8 @@ It is part of the roster in Redis, so a new field needs a default. Its text can 
 
 from __future__ import annotations
 
+from typing import Literal
+
 from msgspec import Struct
 
 from baftd.checkpoint.model._incident import Progress
@@ -36,7 +38,8 @@ class Entry(Struct, kw_only=True, omit_defaults=True):
     seconds_lost: float | None = None
     """None until that is known. The seconds include the time to train the lost steps again."""
     status: int | None = None
-    """The exit status, at the end of a run."""
+    outcome: str = ""
+    """At the end of a run, the exit status, and "finished", "failed", "canceled", "terminated" or "vanished"."""
 
 
 class Total(Struct, kw_only=True):
@@ -47,9 +50,10 @@ class Total(Struct, kw_only=True):
     seconds_lost: float = 0.0
 
 
-class Account(Struct, kw_only=True, omit_defaults=True):
+class Account(Struct, kw_only=True):
     """The latest entries, oldest first, and the totals of all entries by kind, except for `END`."""
 
+    format: Literal[1] = 1
     entries: list[Entry] = []
     totals: dict[str, Total] = {}
     idle_since: float = 0.0
@@ -65,6 +69,8 @@ class Exit(Struct, frozen=True, kw_only=True, omit_defaults=True):
     status: int | None
     """None if it has vanished."""
     reason: str
+    outcome: str = ""
+    """`Entry.outcome`, unless the run has finished or failed. A command can fail with any status."""
     saved: str = ""
     """What has become of the last step, if that is known."""
     is_safe: bool = True

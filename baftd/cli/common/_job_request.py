@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import getpass
 import os
 import socket
 import time
@@ -20,7 +21,7 @@ from baftd.coordination._roster_access import UPGRADE_HINT, refuse_outdated
 from baftd.display import format_age
 from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.inspection._roles import describe_run
-from baftd.supervision._account import RESTARTING
+from baftd.supervision._account import LEFT_OUT, RESTARTING
 from baftd.wire.messages._operating import RunsReply, RunsRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 
@@ -38,7 +39,10 @@ class JobRequest:
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments, self._job = arguments, arguments.job
         self._route = Route(resolve_settings(arguments), self._job)
-        user = os.environ.get("USER") or f"uid {os.getuid()}"
+        try:
+            user = getpass.getuser()
+        except (KeyError, OSError):  # A container's user may have no name.
+            user = f"uid {os.getuid()}"
         by = f"{user}@{socket.gethostname()}".encode(errors="replace").decode()[:200]
         self._request = Request(kind=arguments.verb, by=by, at=time.time())
         self._known: dict[str, int] = {}
@@ -120,13 +124,14 @@ class JobRequest:
 
     def _last_known(self, entries: list[Entry]) -> int:
         """Between attempts, a restart gets no entry, and its result appears in that of the previous attempt."""
+        entries = [one for one in entries if one.action != LEFT_OUT]
         is_between = self._request.kind == "restart" and bool(entries) and entries[-1].action.endswith(RESTARTING)
         return entries[-1].number - is_between if entries else 0
 
     def _read_roster(self) -> list[list[Entry]]:
         if (roster := self._route.ask(RosterRequest(self._job), RosterReply).rosters.get(self._job)) is None:
             raise Unreachable("its nodes have yet to report to Redis again.")
-        entries = [one for one in roster.account.entries if one.number > self._known[""]]
+        entries = [one for one in roster.account.entries if one.number > self._known[""] and one.action != LEFT_OUT]
         if roster.phase == "over" and not _has_ended(entries):
             raise Unreachable("none of its nodes reports.")
         is_due = roster.phase != "over" and (self._request.kind == "cancel" or not entries)

@@ -48,6 +48,7 @@ from baftd.wire.messages.nodes import (
     NodeRequest,
     RankDied,
     RebuildRequest,
+    Relay,
     RendezvousRequest,
     ReplicaProbeReply,
     ReplicaProbeRequest,
@@ -94,6 +95,7 @@ class PeerHandler:
         """Answer one request from the daemon on `node`. A raised `BaftError` is sent back."""
         if isinstance(message, CapacityRequest):
             return CapacityReply(free=await self._context.workers.urgent(available_memory, self._context))
+        assert not isinstance(message, Relay)  # the service answers it
         check_job_name(message.job)
         if isinstance(message, DropMemory) and message.release and message.job in self._holds:
             job = await self._open_job(message.job)

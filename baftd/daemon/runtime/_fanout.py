@@ -13,7 +13,7 @@ from baftd.checkpoint.model.metadata import StoredShard
 from baftd.daemon.runtime._progress import DIGESTS, Kinds
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import BaftError, ProtocolError, Unreachable
-from baftd.wire.messages.nodes import CapacityRequest, CopyShard, InventoryReply, InventoryRequest, NodeRequest
+from baftd.wire.messages.nodes import CapacityRequest, CopyShard, InventoryReply, InventoryRequest, NodeRequest, Relay
 from baftd.wire.records import read_inventory
 
 REQUEST_TIMEOUT = 3.0
@@ -66,7 +66,7 @@ async def ask_node(
     With `follow`, the timeout starts again whenever such work makes progress for the request's job on that node.
     If it includes durable writes, in which all nodes take part, progress on any node counts.
     """
-    if follow and node != context.node and not isinstance(request, CapacityRequest):
+    if follow and node != context.node and not isinstance(request, CapacityRequest | Relay):
         job = request.new_job if isinstance(request, CopyShard) else request.job
         answer = start_optional_task(context.ask(node, request, timeout=MAX_REQUEST_SECONDS))
         stall = start_optional_task(until_stalled(context, job, timeout, follow, None if "write" in follow else [node]))

@@ -26,7 +26,7 @@ from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
 from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
 from baftd.daemon.status.shared_memory import SharedMemoryReader
 from baftd.errors import BaftError
-from baftd.inspection._account import final_entry, has_moved_on, outcome_of
+from baftd.inspection._account import final_entry, has_moved_on
 from baftd.inspection._incidents import incident_status
 from baftd.wire.messages._roster import RosterReply
 from baftd.wire.messages.progress import AttemptFailure, ComputeTime, JobReport, Straggler
@@ -348,7 +348,7 @@ def _was_canceled(record: JobActivity, account: Account | None) -> bool:
     if record.state == "finished" and has_moved_on(account, record.name):
         return False
     end, times = final_entry(account), [one.at for one in record.resumes] + [one.at for one in record.deaths]
-    return end is not None and outcome_of(end.status, end.reason) == "canceled" and all(at < end.at + 1 for at in times)
+    return end is not None and end.outcome == "canceled" and all(at < end.at + 1 for at in times)
 
 
 def _is_current(job: LocalJob, record: JobActivity) -> bool:

@@ -7,8 +7,6 @@ import time
 import pytest
 
 from baftd.checkpoint.model._account import END, Account, Entry
-from baftd.checkpoint.model._incident import Request
-from baftd.coordination._roster import TERMINATED
 from baftd.inspection._runs import with_account
 from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages.progress import JobProgress
@@ -21,9 +19,9 @@ URL = "https://user:hunter2@store/x"
 ERROR = Entry(number=1, at=90, kind="error", reason=URL, evidence=(f"GET {URL}",), action=URL)
 
 
-def ended(status, at=95, reason=None):
-    reason = reason or (Request(kind="cancel").reason if status == 125 else "")
-    return Account(entries=[ERROR, Entry(number=2, at=at, kind=END, reason=reason, status=status)])
+def ended(status, at=95, outcome=""):
+    outcome = outcome or {0: "finished", 125: "canceled"}.get(status, "failed")
+    return Account(entries=[ERROR, Entry(number=2, at=at, kind=END, reason="", status=status, outcome=outcome)])
 
 
 @pytest.mark.parametrize(
@@ -38,9 +36,9 @@ def ended(status, at=95, reason=None):
         ("finished", 20, ended(125), False, ("canceled", "canceled")),
         ("finished", 1, ended(125), False, ("finished", "")),
         ("finished", 20, ended(0), False, ("finished", "finished")),
-        ("failed", 20, ended(125, reason="crash loop"), False, ("failed", "failed")),
-        ("failed", 20, ended(143, reason="crash loop"), False, ("failed", "failed")),
-        ("failed", 20, ended(143, reason=TERMINATED.reason), False, ("stopped", "terminated")),
+        ("failed", 20, ended(125, outcome="failed"), False, ("failed", "failed")),
+        ("failed", 20, ended(143, outcome="failed"), False, ("failed", "failed")),
+        ("failed", 20, ended(143, outcome="terminated"), False, ("stopped", "terminated")),
         ("inactive", None, ended(1), False, ("failed", "failed")),
     ],
 )

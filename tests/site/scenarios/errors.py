@@ -25,6 +25,15 @@ def only_the_crashed_node_is_suspected(site):
     expect(site, ("error", node.name))
 
 
+@variants("roster sockets", "plain sockets")
+def rank_that_aborts_right_after_a_crash_is_no_suspect(site):
+    """The two deaths are too close to be put in order, so the crashed node may not be named either."""
+    site.inject("segfault", train(site), local_rank=0, once=True)
+    recover(site, 2, within=40)
+    assert all(diagnoses(node) in ([("error", "n1")], [("unknown",)]) for node in site.members)
+    expect_out(site)
+
+
 @variants("roster", "roster attended", "roster gloo wide", "roster sockets")
 def hardware_error_replaces_its_node_at_once(site):
     site.inject("ecc", train(site), local_rank=0)

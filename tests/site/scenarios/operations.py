@@ -31,13 +31,13 @@ def train_between_snapshots(site):
     return site.step
 
 
-def expect_canceled(site, step):
+def expect_canceled(site, step, *, has_lost_steps=False):
     site.wait_until(lambda: not all(node.supervisor.alive for node in site.nodes), "the first exit", within=400)
     assert site.committed["durable"] >= step, "a node has exited before the last step was durable"
     assert set(statuses(site)) == {125}
     end = site.account.entries[-1]
-    assert (end.status, end.reason, end.evidence) == (125, "ada@login ran `baftd cancel`", ())
-    assert f"step {site.committed['durable']} of job job is durable" in end.action, end.action
+    assert (end.status, end.reason, bool(end.evidence)) == (125, "ada@login ran `baftd cancel`", has_lost_steps), end
+    assert f"step {site.committed['durable']} of job job is durable" in (end.action or end.evidence[0]), end
 
 
 @variants(*SITES, "roster gloo", "plain gloo", settings=RARELY, step_seconds=30, steps=7)
@@ -74,16 +74,27 @@ def cancel_ends_a_hung_job(site):
     relaunch(site)
 
 
-@variants("roster")
-def cancel_ends_a_job_that_waits_for_a_node(site):
+def cancel_after_a_loss(site, is_due):
+    """The last step is complete only with replicas."""
     site.lose(train(site, spares=0))
     site.wait_until(lambda: site.roster.deadline, "a deadline")
     assert 1790 < site.roster.deadline - site.account.entries[-1].at < 1801
+    site.wait_until(is_due, "the time to cancel")
     site.nodes[0].order("cancel")
-    expect_canceled(site, site.committed["peer"])
+    expect_canceled(site, site.committed["peer"], has_lost_steps=True)
     assert kinds(site) == ["lost", "end"]
     relaunch(site)
     site.boot()
+
+
+@variants("roster", "roster three", ci="roster")
+def cancel_ends_a_job_that_waits_for_a_node(site):
+    cancel_after_a_loss(site, lambda: True)
+
+
+@variants("roster three", shard_gb=12)
+def cancel_waits_for_the_crash_flush(site):
+    cancel_after_a_loss(site, lambda: site.nodes[0].service.jobs["job"].token.is_provisional)
 
 
 @variants(*SITES, "roster gloo", "plain gloo", ci="plain gloo", settings={"interval": "7 steps"}, crash_loop_limit=1)
@@ -113,15 +124,11 @@ def forced_restore_restarts_the_job(site):
 
 
 @variants("roster", "single")
-def restart_stops_a_script_that_starts_over(site):
+def restart_resumes_a_script_that_would_start_over(site):
     train(site)
-    site.groups[-1].fresh = True
-    site.oracle.on_rollback(0)
+    site.groups[-1].fresh, step = True, site.step
     site.nodes[0].order("restart")
-    assert set(statuses(site)) == {2}
-    assert all(printed(site, node, "Remove fresh=True") for node in site.nodes)
-    assert kinds(site) == ["restart", "not_resumed", "end"]
-    relaunch(site)
+    assert site.wait_for_resume(within=30).step >= step
 
 
 @variants("roster")

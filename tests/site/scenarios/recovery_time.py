@@ -20,13 +20,22 @@ def lose_a_node(site):
     assert site.log.find("told_to_end")[0].time < site.log.find("rank_died_elsewhere")[0].time + 1
     assert site.log.find("restore_plan")[-1].fields["seconds"] < 0.35  # a pass takes at least 0.4 s
     (lost,) = site.log.find("roster_changed", what="node n1 stopped responding.")
-    assert printed(site, site.nodes[0], "Restart 1")[0].time < lost.time + 0.65
+    assert (
+        printed(site, site.nodes[0], "Restart 1")[0].time
+        < lost.time + 0.65 + node.check_seconds * site.spec.health_check
+    )
     return reached - resumed.step
 
 
 @scenario(settings={"copies_every": "30 s"}, **LARGE)
 def survivor_verifies_the_replicated_step_during_the_lease(site):
     assert lose_a_node(site) > 1
+
+
+@scenario(full=True, settings={"copies_every": "30 s"}, **{**LARGE, "health_check": True})
+def health_check_adds_only_its_own_duration(site):
+    lose_a_node(site)
+    assert site.log.find("prefetched")[0].time < site.log.find("told_to_end")[0].time
 
 
 @scenario(data_parallel=True, full=True, **LARGE)

@@ -75,13 +75,13 @@ def _preempt(site, processes, within):
     assert (site.oracle.resumes[2].step >= reached, names(site)) == (True, ["n0", "n2"])
     site.wait_until(lambda: not leaving.supervisor.alive, "its exit", within=40)
     assert kinds(site) == ["left"]
+    assert printed(site, leaving, "has resumed on other nodes")
     site.lose(leaving)
-    return leaving
 
 
-@scenario(**SLOW_DISK)
+@scenario(**SLOW_DISK, full=True)
 def job_does_not_wait_for_a_preempted_node(site):
-    assert printed(site, _preempt(site, lambda node: [node.supervisor], 12), "has resumed on other nodes")
+    _preempt(site, lambda node: [node.supervisor], 12)
 
 
 @scenario(**SLOW_DISK, full=True)

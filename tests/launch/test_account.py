@@ -1,0 +1,100 @@
+"""The costs in a job's account, and the calls of `--on-incident`."""
+
+import json
+
+from baftd.checkpoint.model._account import Account, Entry
+from baftd.checkpoint.model._incident import Progress
+from baftd.launch import _hook
+from baftd.launch._last_step import ExpectedStep
+from baftd.launch._run_record import RunRecord
+from baftd.supervision._account import MAX_ENTRIES, add_entry, on_attempt_end, on_progress
+from baftd.supervision.rank_state import RankState
+from tests.launch.roster_run import LEASE, Run
+
+
+def progress(resumed, step, began, job="j"):
+    """Steps take 6 s."""
+    times = {"first_step": resumed + 1, "first_at": began + 6, "last_at": began + 6 * (step - resumed)}
+    return Progress(job=job, resumed=resumed, step=step, **(times if step > resumed else {}))
+
+
+def test_each_second_and_step_is_charged_to_one_entry():
+    account = Account()
+    on_attempt_end(account, 610, [None, progress(0, 100, 0)])
+    add_entry(account, 610, "lost", "")
+    on_attempt_end(account, 700)
+    add_entry(account, 700, "error", "")
+    on_progress(account, progress(50, 50, 0, job="an earlier stage"))
+    for step in (97, 98, 99):
+        on_progress(account, progress(97, step, 900))
+    assert [(one.steps_lost, one.seconds_lost) for one in account.entries] == [(3, 100 + 3 * 6), (0, 200)]
+
+
+def test_the_totals_outlast_the_entries():
+    account = Account()
+    for number in range(100):
+        on_attempt_end(account, 100 * number + 70, [progress(9 * number, 9 * number + 10, 100 * number)])
+        add_entry(account, 0, "error", "\udcff" * 5000)
+    total = account.totals["error"]
+    assert (len(account.entries), total.count, total.steps_lost, total.seconds_lost) == (MAX_ENTRIES, 100, 99, 99 * 46)
+    assert len(account.entries[-1].reason.encode()) == 1000
+
+
+def test_another_node_takes_over_a_notification():
+    run = Run("abs", 2)
+    run.report("abs", "running", notified=())
+    run.end("a")
+    assert run.roster.notifiers == {1: run.roster.nodes["b"]}
+    run.lose("b")
+    assert run.roster.notifiers == {1: run.roster.nodes["s"]}
+    run.report("s", "ready", notified=(1,))
+    run.turn()
+    assert run.roster.notifiers == {}
+
+
+def test_the_next_run_records_that_all_nodes_had_vanished():
+    run = Run("ab", 2)
+    run.lose("ab")
+    run.join("xy")
+    assert run.start(LEASE) == "xy"
+    assert [(one.kind, one.status) for one in run.roster.account.entries] == [("end", None)]
+
+
+def call_hook(command, *reasons):
+    warnings = []
+    hook = _hook.IncidentHook(command, warnings.append)
+    for reason in reasons:
+        hook.notify("j", "a", Entry(number=1, at=0, kind="error", reason=reason))
+    return hook, warnings
+
+
+def test_the_hook_reads_literal_text_and_blocks_nothing(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    reasons = ["'; touch a; $(touch b) `touch c`\n", "0000:ab:00.0 \u4e2d"]
+    hook, warnings = call_hook("until test -e go; do sleep 0.02; done; cat >>log", *reasons)
+    (tmp_path / "go").touch()
+    hook.close()
+    assert [json.loads(line)["reason"] for line in (tmp_path / "log").read_text().splitlines()] == reasons
+    assert (warnings, sorted(one.name for one in tmp_path.iterdir())) == ([], ["go", "log"])
+
+
+def test_a_hook_that_fails_or_hangs_is_reported(monkeypatch):
+    hook, warnings = call_hook("exit 3", "x" * 100_000)
+    hook.close()
+    assert warnings == ["warning: the command of --on-incident exited with status 3."]
+    monkeypatch.setattr(_hook, "TIMEOUT", 0.1)
+    hook, warnings = call_hook("sleep 1000; true", "")
+    hook.close()
+    assert "is being killed" in warnings[0]
+
+
+def test_a_canceled_node_may_be_one_step_ahead_of_the_others():
+    for world, is_canceled, needed in [(2, True, 33), (1, True, 34), (2, False, 34)]:
+        expected = ExpectedStep([RankState("j", "", 0, world, 1, step=34, epoch=1)], is_canceled=is_canceled)
+        assert next(filter(expected.is_met_by, range(40))) == needed
+
+
+def test_a_restart_that_starts_over_is_explained():
+    for resumed in (0, 7):
+        ranks = [RankState("j", "", 0, 1, 1, step=resumed, resumed_step=resumed, epoch=2)]
+        assert ("fresh=True" in RunRecord().explain_not_resumed("j", ranks, has_succeeded=False)) == (not resumed)
