@@ -161,7 +161,6 @@ class AttemptWatch:
         membership, limits = self._membership, self._limits
         is_wrong = self._liveness.is_slow or self.collector.has_failed or self._link.bad_state is not None
         membership.share(self.evidence() if is_wrong else None)
-        self._link.poll(membership)
         if (incident := membership.incident) is None or not (is_wrong and incident.is_ongoing):
             return
         self._liveness.is_tolerated |= incident.is_tolerated

@@ -267,6 +267,7 @@ class Supervisor:
     def _on_ranks(self, ranks: Sequence[RankState]) -> None:
         is_first = not self._record.attached
         self._record.observe(ranks)
+        self._link.poll(self._membership)
         self._restart_costs.observe(ranks)
         if self._warm is not None:
             self._warm.is_catching_up = self._record.is_catching_up
@@ -347,6 +348,7 @@ class Supervisor:
                 raise KeyboardInterrupt
             if self._membership.has_handed_over:
                 raise _HandedOver
+            self._link.poll(self._membership)
 
         self._daemon.expedite()
         try:

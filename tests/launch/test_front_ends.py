@@ -102,3 +102,22 @@ def test_baftd_run_ends_a_hang_but_not_a_long_evaluation(
     assert "evaluated\n" in run.output, run.output
     expected = (124, True) if mode == "hang" else (0, False)
     assert (run.process.returncode, "hanging\n" in run.output) == expected, run.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["dcp", "torchtitan"])
+def test_cancel_does_not_wait_for_a_script_that_chooses_its_saves(
+    name: str, launch: Callable[..., SupervisedRun], daemon: Daemon
+) -> None:
+    run = launch([*PROGRAM, name, "hang"], env=environment(name))
+    wait_until(lambda: "hanging\n" in run.output, lambda: f"the hang: {run.output}", timeout=400)
+    command = [
+        sys.executable,
+        "-m",
+        "baftd.cli.main",
+        "cancel",
+        f"--job={daemon.status().jobs[0].job}",
+        "--timeout=25s",
+    ]
+    result = subprocess.run(command, env=daemon.dirs.environ(), capture_output=True, text=True, timeout=60, check=True)
+    assert ("is durable" in result.stdout, run.process.wait(30)) == (True, 125), run.output

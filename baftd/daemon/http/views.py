@@ -101,7 +101,7 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
     """Describe one job, which may have no memory on this node."""
     job, progress = next((job for job in status.jobs if job.job == record.name), None), status.progress[record.name]
     account, failure, incident = progress.account, None, None
-    if account is None and (first := progress.failure) is not None and not first.has_followed:
+    if (first := progress.failure) is not None and not first.has_followed:
         failure = {"rank": first.rank, "node": first.node, "step": first.step, "error": redact(first.error)}
     if progress.incident is not None and progress.incident.is_ongoing:
         incident = {"title": incident_title(progress.incident), "reason": redact(progress.incident.reason)}
@@ -137,7 +137,7 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "restarts": max(0, (job.epoch if job is not None else record.epoch or len(record.resumes)) - 1),
         "goodput": progress.goodput,
         "lost_seconds": record.ledger.lost_seconds,
-        "events": [one for one in _events_view(record, redact) if not account or one["kind"] in ("start", "resume")],
+        "events": _events_view(record, redact),
         "ranks": _ranks_view(job, record) if job is not None else [],
     }
 

@@ -2,6 +2,7 @@
 
 import signal
 
+from tests.site.hardware import Rates
 from tests.site.scenarios._incidents import SITES, diagnoses, recover, train, variants
 from tests.site.scenarios.membership import names, printed, statuses
 
@@ -50,6 +51,16 @@ def cancel_saves_the_last_step(site):
     relaunch(site)
     assert site.wait_for_resume().step >= step
     assert set(statuses(site)) == {0}
+
+
+@variants("single", rates=Rates(node_disk=0.04))
+def run_keeps_reporting_during_a_long_save(site):
+    node = train(site)
+    node.order("cancel")
+    site.sleep(40)
+    assert (node.supervisor.alive, node.progress().outcome) == (True, "")
+    expect_canceled(site, site.step)
+    relaunch(site)
 
 
 @variants(*SITES)

@@ -126,7 +126,8 @@ export function renderJob(job, { daemon, now }) {
   ];
   update(byId("job-head"), html("h2", {}, job.name), stateBadge(job.state), muted(facts.filter(Boolean).join(" · ")));
   const size = job.size_note && issue({ severity: "warning", text: job.size_note });
-  const causes = [job.incident && incident(job.incident), job.failure && failure(job.failure), size];
+  const ownFailure = job.account ? null : job.failure; // one node's view, which the account replaces
+  const causes = [job.incident && incident(job.incident), ownFailure && failure(ownFailure), size];
   update(byId("job-issues"), ...causes, job.issues.map(issue));
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
   const local = job.is_remote ? [] : [restartsTile(job, now), goodputTile(job)];
@@ -238,7 +239,8 @@ function renderEvents(job, now) {
     ["Details", describeEvent, "prose"],
   ];
   update(byId("events-title"), job.account ? "Resumes on this node" : "Failures and resumes on this node");
-  update(byId("events"), job.events.length ? table(columns, job.events) : empty("None recorded."));
+  const events = job.events.filter(({ kind }) => !job.account || kind === "start" || kind === "resume");
+  update(byId("events"), events.length ? table(columns, events) : empty("None recorded."));
 }
 
 function renderRanks(job) {
