@@ -507,10 +507,10 @@ class _Turn:
 
     def _close_costs(self, *, has_vanished: bool = False) -> None:
         roster = self._roster
-        reports = [
-            self._seen.reports[node] for node in self._members if self._state(node) and roster.phase != "forming"
-        ]
-        reported = [(one.evidence and one.evidence.progress) or one.progress for one in reports]
+        members = sorted(filter(self._state, self._members)) if roster.phase != "forming" else []
+        reports = [self._seen.reports[node] for node in members]
+        # The running report of node rank 0 can lag, so it counts only if no node has lived to see the end.
+        reported = [one.evidence.progress for one in reports if one.evidence] or [one.progress for one in reports]
         _account.on_attempt_end(roster.account, self._last_event_at() if has_vanished else self._seen.now, reported)
 
     def _record_end(self, end: Exit) -> None:

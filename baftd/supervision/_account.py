@@ -86,7 +86,10 @@ def complete_action(account: Account, text: str) -> None:
 
 def on_attempt_end(account: Account, now: float, reported: Iterable[Progress | None] = ()) -> None:
     """Close the costs of the earlier entries, and start counting for the next."""
-    progress = max(filter(None, reported), key=lambda one: one.last_at, default=None)
+    known = sorted(filter(None, reported), key=lambda one: -one.last_at)
+    # A node may have finished one more step than the others. The report of a lost one can be older still.
+    recent = (one for one in known if one.job == known[0].job and one.step >= known[0].step - 1)
+    progress = min(recent, key=lambda one: one.step, default=None)
     if progress is not None and progress.step > progress.first_step > 0:
         account.step_seconds = (progress.last_at - progress.first_at) / (progress.step - progress.first_step)
     on_progress(account, progress)

@@ -158,6 +158,10 @@ class _Case:
 
     def _error(self, causes: list[NodeFailure]) -> Incident:
         first = causes[0].failure
+        if causes[0].rank is None and not self._evidence[causes[0].node].ranks:
+            first = replace(
+                first, summary=f"{first.summary} before a trainer attached, so only its output has the error"
+            )
         symptom = _symptom(causes[0])
         same = [one for one in causes if _symptom(one) == symptom]
         nodes = sorted({one.node for one in same if first.source or one.failure.at <= first.at + TOGETHER})
@@ -165,7 +169,7 @@ class _Case:
             where = f"node {nodes[0]} failed: " if len(self._members) > 1 else ""
             return self._incident("error", where + first.summary, nodes, signature=symptom)
         if not first.source:
-            reason = f"{name_nodes(nodes)} failed together, without an error: {first.summary}"
+            reason = f"{name_nodes(nodes)} failed together: {first.summary}"
             return self._incident("unknown", reason, signature=symptom, is_shared=True)
         reason = f"{name_nodes(nodes)} failed with the same error: {first.summary}"
         return self._incident("shared_error", reason, nodes, signature=symptom, is_shared=True)

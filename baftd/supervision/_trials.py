@@ -26,6 +26,8 @@ def add_trial(
     action: Action, incident: Incident, evidence: Mapping[str, Evidence], history: History, spares: int
 ) -> Action:
     """Return `action` with the next trial. It readmits the nodes of earlier ones, which have not helped."""
+    if history.interrupted and not incident.suspects:  # An operator's change is the likely cause.
+        return action
     tried, trial = history.tried, _choose_trial(incident, evidence, history, spares)
     history.tried = tried | {node: rank for rank, node in enumerate(evidence) if node in trial}
     is_new = len(tried) < len(history.tried) and (not incident.suspects or len(tried) < SHARED_TRIALS * spares)

@@ -512,7 +512,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "fenced": Entry(
             "A newer attempt has taken over the job, so this process can no longer save.",
-            "Stop this process, and give concurrent runs different job names.",
+            "After `baftd restore`, `baftd run` restarts it. Otherwise stop it, and give each run its own job name.",
             lead="another attempt has replaced this one",
             logs_remedy=True,
         ),

@@ -20,7 +20,7 @@ def progress(resumed, step, began, job="j"):
 
 def test_each_second_and_step_is_charged_to_one_entry():
     account = Account()
-    on_attempt_end(account, 610, [None, progress(0, 100, 0)])
+    on_attempt_end(account, 610, [None, progress(0, 101, 0), progress(0, 100, 0), progress(0, 90, 0)])
     add_entry(account, 610, "lost", "")
     on_attempt_end(account, 700)
     add_entry(account, 700, "error", "")

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import Progress, Request
+from baftd.checkpoint.model._incident import Failure, Progress, Request
 from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.coordination._roster import drain, readmit, submit
 from baftd.daemon.runtime._device_claims import DeviceClaims
@@ -214,3 +214,12 @@ def test_a_job_that_fails_at_its_larger_size_goes_back():
     assert run.fail("") == "abc"
     assert run.fail("abc") == "ab"
     assert (train(run), train(run, 3600)) == ("running", "running")
+
+
+def test_a_typo_after_a_restart_sets_no_node_aside():
+    run = Run("abs", 2, unattended=True)
+    submit(run.roster, Request(kind="restart"), run.now)
+    run.fail("", steps=9, progress=Progress(job="j", resumed=0, step=9))
+    for _ in range(6):
+        assert run.fail("", ranks=(), failure=Failure(at=1, summary="the command exited with status 1")) == "ab"
+    assert "only its output has the error" in run.roster.account.entries[-1].reason

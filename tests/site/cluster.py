@@ -106,7 +106,10 @@ class Node:
         assert self.request(RestoreRequest(job=JOB, step=step, force=True)).step == step
 
     def progress(self):
-        return self.request(StatusRequest(job=JOB)).progress[JOB]
+        return self.status().progress[JOB]
+
+    def status(self):
+        return self.request(StatusRequest(job=JOB, remains=True))
 
     def save(self):
         return self.request(SaveRequest(JOB))

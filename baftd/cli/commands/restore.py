@@ -135,6 +135,7 @@ def _print(reply: RestoreReply, *, restarts: bool | None) -> None:
     print_line(f"fetched and verified in {reply.seconds:.1f} s; the checkpoint is held for the job's next resume().")
     if restarts:
         print_line(f"next: `baftd run` restarts the job from this step; see `baftd status --job {reply.job}`.")
+        print_line("Once it trains, undoing this with another `baftd restore` needs --force.")
         return
     if restarts is None:
         print_line("A job under `baftd run` of 0.5.0 or later restarts by itself. For any other job:")

@@ -54,7 +54,8 @@ class JobRequest:
         try:
             self._submit()
         except Unreachable as error:
-            error.hint += " SIGTERM to each `baftd run` also saves the last step and ends the job."
+            if self._request.kind == "cancel":
+                error.hint += " SIGTERM to each `baftd run` also saves the last step and ends the job."
             raise
         job, timeout = self._job, self._arguments.timeout
         hint = f"The request stays in effect. `baftd status --job {job}` shows the result."

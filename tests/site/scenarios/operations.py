@@ -134,6 +134,19 @@ def forced_restore_restarts_the_job(site):
     assert 5 * 3 <= entry.steps_lost * 3 < entry.seconds_lost
 
 
+@variants("roster")
+def abandoned_steps_are_not_reported_as_lost_again(site):
+    node = train(site, spares=0)
+    good = node.save().step
+    site.wait_until(lambda: site.step >= good + 10, "more steps")
+    node.roll_back(good)
+    recover(site, 2, within=35)
+    node.order("cancel")
+    expect_canceled(site, site.step)
+    assert node.status().jobs[0].node_loss.steps == 0
+    relaunch(site)
+
+
 @variants("roster", "single")
 def restart_resumes_a_script_that_would_start_over(site):
     train(site)
