@@ -43,7 +43,8 @@ def diagnose(
 ) -> Incident:
     """Explain why an attempt has failed. `members` has the node ranks, and `lost` the members that are gone."""
     case = _Case(evidence, members, history, now)
-    return case.compare(next(case.explanations(lost)))
+    incident = case.compare(next(case.explanations(lost)))
+    return replace(incident, cleared=tuple(sorted({*incident.cleared, *case.cleared() - incident.suspects.keys()})))
 
 
 def diagnose_ongoing(
@@ -205,6 +206,17 @@ class _Case:
         )  # fmt: skip
 
     # ------------------------------------------------------------------ earlier attempts
+
+    def cleared(self) -> set[str]:
+        """Return the earlier suspects whose error has followed their node rank, whatever has ended this attempt."""
+        errors = (one for one in self._causes() if one.failure.source == "own")
+        nodes = {(self._members.get(one.node), _symptom(one)): one.node for one in errors}
+        return {
+            node
+            for one in open_incidents(self._history, self._steps)
+            for node, rank in one.suspects.items()
+            if one.kind == "error" and nodes.get((rank, one.signature), node) != node
+        }
 
     def compare(self, new: Incident) -> Incident:
         """Add what the earlier incidents say about this one."""

@@ -228,3 +228,10 @@ def test_an_eviction_by_a_daemon_of_0_4_0_can_still_be_undone():
     reason = f"it was the first to fail in two attempts in a row ({ERROR['failure'].summary})"
     run.roster.evicted["c"], run.roster.blame = Eviction(reason=reason, generation=0), Blame(unconfirmed={"c": 1})
     assert (run.end("b").cleared, run.roster.evicted) == (("c",), {})
+
+
+def test_an_error_that_follows_its_rank_clears_a_node_despite_another_failure():
+    run = Run("abst", 2)
+    assert [run.fail("b"), run.fail("b")] == ["ab", "as"]
+    assert run.end("s", others=failed("rank 0 had an uncorrectable ECC error", "hardware")).kind == "hardware"
+    assert [*run.roster.evicted] == ["a"]
