@@ -69,8 +69,10 @@ def weights_are_nan_from_the_start(site):
 
 @scenario(nnodes=(2, 2), **SHORT)
 def fenced_job_trains_to_its_end(site):
+    from baftd.daemon.recovery import manual_restore
     from baftd.wire.messages import RestoreRequest
 
+    manual_restore.MANUAL_SUFFIX = "0" * 16  # The epoch looks like that of another launch, which causes no restart.
     site.wait_for_commit("peer")
     site.nodes[0].request(RestoreRequest(JOB, force=True))
     site.sleep(10)
