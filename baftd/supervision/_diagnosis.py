@@ -151,11 +151,14 @@ class _Case:
         # A death whose signal was not seen may be such an abort. Its time is when the rank was last seen alive.
         if known := [one for one in clear if one.failure.source or one.failure.signal]:
             return clear if clear[0].failure.at < known[0].failure.at - TOGETHER else known
+        if clear:
+            at = clear[0].failure.at
+            return [one for one in causes if one.rank is not None and abs(one.failure.at - at) <= TOGETHER]
         is_explained = any(
             one.failure.signal == signal.SIGTERM or (one.failure.has_waited and one.failure.at < causes[0].failure.at)
             for one in (self.failures if causes else ())
         )
-        return clear or ([] if is_explained else causes)
+        return [] if is_explained else causes
 
     def _error(self, causes: list[NodeFailure]) -> Incident:
         first = causes[0].failure

@@ -235,3 +235,8 @@ def test_an_error_that_follows_its_rank_clears_a_node_despite_another_failure():
     assert [run.fail("b"), run.fail("b")] == ["ab", "as"]
     assert run.end("s", others=failed("rank 0 had an uncorrectable ECC error", "hardware")).kind == "hardware"
     assert [*run.roster.evicted] == ["a"]
+
+
+def test_a_death_without_a_known_signal_may_be_one_of_several_aborts():
+    incident = Run("ab", 2).end("a", failed("rank 0 died", ""), failed("rank 1 was killed by SIGABRT", "", signal=6))
+    assert (incident.kind, incident.suspects) == ("unknown", {})
