@@ -59,7 +59,10 @@ def training(zygote, mode):
             stack.callback(runs[-1].close)
             if rank == min(nodes, 2) - 1:  # The third node is a spare.
                 wait_until(lambda: cluster.committed("node-a", "j") >= 5, lambda: runs[0].output, timeout=90, pause=0.3)
-        yield cluster, cluster["node-a"] if nodes == 1 else cluster.add(), runs
+        host = cluster["node-a"] if nodes == 1 else cluster.add()
+        # The daemons take a moment to read the host's new key.
+        wait_until(lambda: not host.baftd("list", "--job=j").code, "the host is allowed", timeout=30, pause=0.3)
+        yield cluster, host, runs
 
 
 @pytest.mark.parametrize(

@@ -115,7 +115,9 @@ def _shard_bytes(entry):
 def _scaled_constants(scale):
     """Return the sizes and rates in baftd that must shrink with the shards, in the order of import."""
     return {
-        "baftd.checkpoint.serialization.shard": {"aux_capacity_for": lambda nbytes: 2048 if 1024 < nbytes < 2048 else 1024},
+        "baftd.checkpoint.serialization.shard": {
+            "aux_capacity_for": lambda nbytes: 2048 if 1024 < nbytes < 2048 else 1024
+        },
         "baftd.pipeline._final_save": {"ASSUMED_SHARD_RATE": scale},
         "baftd.pipeline.profile": {"ASSUMED_RATE": scale},
         "baftd.peers.missing": {"RUN_BYTES": PIECE * 3 // 2},

@@ -137,7 +137,7 @@ def _outage(site, **conditions):
     if is_unattended(site):
         site.sleep(60)
         site.repair()
-        recover(site, within=120)
+        site.wait_for_commit("peer" if site.spec.nodes > 1 else "memory", within=120)  # an attempt may just be starting
     else:
         expect_stop(site, "crash loop", within=120)
         assert printed(site, site.members[0], "unattended"), "the setting is not named"
