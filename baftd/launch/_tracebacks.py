@@ -6,6 +6,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from datetime import datetime, timezone
 from pathlib import Path
 
 from baftd.deadline import call_with_deadline
@@ -50,7 +51,8 @@ def _store(directory: Path, text: str) -> str:
     directory.mkdir(mode=0o700, exist_ok=True)
     for old in sorted(directory.glob("*Z-*.txt"), reverse=True)[MAX_FILES - 1 :]:
         old.unlink(missing_ok=True)
-    descriptor, path = tempfile.mkstemp(".txt", time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime(time.time())), directory)
+    stamp = datetime.fromtimestamp(time.time(), timezone.utc).strftime("%Y%m%dT%H%M%SZ-%f")  # names sort by age
+    descriptor, path = tempfile.mkstemp(".txt", stamp, directory)
     with open(descriptor, "wb") as file:
         file.write(text.encode(errors="backslashreplace")[-MAX_TRACEBACK:])
     return path

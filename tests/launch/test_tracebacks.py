@@ -87,3 +87,9 @@ def test_a_real_connection_error_does_not_hide_a_cause_that_is_reported_later(la
     assert run.wait() == 1
     assert "by peer" in run.output
     assert "rank 1 raised ValueError: bad record 0. Its traceback is kept" in run.output
+
+
+def test_tracebacks_of_one_second_sort_by_age(tmp_path) -> None:
+    for number in range(10):
+        keep_traceback(tmp_path, [RankError(0.0, "failed", str(number))], "", lambda _: None)
+    assert "".join(path.read_text() for path in sorted((tmp_path / "tracebacks").iterdir())) == "0123456789"
