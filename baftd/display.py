@@ -41,6 +41,11 @@ def format_json(value: object, *, ensure_ascii: bool = False, **options: Any) ->
     return re.sub(r"[^\x00-~]", lambda match: match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1], text)
 
 
+def encodable(text: str) -> str:
+    """Replace what UTF-8 cannot encode, such as the undecodable bytes of a path, so that the text can be sent."""
+    return text.encode(errors="replace").decode()
+
+
 def pluralize(count: int, noun: str) -> str:
     """Format a count with its noun: "1 rank", "2 ranks"."""
     return f"{count} {noun}{'s' * (count != 1)}"

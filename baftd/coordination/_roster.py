@@ -31,6 +31,7 @@ from baftd.supervision._errors import classify, signature
 
 UNRESPONSIVE = 2.5
 """Seconds without a report after which a node gets no new node rank, and a spare prepares to take its old one."""
+MIN_LEASE = 2 * UNRESPONSIVE
 LONG_SILENCE = 6
 """Leases after which a node is no longer waited for, although its daemon still answers or was stopped on purpose."""
 LAST_CALL = 3
@@ -165,10 +166,11 @@ class _Turn:
         elif roster.phase == "forming":
             self._form()
         self._notice_exits()
-        deadlines = (one.deadline for one in self._reports().values() if one.deadline and not one.is_leaving)
+        reports = self._reports()
+        deadlines = (one.deadline for one in reports.values() if one.deadline and not one.is_leaving)
         roster.deadline = min(deadlines, default=0.0) if roster.phase == "forming" else 0.0
         self._name_successors()
-        known = self._earlier | self._reports()
+        known = self._earlier | reports
         able = {node: one for node, one in known.items() if self._seen.silent[node] < UNRESPONSIVE}
         name_notifiers(roster, self._seen.reports.values(), able, after=self._last_entry)
 

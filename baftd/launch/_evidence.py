@@ -16,6 +16,7 @@ from math import inf
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._incident import Evidence, Failure, Progress, RankEvidence
+from baftd.display import encodable
 from baftd.launch._step_clock import RankKey, rank_key
 from baftd.launch.signals import signal_name
 from baftd.supervision._errors import classify
@@ -135,7 +136,7 @@ class EvidenceCollector:
         watch.error, watch.failure = error, self._failure(error.at, error.summary, source, number, has_waited)
 
     def _failure(self, at: float, summary: str, source: str, number: int, has_waited: bool) -> Failure:
-        text, at = _encodable(summary[:500].rstrip(".")), self._shared_time(at)
+        text, at = encodable(summary[:500].rstrip(".")), self._shared_time(at)
         return Failure(at=at, summary=text, source=source, signal=int(number), has_waited=has_waited)
 
     def ranks_to_probe(self, now: float) -> list[RankState]:
@@ -191,7 +192,7 @@ class EvidenceCollector:
         return RankEvidence(
             rank=rank.rank, pid=rank.pid, step=rank.step, failure=watch.failure,
             state=next((name for name, applies in states.items() if applies), "running"),
-            is_still=is_silent or watch.answered_at > watch.moved_at, stack=tuple(map(_encodable, probe.stack)),
+            is_still=is_silent or watch.answered_at > watch.moved_at, stack=tuple(map(encodable, probe.stack)),
             collectives=dict(probe.collectives), collectives_at_boundary=dict(probe.collectives_at_boundary),
             lines=tuple(probe.lines), lines_at_boundary=tuple(probe.lines_at_boundary), place=watch.place,
         )  # fmt: skip
@@ -200,7 +201,3 @@ class EvidenceCollector:
 def _was_raised_at(probe: Probe | None, traceback: str) -> bool:
     frame = re.search(r"\((.+):(\d+)\)", "\n".join(probe.stack)) if probe else None
     return frame is not None and f'{frame[1]}", line {frame[2]},' in traceback
-
-
-def _encodable(text: str) -> str:
-    return text.encode(errors="replace").decode()

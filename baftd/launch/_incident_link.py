@@ -54,9 +54,8 @@ class IncidentLink:
         """Tell the daemon the latest incident, update the attributes, and return the other nodes' evidence."""
         history, others, interval = membership.history, {}, INTERVAL
         incident, self.bad_state = membership.incident or next(reversed(history.incidents), None), None
-        for job, epoch in (
-            dict.fromkeys(filter(None, [history.interrupted]), 0) | self._record.current_epochs()
-        ).items():
+        awaited = {history.interrupted: 0} if history.interrupted else {}  # `baftd restart` follows that name
+        for job, epoch in (awaited | self._record.current_epochs()).items():
             request = IncidentSync(
                 job, epoch, incident, history.counts, self.evidence, ask_nodes and epoch > 0, membership.own_account,
                 self._instance, self._handled, has_exited,

@@ -25,6 +25,7 @@ from msgspec import structs
 
 from baftd.checkpoint.model._account import Exit
 from baftd.checkpoint.model._incident import CANCELED_STATUS, Evidence
+from baftd.display import encodable
 from baftd.errors import BaftError, Degraded
 from baftd.launch import jobs
 from baftd.launch._attempt_watch import HANG_STATUS, AttemptWatch
@@ -425,5 +426,5 @@ class Supervisor:
 
 
 def _for_report(text: str) -> str:
-    """Return as much of a text as other nodes get. A path may have bytes that are not UTF-8."""
-    return text[:4000].encode(errors="replace").decode()
+    """Return as much of a text as other nodes get."""
+    return encodable(text[:4000])

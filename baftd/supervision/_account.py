@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 from baftd.checkpoint.model._account import END, PLANNED_KINDS, Account, Entry, Exit, Total
 from baftd.checkpoint.model._incident import Action, Evidence, Incident, Progress, RankEvidence
 from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.display import encodable
 from baftd.supervision._diagnosis import failures_in_order, name_nodes
 
 MAX_ENTRIES, MAX_LINES, MAX_TEXT = 32, 4, 1000
@@ -152,4 +153,4 @@ def format_positions(ranks: Sequence[RankEvidence]) -> list[str]:
 
 
 def _cut(text: str, limit: int) -> str:
-    return (text if len(text) <= limit else f"{text[: limit - 3]}...").encode(errors="replace").decode()
+    return encodable(text if len(text) <= limit else f"{text[: limit - 3]}...")

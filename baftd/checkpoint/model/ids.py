@@ -94,6 +94,11 @@ class FencingToken:
         """True if a daemon opened the epoch only to persist a checkpoint, and no rank will train in it."""
         return self.incarnation.endswith(PROVISIONAL_SUFFIX)
 
+    @property
+    def is_manual(self) -> bool:
+        """True if `baftd restore` opened the epoch. Releases up to 0.4.0 did not mark that."""
+        return self.incarnation.endswith(MANUAL_SUFFIX)
+
 
 @dataclass(frozen=True, order=True)
 class CheckpointId:

@@ -18,7 +18,7 @@ from baftd.cli.common.options import resolve_settings
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.coordination._roster_access import UPGRADE_HINT, refuse_outdated
-from baftd.display import format_age
+from baftd.display import encodable, format_age
 from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.inspection._roles import describe_run
 from baftd.supervision._account import LEFT_OUT, RESTARTING
@@ -43,7 +43,7 @@ class JobRequest:
             user = getpass.getuser()
         except (KeyError, OSError):  # A container's user may have no name.
             user = f"uid {os.getuid()}"
-        by = f"{user}@{socket.gethostname()}".encode(errors="replace").decode()[:200]
+        by = encodable(f"{user}@{socket.gethostname()}")[:200]
         self._request = Request(kind=arguments.verb, by=by, at=time.time())
         self._known: dict[str, int] = {}
         """The last entry before the request in each node's account. The roster's is under ""."""

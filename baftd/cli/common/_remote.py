@@ -12,7 +12,7 @@ from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.cli.common.options import NoDaemon
 from baftd.cli.common.progress import ProgressLine
-from baftd.coordination._roster import UNRESPONSIVE
+from baftd.coordination._roster import MIN_LEASE
 from baftd.coordination._roster_access import UPGRADE_HINT, RosterAccess, is_outdated
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
@@ -94,7 +94,7 @@ class RemoteCluster:
             raise Unreachable(f"{settings.keys} does not hold a key of this cluster.", hint=hint)
         links = Links.for_command(name or settings.node, self._find, keys if keyed else None, allowed)
         stack.push_async_callback(links.close)
-        return RosterAccess(redis, max(settings.node_lease, 2 * UNRESPONSIVE), lambda job, text: None), links
+        return RosterAccess(redis, max(settings.node_lease, MIN_LEASE), lambda job, text: None), links
 
     async def _find(self, node: str) -> NodeInfo:
         return self.nodes[node].info

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.coordination._roster import LONG_SILENCE, UNRESPONSIVE, Observation, advance
+from baftd.coordination._roster import LONG_SILENCE, MIN_LEASE, Observation, advance
 from baftd.coordination._roster_access import RosterAccess
 from baftd.daemon.runtime._device_claims import DeviceClaims
 from baftd.daemon.runtime._fanout import ask_nodes, memory_shards
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 PROBE_TIMEOUT = 1.0
 """Seconds for a silent member to answer. It is asked this long before its lease ends."""
-MIN_LEASE = 2 * UNRESPONSIVE
 
 
 @dataclass

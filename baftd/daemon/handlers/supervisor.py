@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 
 from baftd.checkpoint.model._incident import BadState, Request
-from baftd.checkpoint.model.ids import MANUAL_SUFFIX, FencingToken, check_job_name
+from baftd.checkpoint.model.ids import FencingToken, check_job_name
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
 from baftd.daemon.job._bad_state import BadStateWatch
 from baftd.daemon.job.local_job import LocalJob
@@ -101,7 +101,7 @@ class SupervisorHandler:
         if job is None or job.token is None or not 0 < message.epoch < job.token.epoch:
             return None
         later = [one.token for one in job.machine.history.epochs() if one.token.epoch > message.epoch]
-        is_manual = {one.incarnation.endswith(MANUAL_SUFFIX) for one in later if not one.is_provisional}
+        is_manual = {one.is_manual for one in later if not one.is_provisional}
         return Request(kind="rollback", at=message.epoch) if is_manual == {True} else None
 
     async def _bad_state(self, name: str, epoch: int, *, may_wait: bool) -> BadState | None:

@@ -55,14 +55,11 @@ class IncidentBoard:
             return False
         return not any(entry.kind == END for entry in account.entries)
 
-    def submit(self, job: str, request: Request) -> bool:
-        """Keep a request for the job's `baftd run`. Return False if this node has none without a roster."""
-        if not self.is_running(job):
-            return False
+    def submit(self, job: str, request: Request) -> None:
+        """Keep a request for the job's `baftd run`, if this node has one without a roster. A cancellation stands."""
         pending = self.pending(job)
-        if pending is None or pending.kind != "cancel":
+        if self.is_running(job) and (pending is None or pending.kind != "cancel"):
             self._requests[job] = self._reports[job][1].instance, request
-        return True
 
     def pending(self, job: str) -> Request | None:
         """Return the request that the job's `baftd run` has yet to carry out."""

@@ -7,7 +7,6 @@ import os
 from collections.abc import Sequence
 
 from baftd.checkpoint.health.node_loss import node_loss_cost
-from baftd.checkpoint.model.ids import MANUAL_SUFFIX
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import recovery_points
@@ -62,7 +61,7 @@ async def recoverable_state(
         return None
     step = remains.safe.step if remains.safe is not None else 0
     reached = max(survey.highest_step, job.highest_step) if ranks_lost else _current_step(job, view, ())
-    if ranks_lost and any(one.token.incarnation.endswith(MANUAL_SUFFIX) for one in history.epochs()):
+    if ranks_lost and any(one.token.is_manual for one in history.epochs()):
         # The highest step may be one that an operator has abandoned.
         reports = (one.report for one in survey.holdings.values() if one.report)
         reached = max([_current_step(job, view, ()), *(one.step for one in reports if one.epoch == history.epoch)])
