@@ -161,6 +161,14 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "The resumed loader may yield other batches than an uninterrupted run would.",
             "Keep the data and the number of ranks unchanged, and derive any shuffling from `set_epoch()`.",
         ),
+        "slow_replay": Entry(
+            "The data cannot seek, so a restart would spend over a minute reading trained batches again.",
+            "Remove the cause that the message names, or allow for the time in the timeout of collectives.",
+        ),
+        "replay_progress": Entry(
+            "A resume is reading trained batches again. Ranks take turns to log how much is left.",
+            "Wait: a replay that advances is not taken for a hang. To avoid it, see `slow_replay`.",
+        ),
         "batches_read_ahead": Entry(
             "The loop seems to fetch from `ckpt.batches()` ahead of training, so a restart would skip batches.",
             "Pass the prefetcher to `ckpt.batches()`, instead of wrapping that call in it.",

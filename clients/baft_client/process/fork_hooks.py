@@ -24,6 +24,9 @@ __all__ = ["active_sessions", "register", "unregister"]
 class ManagedSession(sigterm.Terminable, Protocol):
     """The session methods that the hooks call."""
 
+    job: str
+    rank: int
+    world: int
     run_reporter: RunReporter
 
     def abandon_in_child(self) -> None:
