@@ -23,7 +23,8 @@ A warning in a trainer's log has its name in square brackets. Search this page f
 ```
 
 A warning does not stop training, and most are logged only once. After you change a script because of one, run
-[`baftd check`](check.md) to confirm that it resumes exactly. See [Logs](troubleshooting.md#logs) for other log
+[`baftd check`](training-loop.md#checking-a-resume) to confirm that it resumes exactly.
+See [Logs](troubleshooting.md#logs) for other log
 formats, and [Troubleshooting](troubleshooting.md) for errors that stop a job."""
 
 

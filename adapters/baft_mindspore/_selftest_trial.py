@@ -77,7 +77,7 @@ def run_trial(step: Any, task: Task) -> Trial:
     if min(map(len, timer.seconds.values())) < task.steps:
         trial.problem = "Too few snapshots were taken. Repeat the test while the machine is idle."
     elif trial.launch_callback and trial.gate != "launch_callback":
-        trial.problem = "It did not see the optimizer update. See its requirements in docs/ascend.md."
+        trial.problem = "It did not see the optimizer update. See its requirements in docs/mindspore.md."
     else:
         trial.step_seconds = median(timer.seconds[False])
         trial.snapshot_seconds = median(timer.seconds[True]) - trial.step_seconds

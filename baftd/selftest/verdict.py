@@ -87,7 +87,7 @@ def _launch_callback_warnings(rounds: Sequence[Round]) -> Iterator[Finding]:
     for result in rounds:
         if result.mode == "graph" and not result.failures and result.gate != "launch_callback":
             text = f"the callback was requested but not used, so it was not tested. GRAPH mode's gate was {result.gate}"
-            yield Finding("launch_callback", "warn", text, "See its requirements in docs/ascend.md.")
+            yield Finding("launch_callback", "warn", text, "See its requirements in docs/mindspore.md.")
 
 
 def _failures(result: Round, steps: int) -> Iterator[Finding]:
@@ -131,7 +131,7 @@ def _warnings(result: Round) -> Iterator[Finding]:
         return
     if result.gate == "none":
         text = "no gate holds back the update, so each snapshot is copied before the next step starts"
-        yield Finding(name, "warn", text, "See docs/ascend.md for the gates of this mode.")
+        yield Finding(name, "warn", text, "See docs/mindspore.md for the gates of this mode.")
     elif result.measurements is None:
         yield Finding(name, "warn", "no copy was timed", "Raise --steps.")
     elif result.measurements.overlap < MIN_OVERLAP and result.host_memory != "pageable":

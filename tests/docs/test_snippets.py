@@ -94,7 +94,7 @@ def test_the_sizing_example_quotes_the_actual_plan(shell):
 
 
 def test_the_numpy_example_trains_and_resumes(shell):
-    (shell.cwd / "train.py").write_text(snippet("docs/python-api.md", "numpy"))
+    (shell.cwd / "train.py").write_text(snippet("docs/training-loop.md", "numpy"))
     output = shell.run("baftd start; python train.py; python train.py")
     assert resumed_step(output) == 100
     assert output.splitlines().count("100.0") == 2

@@ -78,5 +78,5 @@ def _format_hint(*, enabled: bool) -> str:
     except Degraded as error:
         return f"Overlap needs the `launch_callback` setting, but {error.message} {error.hint}".rstrip()
     if enabled:
-        return "`launch_callback` is set but has no effect. See the earlier warnings, and docs/ascend.md."
+        return "`launch_callback` is set but has no effect. See the earlier warnings, and docs/mindspore.md."
     return "Set BAFTD_LAUNCH_CALLBACK=true to overlap them. `baftd selftest --framework mindspore` measures both ways."

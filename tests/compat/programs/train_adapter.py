@@ -1,4 +1,4 @@
-"""Train two ranks with a third-party adapter, which uses what docs/python-api.md offers to adapter authors."""
+"""Train two ranks with a third-party adapter, which uses what docs/internals/adapters.md offers."""
 
 import numpy as np
 from recording import Recording
