@@ -562,7 +562,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "no_launch_callback": Entry(
             "The `launch_callback` setting is on, but the callback does not work.",
-            "Follow the advice in the message, and see [MindSpore on Ascend](ascend.md).",
+            "Follow the advice in the message, and see [its requirements](mindspore.md#overlap-in-graph-mode).",
             lead="the launch callback is not in use",
         ),
         "blocking_copies": Entry(
