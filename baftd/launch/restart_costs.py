@@ -24,7 +24,7 @@ MIN_IMPORT_TIME = 1.5
 
 def format_cost(job: str, cost: RestartCost) -> str:
     """Return the line that is printed after a restart."""
-    phases = ", ".join(f"{phase} {seconds:.1f} s" for phase, seconds in cost.seconds.items())
+    phases = ", ".join(f"{phase} {seconds:.1f} s" for phase, seconds in cost.breakdown.items())
     steps = pluralize(cost.steps_redone, "step")
     return f"job {job} has caught up. The restart cost {cost.total:.1f} s ({phases}) and {steps} redone."
 

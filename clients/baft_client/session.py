@@ -382,6 +382,11 @@ class Session:
         if ok:
             self._start_training()
 
+    def _record_data_restore(self, seconds: float) -> None:
+        if self._state.phase == "training":  # earlier work belongs to a restart's start or load
+            self._state.data_seconds += seconds
+            self._link.send_best_effort(self._state.make_ping, now=True)  # ahead of the first step
+
     def prepare(self, sources: Sequence[Source], small: object) -> None:
         """Have the slots of a large state on a device allocated and pinned while the first step runs. Optional.
 

@@ -30,12 +30,30 @@ def test_the_phases_add_up_to_the_delay_of_the_next_new_step(ledger):
     ledger = msgspec.json.decode(msgspec.json.encode(ledger), type=GoodputLedger)  # the daemon restarts
     ledger.on_resume(2, 7, 118.0, 2.0)
     assert ledger.goodput == 10 / 18
+    for seconds in (0.1, 0.7, 0.7, 0.2):  # the heartbeats of several ranks
+        ledger.on_data_restore(seconds)
     (cost,) = train(ledger, 8, 12, 119.0)  # the first step takes 2 s
     assert cost.seconds == {"stop": 0.5, "start": 5.5, "load": 2.0, "redo": 4.0}
     assert cost.total == cost.at - 111
     assert ledger.goodput == 12 / 24
-    phases = "stop 0.5 s, start 5.5 s, load 2.0 s, redo 4.0 s"
+    phases = "stop 0.5 s, start 5.5 s, load 2.0 s, data 0.7 s, first step 0.3 s, redo 3.0 s"
     assert format_cost("a", cost) == f"job a has caught up. The restart cost 12.0 s ({phases}) and 3 steps redone."
+    assert "load 2.0 s, redo 4.0 s)" in format_cost("a", msgspec.structs.replace(cost, redo_parts={}))  # from 0.4.0
+
+
+def test_data_and_first_steps_add_up_over_the_attempts_of_one_restart(ledger):
+    ledger.on_resume(2, 5, 120.0, 1.0)
+    ledger.on_data_restore(9.0)
+    ledger.on_exit(130.0, failed=True)  # without a step, so this is "stop"
+    for epoch, began, last in ((3, 140.0, 7), (4, 160.0, 11)):
+        ledger.on_resume(epoch, 5, began, 1.0)
+        ledger.on_data_restore(2.0)
+        train(ledger, 6, last, began + 5)
+    ledger.on_resume(5, 11, 200.0, 1.0)
+    ledger.on_data_restore(50.0)  # most of it preceded the load
+    train(ledger, 12, 12, 201.0)
+    assert [cost.redo_parts for cost in ledger.restarts] == [{"data": 4, "first_step": 6}, {"data": 1, "first_step": 0}]
+    assert [cost.breakdown["redo"] for cost in ledger.restarts] == [7, 0]
 
 
 def test_a_failure_while_catching_up_extends_the_restart(ledger):

@@ -28,7 +28,7 @@ from baftd.daemon.status.summary import private_rss_bytes
 from baftd.daemon.status.tracker import MAX_JOBS, PROBLEM_KINDS
 from baftd.inspection._incidents import incident_status, select_incident
 from baftd.inspection._roles import ROLES, RUN_STATES, describe_run
-from baftd.wire.messages.progress import RESTART_PHASES, RunStatus
+from baftd.wire.messages.progress import REDO_PARTS, RESTART_PHASES, RunStatus
 
 __all__ = ["METRICS", "MetricSpec", "MetricsExporter"]
 
@@ -100,8 +100,10 @@ METRICS = (
     MetricSpec("baftd_job_rank_deaths_total", "counter", "Ranks that crashed or were killed before they could save"),
     MetricSpec("baftd_job_goodput_ratio", "gauge", "Share of the job's time that was not lost to restarts"),
     MetricSpec("baftd_job_lost_seconds_total", "counter", "Time lost to restarts", ("phase",)),
+    MetricSpec("baftd_job_redo_part_seconds_total", "counter", "Parts of the redo phase of restarts", ("part",)),
     MetricSpec("baftd_job_redone_steps_total", "counter", "Steps that ran again after restarts"),
     MetricSpec("baftd_job_last_restart_seconds", "gauge", "Time lost to the last restart", ("phase",)),
+    MetricSpec("baftd_job_last_redo_part_seconds", "gauge", "Parts of the last restart's redo phase", ("part",)),
     MetricSpec("baftd_job_last_restart_redone_steps", "gauge", "Steps that ran again after the last restart"),
 )  # fmt: skip
 
@@ -264,6 +266,8 @@ class MetricsExporter(Collector):
             samples.add("baftd_job_last_restart_redone_steps", cost.steps_redone)
             for phase, seconds in cost.seconds.items():
                 samples.add("baftd_job_last_restart_seconds", seconds, phase)
+            for part, seconds in cost.redo_parts.items():
+                samples.add("baftd_job_last_redo_part_seconds", seconds, part)
 
         samples.add("baftd_job_interval_steps", record.interval_steps or None)
         # An interval in seconds is converted to steps only after a warm-up.
@@ -301,6 +305,8 @@ class MetricsExporter(Collector):
         samples.add("baftd_job_redone_steps_total", counts.steps_redone)
         for phase in RESTART_PHASES:
             samples.add("baftd_job_lost_seconds_total", counts.lost_seconds.get(phase, 0.0), phase)
+        for part in REDO_PARTS:
+            samples.add("baftd_job_redo_part_seconds_total", counts.lost_seconds.get(part, 0.0), part)
         samples.add_histogram("baftd_job_stall_seconds", STALL_BUCKETS, counts.stalls, counts.stall_seconds)
 
     @property

@@ -164,6 +164,7 @@ def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:
         )
     events += [
         {"kind": "cost", "at": cost.at, "steps_redone": cost.steps_redone, "seconds": cost.seconds}
+        | {"breakdown": cost.breakdown}
         for cost in record.ledger.restarts
     ]
     merged: list[Json] = []

@@ -153,12 +153,14 @@ class ActivityRecorder:
             counts.periods.append((message.period * 1e-9, message.stride))
 
     def on_heartbeat(self, client: Client, ping: Ping) -> None:
-        """Record whether a rank is inside `paused()`, and whether it computes."""
+        """Record whether a rank is inside `paused()`, whether it computes, and how long its data took to restore."""
         self._watch(client).on_heartbeat(ping, self._context.clock())
-        record = self._record_of(client)
-        if record is not None and ping.paused:
+        if (record := self._record_of(client)) is None:
+            return
+        record.ledger.on_data_restore(ping.data_seconds)
+        if ping.paused:
             record.paused_ranks.add(client.rank)
-        elif record is not None:
+        else:
             record.paused_ranks.discard(client.rank)
 
     def on_skip(self, kind: str) -> None:

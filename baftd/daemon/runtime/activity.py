@@ -186,7 +186,7 @@ class JobCounts:
     rank_deaths: int = 0
     """Ranks that died without a report. Ranks that then fail in a collective do report."""
     lost_seconds: dict[str, float] = field(default_factory=dict)
-    """The cost of restarts, by phase."""
+    """The cost of restarts, by phase and by part of the redo phase."""
     steps_redone: int = 0
     stalls: list[int] = field(default_factory=lambda: [0] * (len(STALL_BUCKETS) + 1))
     """Steps of single ranks in each of `STALL_BUCKETS`, and above the last."""
@@ -202,7 +202,7 @@ class JobCounts:
     def record_restart(self, cost: RestartCost) -> None:
         """Count the cost of a restart."""
         self.steps_redone += cost.steps_redone
-        for phase, seconds in cost.seconds.items():
+        for phase, seconds in (cost.seconds | cost.redo_parts).items():
             self.lost_seconds[phase] = self.lost_seconds.get(phase, 0.0) + seconds
 
     @property

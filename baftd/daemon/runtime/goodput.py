@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from baftd.wire.messages.progress import RESTART_PHASES, RestartCost
+from baftd.wire.messages.progress import REDO_PARTS, RESTART_PHASES, RestartCost
 
 __all__ = ["GoodputLedger"]
 
@@ -34,6 +34,9 @@ class GoodputLedger(Struct, kw_only=True):
 
     # The time since `reached` was finished:
     phases: dict[str, float] = {}
+    redo_parts: dict[str, float] = {}
+    data_seconds: float | None = None
+    """The longest time that a rank has taken to restore its data. None unless a restart awaits its first step."""
     steps_redone: int = 0
     has_resumed: bool = False
     has_stopped: bool = False
@@ -60,9 +63,15 @@ class GoodputLedger(Struct, kw_only=True):
         else:
             self._charge("start", now - load_seconds)
             self._charge("load", now)
+            self.data_seconds = 0.0
             self.steps_redone += max(0, self.step - step)
             self.reached, self.has_resumed, self.has_stopped = max(self.reached, step), True, False
         self.epoch, self.step = epoch, step
+
+    def on_data_restore(self, seconds: float) -> None:
+        """Record how long a rank of the current attempt has taken so far to return to its data position."""
+        if self.data_seconds is not None:
+            self.data_seconds = max(self.data_seconds, seconds)
 
     def on_step(self, step: int, now: float, step_seconds: float) -> RestartCost | None:
         """Record a finished step, and return the cost of the restart that it ends, if any.
@@ -74,16 +83,23 @@ class GoodputLedger(Struct, kw_only=True):
         """
         if self.accounted_until is None or step <= self.step:
             return None
+        if self.data_seconds is not None:
+            delay = max(0.0, now - self.accounted_until - (step - self.step) * step_seconds)
+            data, self.data_seconds = min(self.data_seconds, delay), None
+            for part, spent in zip(REDO_PARTS, (data, delay - data), strict=True):
+                self.redo_parts[part] = self.redo_parts.get(part, 0.0) + spent
         self._charge("redo", now)
         self.step = step
         if step <= self.reached:
             return None
         cost = None
         if self.has_resumed:
-            usual = min(self.phases["redo"], (step - self.reached) * step_seconds)
+            usual = min(self.phases["redo"] - sum(self.redo_parts.values()), (step - self.reached) * step_seconds)
             self.phases["redo"] -= usual
             seconds = {phase: self.phases.get(phase, 0.0) for phase in RESTART_PHASES}
-            cost = RestartCost(epoch=self.epoch, at=now, steps_redone=self.steps_redone, seconds=seconds)
+            cost = RestartCost(
+                epoch=self.epoch, at=now, steps_redone=self.steps_redone, seconds=seconds, redo_parts=self.redo_parts
+            )
             self.restarts = [*self.restarts, cost][-MAX_RESTARTS:]
             self.training_seconds += usual
             self.lost_seconds += cost.total
@@ -104,3 +120,4 @@ class GoodputLedger(Struct, kw_only=True):
 
     def _clear(self) -> None:
         self.phases, self.steps_redone, self.has_resumed, self.has_stopped = {}, 0, False, False
+        self.redo_parts, self.data_seconds = {}, None

@@ -14,6 +14,8 @@ RESTART_PHASES = ("stop", "start", "load", "redo")
 """From the last step until the ranks have exited; until a new rank calls `resume()`; until all ranks have loaded the
 checkpoint; and until the first new step, less its usual duration.
 """
+REDO_PARTS = ("data", "first_step")
+"""Within "redo": the return to the data position, and the rest of the first step, less its usual duration."""
 
 
 class RankReport(Struct, frozen=True, kw_only=True):
@@ -57,6 +59,15 @@ class RestartCost(Struct, frozen=True, kw_only=True):
     steps_redone: Count
     seconds: dict[Name, float]
     """The seconds of each of `RESTART_PHASES`."""
+    redo_parts: dict[Name, float] = {}
+    """The seconds of each of `REDO_PARTS`. Releases before 0.5.0 send none."""
+
+    @property
+    def breakdown(self) -> dict[str, float]:
+        """Return the seconds as they are shown to people, with the parts of "redo" taken out of it."""
+        shown = {name.replace("_", " "): seconds for name, seconds in (self.seconds | self.redo_parts).items()}
+        rest = shown.pop("redo", 0.0) - sum(self.redo_parts.values())
+        return {**shown, "redo": max(0.0, rest)}
 
     @property
     def total(self) -> float:

@@ -322,6 +322,8 @@ class Ping(Message, tag="ping"):
     """The CPU time of the trainer's process, which tells an evaluation from a hang."""
     unpinned: Annotated[list[Count], Meta(max_length=4096)] = []
     """The slots that the trainer has yet to pin. It would skip snapshots if one of them were granted."""
+    data_seconds: float = 0.0
+    """The time that the trainer has spent on returning to its data position since it loaded the checkpoint."""
 
 
 class Pong(Message, tag="pong"):

@@ -125,6 +125,7 @@ class SessionState(ConnectionHandler):
         self.plan: CopyPlan | None = None
         """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
         self.committed: dict[str, int] = {}
+        self.data_seconds = 0.0
         self.pause_depth = 0
         """The number of open `paused()` blocks."""
         self.is_waiting: Callable[[], bool] = bool
@@ -386,6 +387,7 @@ class SessionState(ConnectionHandler):
             waiting=waiting,
             cpu_seconds=time.process_time(),
             unpinned=self.unpinned_slots(),
+            data_seconds=self.data_seconds,
         )
 
     def on_pong(self, pong: Pong) -> None:

@@ -82,3 +82,6 @@ def restoring_data() -> Iterator[DataRestore]:
             yield restore
     finally:
         _open_blocks.pop()
+        if not _open_blocks:
+            for session in fork_hooks.active_sessions():
+                session._record_data_restore(monotonic() - restore.began)

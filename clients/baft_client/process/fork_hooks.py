@@ -29,6 +29,9 @@ class ManagedSession(sigterm.Terminable, Protocol):
     world: int
     run_reporter: RunReporter
 
+    def _record_data_restore(self, seconds: float) -> None:
+        """Add to the time that the process has spent on returning to its data position."""
+
     def abandon_in_child(self) -> None:
         """Release inherited resources in a forked child."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -57,3 +58,20 @@ def test_a_block_is_a_pause_only_while_it_advances(run_dirs, monkeypatch):
             wait_until(lambda: restore.advance(1, 10**9) or not is_paused(), "the pause ends")
             wait_until(lambda: restore.advance(next(done), 10**9) or is_paused(), "the pause continues")
         assert not is_paused()
+
+
+def test_the_daemon_counts_nested_blocks_once_as_data(daemon, clock):
+    for attempt in range(2):
+        with closing(Session.attach("job", settings=daemon.dirs.settings(), incarnation=f"{attempt:032x}")) as session:
+            with restoring_data():
+                clock.now += 8  # part of the start
+            session.resume()
+            session.restored()
+            with restoring_data(), restoring_data():
+                clock.now += 0.125
+            if attempt:
+                time.sleep(0.4)
+                session.skip(1, "there is no state", force=True)
+                wait_until(lambda: daemon.status().progress["job"].restarts, "the restart's cost")
+    (cost,) = daemon.status().progress["job"].restarts
+    assert cost.redo_parts == {"data": 0.125, "first_step": pytest.approx(cost.seconds["redo"] - 0.125)}

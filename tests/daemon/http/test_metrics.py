@@ -62,6 +62,9 @@ def test_a_job_that_was_killed_twice_is_reported_after_it_has_finished(daemon):
     for phase, seconds in costs[-1].seconds.items():
         assert metrics.value("job_last_restart_seconds", phase=phase) == seconds
         assert metrics.value("job_lost_seconds_total", phase=phase) == costs[0].seconds[phase] + seconds
+    for part in ("data", "first_step"):
+        assert metrics.value("job_last_redo_part_seconds", part=part) == costs[-1].redo_parts[part]
+        assert metrics.value("job_redo_part_seconds_total", part=part) == sum(cost.redo_parts[part] for cost in costs)
     assert metrics.value("job_redone_steps_total") == sum(cost.steps_redone for cost in costs)
     assert 0 < metrics.value("job_goodput_ratio") < 1
     assert metrics.value("job_skips_total", reason="asked") == 1

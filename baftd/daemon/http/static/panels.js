@@ -218,7 +218,7 @@ function goodputTile(job) {
 function describeEvent(event) {
   if (event.kind === "cost") {
     const total = Object.values(event.seconds).reduce((sum, seconds) => sum + seconds, 0);
-    const phases = Object.entries(event.seconds).map(([phase, seconds]) => `${phase} ${seconds.toFixed(1)}\u00a0s`);
+    const phases = Object.entries(event.breakdown).map(([phase, seconds]) => `${phase} ${seconds.toFixed(1)}\u00a0s`);
     return `The restart cost ${duration(total)} (${phases.join(", ")}) and ${plural(event.steps_redone, "step")} redone`;
   }
   if (event.kind === "death") {
