@@ -21,7 +21,7 @@ from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, 
 from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Launch, Roster, RunReport
 from baftd.coordination._roster_notifiers import name_notifiers
 from baftd.coordination._roster_size import growth, observe_size, reconsider_size, undo_resize
-from baftd.coordination._roster_spares import LEAVING, OTHER_LAUNCH, by_preference, update_availability
+from baftd.coordination._roster_spares import by_preference, update_availability
 from baftd.display import join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, UsageError
 from baftd.supervision import _account
@@ -93,7 +93,7 @@ def readmit(roster: Roster, node: str, now: float) -> None:
     """Let an evicted or drained node have a node rank again."""
     if any([roster.evicted.pop(node, None), roster.set_aside.pop(node, None)]):
         roster.log(now, f"node {node} is readmitted.")
-    elif roster.unavailable.get(node, "").startswith(OTHER_LAUNCH):
+    elif roster.unavailable_kind(node) == "other_launch":
         del roster.unavailable[node]
         roster.launch.accepted.append(roster.nodes[node])
         roster.log(now, f"node {node} is readmitted with its own command.")
@@ -262,15 +262,15 @@ class _Turn:
         if first is not None:
             _account.on_progress(roster.account, first.progress)
             observe_size(roster, first, self._seen.now)
-        unfit = [(node, why) for node, why in roster.unavailable.items() if node in self._members and why != LEAVING]
+        unfit = [(n, why) for n, why in roster.unavailable.items() if n in self._members and why.kind != "leaving"]
         if not unfinished:
             self._collect_saves()
         elif request := self._request(evidence):
             self._end(request.reason, request.kind)
-        elif any(why.startswith(OTHER_LAUNCH) for _, why in unfit):
+        elif any(why.kind == "other_launch" for _, why in unfit):
             self._end("the job was launched again with another command", "relaunch")
         elif unfit:
-            self._end(f"node {unfit[0][0]} could not start, because {unfit[0][1]}", "busy")
+            self._end(f"node {unfit[0][0]} could not start, because {unfit[0][1].reason}", "busy")
         elif drained := [node for node in roster.members if node in roster.evicted]:
             self._end(f"an operator drained {name_nodes(drained)}", "drain")
         elif ended := [n for n in unfinished if self._has_left(n) or self._state(n) not in ("", "running")]:
@@ -490,7 +490,7 @@ class _Turn:
         self._responsive = {}
 
     def _are_all_leaving(self) -> bool:
-        return all(self._roster.unavailable.get(n) == LEAVING or n in self._roster.lost for n in self._roster.nodes)
+        return all(self._roster.unavailable_kind(n) == "leaving" or n in self._roster.lost for n in self._roster.nodes)
 
     def _notice_exits(self) -> None:
         """Record the end of a run that its nodes leave one by one. Their daemons may not last until they have."""

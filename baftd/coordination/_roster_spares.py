@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from baftd.checkpoint.model._roster import Roster, RunReport
+from baftd.checkpoint.model._roster import Roster, RunReport, Unavailability
 from baftd.display import join_limited
 from baftd.supervision._trials import penalties
 
@@ -13,27 +13,27 @@ RELAUNCH_TIME = 600.0
 operator who stops the members one by one causes such replacements."""
 PREPARATION_TIME = 10.0
 """Seconds by which a spare must have waited longer than another to count as better prepared."""
-LEAVING = "its `baftd run` is exiting"
-OTHER_LAUNCH = "it belongs to a launch with another command"
 
 
 def update_availability(roster: Roster, reports: Mapping[str, RunReport], now: float) -> None:
     """Set `unavailable` and `spare_since`, given the reports of the roster's nodes."""
     known, staying = roster.unavailable, {node: one for node, one in reports.items() if not one.is_leaving}
-    roster.unavailable = dict.fromkeys(sorted(reports.keys() - staying.keys()), LEAVING)
+    leaving = Unavailability("leaving", "its `baftd run` is exiting")
+    roster.unavailable = dict.fromkeys(sorted(reports.keys() - staying.keys()), leaving)
     shared = (one.shares_with for one in staying.values())
     if roster.attempts == 1:  # The first members are where the user has put them.
         shared = ((*one.shares_with, *one.busy_with) for node, one in staying.items() if node in roster.members)
     roster.shares_with = sorted({*roster.shares_with}.union(*shared))
     for node, report in staying.items() if roster.attempts else ():
         if others := [job for job in report.busy_with if job not in roster.shares_with]:
-            roster.unavailable[node] = f"job {join_limited(others)} is using its devices"
+            roster.unavailable[node] = Unavailability("busy", f"job {join_limited(others)} is using its devices")
     present = {node: one for node, one in staying.items() if node not in roster.lost}
     for node in _other_launch(roster, present, now):
-        roster.unavailable[node] = f"{OTHER_LAUNCH}. Launch it again, or accept it with `baftd readmit {node}`"
-    for node, reason in roster.unavailable.items():
-        if reason not in (LEAVING, known.get(node)):
-            roster.log(now, f"node {node} gets no node rank: {reason}.")
+        why = f"it belongs to a launch with another command. Launch it again, or accept it with `baftd readmit {node}`"
+        roster.unavailable[node] = Unavailability("other_launch", why)
+    for node, cause in roster.unavailable.items():
+        if cause.kind != "leaving" and cause != known.get(node):
+            roster.log(now, f"node {node} gets no node rank: {cause.reason}.")
     checked = {node for node, one in reports.items() if one.host}.difference(roster.members if roster.attempts else ())
     roster.spare_since = {node: roster.spare_since.get(node, now) for node in roster.usable() if node in checked}
 

@@ -29,7 +29,7 @@ def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
         node: f"{one.reason}; {'it can be shut down' if one.has_moved else 'its shards have not moved yet'}"
         for node, one in roster.evicted.items()
     }
-    reasons = roster.set_aside | roster.unavailable | reasons
+    reasons = roster.set_aside | {node: one.reason for node, one in roster.unavailable.items()} | reasons
     nodes = [
         NodeRole(node, role, rank, reasons.get(node, "")[:4000], role == "spare" and node in roster.unavailable)
         for node, (role, rank) in roster.roles().items()

@@ -172,11 +172,11 @@ class LauncherMembership(Membership):
         self._announce()
         return AttemptResult(action.status or status, action=action)
 
-    def exit_status(self) -> int:
+    def exit_status(self) -> tuple[int, bool]:
         if self._cancellation is None:
-            return self._status
+            return self._status, False
         self._report(f"the job has stopped: {self._cancellation.reason}.")
-        return CANCELED_STATUS
+        return CANCELED_STATUS, True
 
     def on_exit(self, end: Exit) -> None:
         end = replace(end, reason=self._cancellation.reason) if self._cancellation else end

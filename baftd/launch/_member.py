@@ -13,10 +13,9 @@ from math import inf
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._account import Exit
+from baftd.checkpoint.model._account import END, Exit
 from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, History, Incident, Progress
 from baftd.checkpoint.model._roster import SAVING, Roster, RunReport
-from baftd.coordination._roster_spares import LEAVING
 from baftd.display import format_age, join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, Unreachable, UsageError
 from baftd.launch._launchers import Assignment
@@ -234,16 +233,17 @@ class Member(Membership):
             self._link.update(failed_at=first.at, detail=first.summary)
         self._link.update(state="ended", evidence=evidence)
 
-    def exit_status(self) -> int:
+    def exit_status(self) -> tuple[int, bool]:
         if self._is_canceled() and self.roster and self.roster.request:
             self._report(f"job {self._job} has stopped: {self.roster.request.reason}.")
-            return CANCELED_STATUS
+            return CANCELED_STATUS, True
         if self.result is None:
-            return 128 + (self._signals.termination or 0) if self._status is None else self._status
+            return 128 + (self._signals.termination or 0) if self._status is None else self._status, False
         status, reason = self.result
         if (status and (self._link.report.state, self._link.report.status) != ("done", status)) or self.was_replaced:
             self._report(f"job {self._job} has {f'stopped: {reason}' if status else 'finished'}.")
-        return status
+        ends = [one for one in self.roster.account.entries if one.kind == END] if self.roster else []
+        return status, bool(ends) and ends[-1].outcome == "canceled"
 
     def quit(self, reason: str) -> None:
         """End the run on all nodes."""
@@ -283,7 +283,7 @@ class Member(Membership):
         # The last node to leave has the end of the run to announce.
         deadline = time.monotonic() + SIGNAL_SKEW
         while (roster := link.roster) and link.error is None and time.monotonic() < deadline:
-            if roster.nodes.get(self.node) != link.report.instance or roster.unavailable.get(self.node) == LEAVING:
+            if roster.nodes.get(self.node) != link.report.instance or roster.unavailable_kind(self.node) == "leaving":
                 return
             time.sleep(POLL_INTERVAL)
         # Without Redis, the nodes cannot agree on one. Of these two, one is probably not in the rack that has failed.
@@ -357,7 +357,7 @@ class Member(Membership):
         if roster.is_canceled:
             return "waiting for the last step to be saved."
         if node in roster.unavailable:
-            return f"this node stays out of job {job}: {roster.unavailable[node]}."
+            return f"this node stays out of job {job}: {roster.unavailable[node].reason}."
         if node in roster.unhealthy:
             return f"this node fails its health check, and repeats it every {RECHECK_INTERVAL:g} s."
         if node in roster.evicted:

@@ -95,8 +95,8 @@ class Membership(Protocol):
         """End the run."""
         return
 
-    def exit_status(self) -> int:
-        """Return the status with which to exit once `next_attempt` has returned None."""
+    def exit_status(self) -> tuple[int, bool]:
+        """Once `next_attempt` has returned None, return the exit status and whether an operator canceled the job."""
 
     def on_exit(self, end: Exit) -> None:
         """Record how this `baftd run` ends, and wait until it may."""

@@ -24,7 +24,7 @@ from functools import partial
 from msgspec import structs
 
 from baftd.checkpoint.model._account import Exit
-from baftd.checkpoint.model._incident import CANCELED_STATUS, Evidence
+from baftd.checkpoint.model._incident import Evidence
 from baftd.display import encodable
 from baftd.errors import BaftError, Degraded
 from baftd.launch import jobs
@@ -147,9 +147,9 @@ class Supervisor:
 
     def run(self) -> int:
         """Run the command, save its jobs and return the exit status for `baftd run`."""
-        has_started = True
+        has_started, is_canceled = True, False
         try:
-            status, reason = self._run_attempts()
+            status, reason, is_canceled = self._run_attempts()
         except CannotExecute as error:
             self._report(reason := str(error))
             status, has_started = error.exit_code, bool(self._record.epochs)
@@ -157,7 +157,7 @@ class Supervisor:
             self._report(f"cannot continue to run the command: {(reason := str(error))}")
             status = error.exit_code if self._has_roster and isinstance(error, BaftError) else BaftError.exit_code
         self._restart_costs.flush()
-        saved, is_safe, is_canceled = "", True, status == CANCELED_STATUS and not reason
+        saved, is_safe = "", True
         if has_started and (self._is_preempted or not self._membership.was_replaced):
             self._report_summary()
             saved, is_safe = self._save_jobs(is_canceled=is_canceled)
@@ -170,8 +170,8 @@ class Supervisor:
         self._membership.on_exit(structs.replace(end, saved=saved, is_safe=is_safe))
         return status
 
-    def _run_attempts(self) -> tuple[int, str]:
-        """Return the exit status, and the reason if it was decided on this node."""
+    def _run_attempts(self) -> tuple[int, str, bool]:
+        """Return the exit status, the reason if it was decided on this node, and whether the job was canceled."""
         membership, initial, delay = self._membership, self._committed_steps(), 0.0
         while (start := membership.next_attempt(self._environment, delay, self._on_idle)) is not None:
             if self._policy.restarts != start.failures:  # the job has had attempts without this node
@@ -188,9 +188,10 @@ class Supervisor:
             if isinstance(decision, Stop):
                 if self._signals.termination is None:
                     membership.quit(decision.reason)
-                return 0 if decision.finished_elsewhere else result.status, decision.reason
+                return 0 if decision.finished_elsewhere else result.status, decision.reason, False
             delay = decision.delay
-        return membership.exit_status(), ""
+        status, is_canceled = membership.exit_status()
+        return status, "", is_canceled
 
     def _on_idle(self) -> None:
         """Park the command's processes while this node is a spare."""

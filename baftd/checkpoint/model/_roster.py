@@ -104,6 +104,13 @@ class Blame(Struct, kw_only=True):
     horizon: int = 0
 
 
+class Unavailability(Struct, frozen=True):
+    """Why a healthy node cannot take a node rank."""
+
+    kind: Literal["leaving", "busy", "other_launch"]
+    reason: str
+
+
 class Roster(Struct, kw_only=True):
     """Which node has which node rank."""
 
@@ -162,7 +169,7 @@ class Roster(Struct, kw_only=True):
     """It covers all runs."""
     request: Request | None = None
     """An operator's command, until the next attempt or run starts."""
-    unavailable: dict[str, str] = {}
+    unavailable: dict[str, Unavailability] = {}
     """The healthy nodes that cannot take a node rank at present, and why."""
     fixed_size: int = 0
     """The number of nodes to which a job that cannot reshard is held, or 0."""
@@ -199,6 +206,10 @@ class Roster(Struct, kw_only=True):
     def sizes(self) -> tuple[int, int]:
         """The fewest and the most nodes that the next attempt may have."""
         return (self.fixed_size, self.fixed_size) if self.fixed_size else self.nnodes
+
+    def unavailable_kind(self, node: str) -> str:
+        """Return the node's `Unavailability.kind`, or ""."""
+        return self.unavailable[node].kind if node in self.unavailable else ""
 
     def usable(self) -> list[str]:
         """Return the nodes that may have a node rank."""

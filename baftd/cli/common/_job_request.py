@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import TypeVar
 
-from baftd.checkpoint.model._account import END, Entry
+from baftd.checkpoint.model._account import Entry
 from baftd.checkpoint.model._incident import Request
 from baftd.cli.common._route import NoDaemon, Route
 from baftd.cli.common.options import resolve_settings
@@ -20,6 +20,7 @@ from baftd.cli.common.render import print_stderr
 from baftd.coordination._roster_access import UPGRADE_HINT, refuse_outdated
 from baftd.display import encodable, format_age
 from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
+from baftd.inspection._account import final_entry
 from baftd.inspection._roles import describe_run
 from baftd.supervision._account import LEFT_OUT, RESTARTING
 from baftd.wire.messages._operating import RunsReply, RunsRequest
@@ -100,7 +101,7 @@ class JobRequest:
         try:
             found = ask(RunsRequest(job), RunsReply)
         except NoDaemon:
-            if not (last := next(filter(None, accounts), None)) or not _has_ended(last.entries):
+            if not final_entry(next(filter(None, accounts), None)):
                 raise
             found = RunsReply()
         refuse_outdated(found.outdated)
@@ -108,7 +109,7 @@ class JobRequest:
             for text in found.errors.values():
                 raise Unreachable(f"job {job} was not found, but {text}")
             accounts += [one.account for one in found.runs.values()]
-            ends = sorted((one.entries[-1] for one in accounts if one and _has_ended(one.entries)), key=lambda e: e.at)
+            ends = sorted(filter(None, map(final_entry, accounts)), key=lambda e: e.at)
             how = f" Its last run ended with status {ends[-1].status}: {ends[-1].reason.rstrip('.')}." if ends else ""
             hint = "`baftd status` lists the jobs. To stop trainers that run without it, send them SIGTERM."
             raise BaftError(f"job {job} is not running under `baftd run`.{how}", hint=hint)
@@ -133,7 +134,7 @@ class JobRequest:
         if (roster := self._route.ask(RosterRequest(self._job), RosterReply).rosters.get(self._job)) is None:
             raise Unreachable("its nodes have yet to report to Redis again.")
         entries = [one for one in roster.account.entries if one.number > self._known[""] and one.action != LEFT_OUT]
-        if roster.phase == "over" and not _has_ended(entries):
+        if roster.phase == "over" and final_entry(roster.account) not in entries:
             raise Unreachable("none of its nodes reports.")
         is_due = roster.phase != "over" and (self._request.kind == "cancel" or not entries)
         if is_due and roster.request is None:  # Redis has lost it in a failover.
@@ -150,18 +151,14 @@ class JobRequest:
             reply = self._route.ask(RunsRequest(self._job, [*self._known]), RunsReply)
         except NoDaemon:  # A scheduler ends the daemons together with the job.
             account = self._route.ask(RosterRequest(self._job), RosterReply).accounts.get(self._job)
-            if account is None or not _has_ended(account.entries):
+            if (end := final_entry(account)) is None:
                 raise
-            return [account.entries[-1:]]
+            return [[end]]
         accounts = []
         for node, known in self._known.items():
             run = reply.runs.get(node)
-            if run is None or run.account is None or not (run.is_running or _has_ended(run.account.entries)):
+            if run is None or run.account is None or not (run.is_running or final_entry(run.account)):
                 raise Unreachable(reply.errors.get(node, f"its `baftd run` on {node} no longer reports."))
             is_pending = run.is_running and run.pending is not None  # Its entries are then about earlier attempts.
             accounts.append([] if is_pending else [one for one in run.account.entries if one.number > known])
         return accounts
-
-
-def _has_ended(entries: list[Entry]) -> bool:
-    return bool(entries) and entries[-1].kind == END
