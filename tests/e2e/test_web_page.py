@@ -144,6 +144,7 @@ def test_page_follows_a_pipeline_job_through_kills_and_a_daemon_restart(
         assert re.search(rf"Durable checkpoint\s+Step {last:,}\b.*Restarts\s+2\b", browser.text("#tiles"), re.DOTALL)
         events = re.findall(r"died at step|Resumed step [\d,]+ from memory|Started", browser.text("#events"))
         assert [event.split()[0] for event in events] == ["Resumed", "died", "Resumed", "died", "Started"]
+        assert re.search(r"load \S+\ss, data \S+\ss, first step \S+\ss, redo ", browser.text("#events"))
         assert browser.evaluate("return document.documentElement.scrollWidth") <= 390
         resources = browser.evaluate("return performance.getEntriesByType('resource').map((one) => one.name)")
         assert all(resource.startswith(url) for resource in resources)

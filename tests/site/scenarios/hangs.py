@@ -187,6 +187,16 @@ def long_evaluation_is_ended_once(site):
     assert not is_unattended(site) or printed(site, site.nodes[0], "paused()")
 
 
+@variants("roster", "plain", start_timeout=40, hang_timeout=40)
+def ranks_wait_for_a_slower_replay(site):
+    """One rank pauses before its first step for much longer than a start may take, as `restoring_data` does."""
+    train(site, spares=0)
+    site.inject("paused_evaluation", rank=0, phases=("warm_up",), seconds=150, once=True)
+    site.inject("bug", rank=1, once=True)
+    recover(site, 2, within=220)
+    assert site.nodes[1].progress().restarts[-1].redo_parts["first_step"] > 145
+
+
 @variants("roster", "plain")
 def pause_does_not_lengthen_the_limit(site):
     train(site)

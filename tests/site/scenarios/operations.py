@@ -120,6 +120,19 @@ def restart_is_no_failure(site):
     assert site.account.totals["restart"].steps_lost == 0
 
 
+@variants("roster gloo", "plain gloo", ci="roster gloo")
+def rank_that_fails_during_a_restart_is_not_counted(site):
+    """One rank is killed while the attempt ends, and the other fails in its collective."""
+    node = train(site, spares=0)
+    node.order("restart")
+    site.wait_until(lambda: all(n.service.context.is_ending_without_hurry("job") for n in site.nodes), "the request")
+    site.send(signal.SIGKILL, site.ranks[1])
+    recover(site, 2, within=40)
+    for activity in (one.service.context.activity for one in site.nodes):
+        record = activity.records["job"]
+        assert (record.deaths, activity.counts(record).failures) == ([], 0), record.deaths
+
+
 @variants(*SITES, "roster gloo", "plain gloo", ci="roster", crash_loop_limit=1)
 def forced_restore_restarts_the_job(site):
     train(site)

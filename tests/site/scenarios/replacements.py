@@ -89,6 +89,12 @@ def job_does_not_wait_for_a_preempted_daemon(site):
     _preempt(site, lambda node: node.processes, 12)
 
 
+@scenario(**SLOW_DISK, full=True)
+def job_does_not_wait_for_the_last_write_of_a_survivor(site):
+    """The signal also reaches the other node's ranks, so the daemon that stays has a durable write to wait for."""
+    _preempt(site, lambda node: [node.supervisor, site.ranks[0]], 12)
+
+
 @scenario(**SLOW_DISK, settings={"redundancy": "none"}, full=True)
 def preempted_node_without_replicas_hands_over(site):
     site.wait_for_resume()
