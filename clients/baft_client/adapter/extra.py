@@ -27,7 +27,7 @@ class ExtraState:
     """Values of `attach(extra={name: value})`.
 
     A value is a stateful object or a dict. It is read at each boundary and updated in place on resume. The dict, or
-    the object's state, may hold further stateful objects.
+    the object's state, may hold further stateful objects. A name with the value None counts as absent.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class ExtraState:
         Raises:
             UsageError, StateTreeError: A value cannot be saved. The message gives its path.
         """
-        self._values = dict(values)
+        self._values = {name: value for name, value in values.items() if value is not None}
         self._walker = partial(_FunctionWalker, to_tree, from_tree) if to_tree and from_tree else walker
         self._nested: dict[str, dict[str, Any]] = {}
         """The stateful objects inside each value, by path."""
