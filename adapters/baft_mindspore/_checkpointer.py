@@ -559,6 +559,7 @@ class Checkpointer(LoopCheckpointer):
 
     def _detach(self) -> None:
         _ATTACHED.discard(self)
+        self.data.release()
         self._hooks.remove()
         if self._launch_gate is not None:
             self._launch_gate.close()

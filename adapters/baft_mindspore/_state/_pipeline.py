@@ -6,15 +6,19 @@ and skips the remainder. That is the wrong batch in two cases:
 - The shuffle buffer of a text, CSV or TFRecord source draws one number per row, but is advanced by one per *batch* of
   the earlier epochs. Reporting the number of rows as the dataset's size corrects this without reading anything.
 - TFRecord files that are sharded by file go to other ranks in each epoch, so epochs differ in length if the files do.
+
+MindSpore cannot skip through `repeat`, so its passes are read as epochs instead. Nothing skips through `shuffle`.
 """
 
 from __future__ import annotations
 
 import glob
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 from mindspore import dataset as ds
@@ -23,10 +27,12 @@ from mindspore.train import dataset_helper
 
 from baft_client.adapter import rng
 from baft_mindspore._state import seeds
+from baft_mindspore._state._user_code import reachable
 
-__all__ = ["Pipeline"]
+__all__ = ["Pipeline", "walk"]
 
 _GLOBAL_SHUFFLE = 2
+_THREAD_START_SECONDS = 0.05
 _PASS_SKIPS_ON = (nodes.BatchDataset, nodes.MapDataset, nodes.ProjectDataset, nodes.RenameDataset)
 
 
@@ -39,10 +45,10 @@ class Pipeline:
     def __init__(self, dataset: Any) -> None:
         self.dataset = dataset
         self.size = int(dataset.get_dataset_size())
-        self._nodes = [node for node, _ in _walk(dataset)]
+        self._nodes = [node for node, _ in walk(dataset)]
         self._files = [
             (node, repeats)
-            for node, repeats in _walk(dataset)
+            for node, repeats in walk(dataset)
             if isinstance(node, nodes.SourceDataset) and not isinstance(node, nodes.MappableDataset)
         ]
         sources = [node.source for node in self._nodes if isinstance(node, ds.GeneratorDataset)]
@@ -56,6 +62,79 @@ class Pipeline:
             isinstance(getattr(node, "sampler", None), ds.Sampler) for node in self._nodes
         )
         """Whether the script's code decides the order of the samples."""
+        self.waited = 0.0
+        """Seconds that the loop has waited for batches since `ReplayCost` last looked."""
+        self.threads: set[Path] = set()
+        """The directories in /proc of the threads that load the batches."""
+
+    @cached_property
+    def user_code(self) -> list[Any]:
+        """Return the script's sources, transforms and functions."""
+        names = ("source", "predicate", "per_batch_map", "batch_size_func", "element_length_function")
+        found = [getattr(node, name, None) for node in self._nodes for name in names]
+        return [one for one in (*found, *self._transforms) if one is not None]
+
+    @property
+    def _transforms(self) -> list[Any]:
+        """Return the transforms that may draw random numbers."""
+        maps = [node for node in self._nodes if isinstance(node, nodes.MapDataset)]
+        return [one for node in maps for one in node.operations if type(one) not in seeds.DETERMINISTIC]
+
+    @property
+    def follows_changes(self) -> bool:
+        """Return True if a running iterator sees a change to `user_code` just as a new one would."""
+        forking = [node for node in self._nodes if getattr(node, "python_multiprocessing", False)]
+        has_workers = any(node.children or node.num_parallel_workers > 1 for node in forking)
+        return not (has_workers or self._streams or self._transforms)
+
+    @property
+    def can_stay_open(self) -> bool:
+        """Return True if `EpochGate` can hold the script's code back between epochs."""
+        has_sampler = any(isinstance(getattr(node, "sampler", None), ds.Sampler) for node in self._nodes)
+        has_hooks = any(node.cache or getattr(node, "callbacks", None) for node in self._nodes)
+        is_endless = any(repeats < 0 for _, repeats in walk(self.dataset))
+        is_special = ds.config.get_debug_mode() or ds.config.get_iterator_mode()["parallel_convert"]
+        is_special |= nodes.Dataset._noop_mode()  # msrun's scheduler
+        return not (has_sampler or has_hooks or is_endless or is_special or self._has(nodes.SyncWaitDataset))
+
+    @cached_property
+    def _barriers(self) -> list[Any]:
+        """Return the operations that read what they skip, from the last to the first."""
+        return [node for node in self._nodes if node.children and not isinstance(node, _PASS_SKIPS_ON)]
+
+    @cached_property
+    def passes(self) -> int:
+        """Return the count of a `repeat` whose passes can be read as epochs, or else 1."""
+        is_random = any(type(one).__module__.startswith("mindspore.") for one in self._transforms)
+        is_only_barrier = [type(node) for node in self._barriers] == [nodes.RepeatDataset]
+        if not is_only_barrier or is_random or self.always_rereads or self.may_vary or self.has_own_order:
+            return 1
+        if any(map(rng.is_generator, reachable(self.user_code))):  # only a replay restores it
+            return 1
+        (repeat,), rows = self._barriers, self.size
+        for node in self._nodes[: self._nodes.index(repeat)]:
+            rows *= getattr(node, "batch_size", 1)
+        is_whole = repeat.count > 1 and self.size % repeat.count == 0 and rows == repeat.get_dataset_size()
+        return int(repeat.count) if is_whole else 1
+
+    @property
+    def repeats(self) -> bool:
+        """Return True if an epoch has several passes over a source."""
+        return any(repeats > 1 for _, repeats in walk(self.dataset))
+
+    def explain_replay(self, *, unrolls: bool = False) -> str:
+        """Name what makes a restart read trained batches again, and the remedy. Return "" if nothing does."""
+        if self._has(nodes.ShuffleDataset):
+            return "MindSpore cannot skip through .shuffle(). In a new job, pass shuffle=True to the source instead"
+        if self.always_rereads:
+            return "set_fast_recovery(False) turns skipping off. Remove it if random transforms need not be reproduced"
+        if self._barriers and not (unrolls and self.passes > 1):
+            name = type(self._barriers[0]).__name__.removesuffix("Dataset").lower()
+            return f"MindSpore cannot skip through the {name} operation. In a new job, leave that work to the source"
+        if self._files or self._streams:
+            name = type(self._files[0][0]).__name__ if self._files else "a source without __getitem__"
+            return f"MindSpore cannot seek in {name}. In a new job, use an indexed source"
+        return ""
 
     def _has(self, *kinds: type) -> bool:
         return any(isinstance(node, kinds) for node in self._nodes)
@@ -95,10 +174,20 @@ class Pipeline:
         return min(rows) if len(rows) == 1 and min(rows) >= self.size else 0
 
     @contextmanager
-    def starting_at(self, step: int, stride: int) -> Iterator[None]:
+    def noting_threads(self) -> Iterator[None]:
+        """Add the threads that start in this block to `threads`."""
+        before = set(Path("/proc/self/task").glob("*"))
+        yield
+        self.threads = set(Path("/proc/self/task").glob("*")) - (before - self.threads)
+
+    @contextmanager
+    def starting_at(self, step: int, stride: int, passes: int = 1) -> Iterator[None]:
         """Make an iterator or device queue that starts in this block begin at `step`, counted in `stride`."""
         dataset = self.dataset
-        with ExitStack() as undo:
+        with ExitStack() as undo, self.noting_threads():
+            if passes > 1:
+                undo.callback(setattr, self._barriers[0], "count", passes)
+                self._barriers[0].count = 1
             # MindSpore itself turns this off, for the whole process, when it finds a shuffle operation.
             undo.callback(ds.config.set_fast_recovery, ds.config.get_fast_recovery())
             ds.config.set_fast_recovery(bool(stride))
@@ -119,6 +208,7 @@ class Pipeline:
             def send(dataset: Any, epoch_num: int) -> None:
                 with self.starting_at(step, stride) if dataset is self.dataset else ExitStack():
                     original(dataset, epoch_num)
+                    time.sleep(_THREAD_START_SECONDS)  # each operation starts its own workers
 
             return send
 
@@ -134,6 +224,10 @@ class Pipeline:
         values = [value for _, attributes in saved for value in attributes.values()]
         if any(isinstance(value, Iterator) for value in values):
             return None
+        if self.passes > 1:
+            saved += [
+                (vars(one), dict(vars(one))) for one in self.user_code if type(getattr(one, "__dict__", 0)) is dict
+            ]
         generators = [(value, rng.state_of(value)) for value in values if rng.is_generator(value)]
 
         def reset() -> None:
@@ -146,11 +240,11 @@ class Pipeline:
         return reset
 
 
-def _walk(node: Any, repeats: int = 1) -> Iterator[tuple[Any, int]]:
+def walk(node: Any, repeats: int = 1) -> Iterator[tuple[Any, int]]:
     """Yield each operation, and how often it runs per epoch."""
     yield node, repeats
     for child in node.children:
-        yield from _walk(child, repeats * (node.count if isinstance(node, nodes.RepeatDataset) else 1))
+        yield from walk(child, repeats * (node.count if isinstance(node, nodes.RepeatDataset) else 1))
 
 
 def _estimate_evenness(source: Any) -> float:

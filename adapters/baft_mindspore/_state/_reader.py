@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import atexit
+import weakref
 import zlib
-from collections.abc import Callable, Mapping
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack
+from itertools import chain, count, islice, takewhile
+from time import monotonic
 from typing import Any, NamedTuple
 
 import numpy as np
 from mindspore import Tensor, bfloat16
 
 from baft_client.adapter import rng
+from baft_client.process._data_restore import DataRestore, restoring_data
 from baft_client.process._pauses import pause_while, working
 from baft_mindspore._state import seeds
+from baft_mindspore._state._epoch_gate import EpochGate
 from baft_mindspore._state._pipeline import Pipeline
 from baftd.telemetry import Logger
 
@@ -25,6 +31,8 @@ MAX_SEARCH = 10_000
 This is not a time, because ranks that train on the same batches must decide alike.
 """
 _SAMPLED_ELEMENTS = 1024
+_SPARE_EPOCHS = 10_000
+_WINDOWS_PER_REPORT = 8
 
 
 class Cursor(NamedTuple):
@@ -68,6 +76,7 @@ class Reader:
         initial_rng: Python's and NumPy's RNG state when the dataset was first read, or an empty mapping.
         record: Receives the cursor of each batch, and again if that turns out to end its epoch.
         log: Receives the warnings.
+        stays_open: Whether `extend` may add epochs. The data must be read from its beginning.
     """
 
     def __init__(
@@ -78,6 +87,8 @@ class Reader:
         initial_rng: Mapping[str, Any],
         record: Callable[[Cursor], None],
         log: Logger,
+        *,
+        stays_open: bool = False,
     ) -> None:
         self._pipeline = pipeline
         self._cursor = cursor
@@ -88,18 +99,27 @@ class Reader:
         self._ahead: list[Any] = []
         """What `ends_epoch` has fetched: a batch, None at the end of an epoch, or an exception."""
         self._replay: seeds.RngReplay | None = None
+        self._stays_open = stays_open
+        self._max_epochs = options["num_epochs"] + (_SPARE_EPOCHS if stays_open else 0)
+        self._gate: EpochGate | None = None
+        self._end_rng: dict[str, Any] = {}
+        self._iterator: Any = None
+        self._items: Iterator[Any] = iter(())
+        """The iterator's batches, and None at the end of each epoch."""
         # A seek reads data, so it waits until callbacks have prepared the source for the epoch.
-        self._iterator: Any = None if cursor.position else self._open(0, pipeline.size)
+        if not cursor.position:
+            self._open(0, pipeline.size)
 
     def __iter__(self) -> Reader:
         return self
 
     def __next__(self) -> Any:
         if self._iterator is None:
-            with pause_while(working):  # MindSpore may skip until it yields the first batch
-                self._seek()
+            position = self._cursor.position  # MindSpore may skip until it yields the first batch
+            with restoring_data() as restore, _skipping(position, self._log, restore), self._pipeline.noting_threads():
+                self._seek(restore)
                 return next(self)
-        batch = self._ahead.pop() if self._ahead else next(self._iterator, None)
+        batch = self._ahead.pop() if self._ahead else self._fetch()
         if self._replay is not None:
             self._replay.on_first_batch()
             self._replay = None
@@ -109,6 +129,7 @@ class Reader:
         if batch is None:
             self._record(old._replace(is_last=True))
             self._cursor = old.next_epoch()
+            self._end_rng = rng.capture() if self._stays_open else {}
             raise StopIteration
         position = old.position + 1
         fills_epoch = old.batch + 1 == old.size and position == (old.epoch + 1) * old.size
@@ -124,19 +145,38 @@ class Reader:
         """Return True if the latest batch is the last of its epoch. This may fetch the next one."""
         if self._pipeline.may_vary and self._iterator is not None and self._cursor.batch and not self._ahead:
             try:
-                self._ahead.append(next(self._iterator, None))
+                self._ahead.append(self._fetch())
             except RuntimeError as error:  # raised where the loop would have seen it, after this step is saved
                 self._ahead.append(error)
             self._cursor = self._cursor._replace(is_last=self._ahead[0] is None)
             self._record(self._cursor)
         return self._cursor.is_last or not self._cursor.batch
 
+    def extend(self, pipeline: Pipeline, trained: int, epochs: int) -> bool:
+        """Continue up to epoch `epochs`. Return False if a new reader after batch `trained` could differ from this."""
+        continues = pipeline is self._pipeline and trained == self._cursor.trained and epochs <= self._max_epochs
+        if not continues or self._gate is None or self._gate.is_stale(self._end_rng):
+            return False
+        if seeds.rereads_data() or not seeds.is_reproducible(pipeline.dataset):
+            self._replay = seeds.RngReplay(self._end_rng)  # a restart's replay would not draw between the epochs
+        self._options = {"num_epochs": epochs}
+        self._gate.allow(epochs)
+        return True
+
     def close(self) -> None:
         """Stop the dataset's threads and workers."""
-        if hasattr(self._iterator, "stop"):  # msrun's scheduler gets a dummy iterator
+        if self._gate is not None:
+            self._gate.stop(self._iterator)
+        elif hasattr(self._iterator, "stop"):  # msrun's scheduler gets a dummy iterator
             self._iterator.stop()
 
-    def _seek(self) -> None:
+    def _fetch(self) -> Any:
+        with ExitStack() if self._cursor.position else self._pipeline.noting_threads():
+            began, batch = monotonic(), next(self._items, None)
+        self._pipeline.waited += monotonic() - began
+        return batch
+
+    def _seek(self, restore: DataRestore) -> None:
         """Open the dataset in the first way that yields the saved batches, or else in the most likely one."""
         pipeline = self._pipeline
         # Verifying the end of an epoch is not worth reading that epoch.
@@ -145,19 +185,22 @@ class Reader:
         reset_sources, state = pipeline.remember_sources(), rng.capture()
         first, *others = self._list_ways()
         ways = [first, *others, first] if others and reset_sources is not None else [first]
+        unrolls = pipeline.passes > 1 and bool(self._cursor.digests and pipeline.stride(1))
+        if unrolls:
+            ways.insert(0, (pipeline.stride(1), False))
         for number, (stride, rewinds) in enumerate(ways):
             if number and reset_sources is not None:
                 self.close()
                 reset_sources()
                 rng.restore(state)
             self._replay = seeds.RngReplay(self._initial_rng) if rewinds and self._initial_rng else None
-            if self._try(stride):
+            if self._try(stride, pipeline.passes if unrolls and not number else 1, restore):
                 break
         else:
             self._report_mismatch()
         if self._cursor.is_last:
             if not self._ahead:
-                next(self._iterator, None)
+                next(self._items, None)
             self._cursor, self._ahead = self._cursor.next_epoch(), []
 
     def _list_ways(self) -> list[tuple[int, bool]]:
@@ -180,23 +223,46 @@ class Reader:
                 ways.append((0, True))
         return list(dict.fromkeys(ways))
 
-    def _try(self, stride: int) -> bool:
+    def _try(self, stride: int, passes: int, restore: DataRestore) -> bool:
         """Open the dataset shortly before the cursor and read up to it. Return True if the batches are as saved."""
         cursor = self._cursor
         skipped = cursor.batch - len(cursor.digests)
         if stride:
             skipped = min(skipped, stride - 1)  # an epoch can be longer than the dataset's size
+        if passes > 1:
+            done, batch = divmod(skipped, cursor.size // passes)
+            self._open((cursor.epoch * passes + done) * (stride // passes) + batch, stride // passes, passes)
+        elif stride:
+            if skipped and self._pipeline.repeats:
+                report_reread(self._pipeline, cursor.batch, self._log)
+            self._open(cursor.epoch * stride + skipped, stride)
         else:
             report_reread(self._pipeline, cursor.position, self._log)
-        epoch_start = cursor.epoch * stride if stride else cursor.position - cursor.batch
-        self._iterator = self._open(epoch_start + skipped, stride)
-        digests = tuple(map(_digest, islice(self._iterator, cursor.batch - skipped)))
+            self._reread(cursor.position - cursor.batch + skipped, restore)
+        digests = tuple(map(_digest, islice(takewhile(bool, self._items), cursor.batch - skipped)))
         self._ahead = [None] if len(digests) < cursor.batch - skipped else []
         return not self._ahead and digests[len(digests) - len(cursor.digests) :] == cursor.digests
 
-    def _open(self, step: int, stride: int) -> Any:
-        with self._pipeline.starting_at(step, stride):
-            return self._pipeline.dataset.create_tuple_iterator(**self._options)
+    def _reread(self, batches: int, restore: DataRestore) -> None:
+        """Open the dataset and discard its first batches. MindSpore could do that too, but shows no progress."""
+        self._open(0, 0)
+        for done, batch in enumerate(filter(None, self._items)):
+            restore.advance(done, batches)
+            if done == batches:
+                self._items = chain([batch], self._items)
+                return
+
+    def _open(self, step: int, stride: int, passes: int = 1) -> None:
+        pipeline, epochs = self._pipeline, self._max_epochs * passes
+        self._gate = EpochGate(pipeline, self._options["num_epochs"]) if self._stays_open else None
+        with pipeline.starting_at(step, stride, passes), self._gate.installed() if self._gate else ExitStack():
+            self._iterator = pipeline.dataset.create_tuple_iterator(**{**self._options, "num_epochs": epochs})
+        numbers: Iterable[int] = range(step // stride if step else 0, epochs)
+        if self._gate is not None:
+            numbers = self._gate.numbers()
+            weakref.finalize(self, self._gate.stop, self._iterator)
+            atexit.register(_close_if_alive, weakref.ref(self))  # `finalize` may run after MindSpore's handler
+        self._items = _mark_epochs(self._iterator, numbers, passes)
 
     def _report_mismatch(self) -> None:
         pipeline, self._cursor = self._pipeline, self._cursor._replace(digests=())
@@ -213,12 +279,38 @@ class Reader:
 
 
 def report_reread(pipeline: Pipeline, position: int, log: Logger) -> None:
-    """Explain the wait if baftd, and not MindSpore, has chosen to read the data from its beginning."""
-    if not pipeline.always_rereads:
-        note = f"reading {position} batches again, because MindSpore cannot skip to this position exactly"
+    """Explain why the data is read from its beginning, unless the script has asked for that."""
+    if not seeds.rereads_data():
+        reason = pipeline.explain_replay() or "skipping does not reproduce the order of the sampler or source"
         if not pipeline.is_countable(position):
-            note += ". In a new job, avoid that with TFRecordDataset(shard_equal_rows=True)"
-        log.warning("data_reread", batch=position, note=note)
+            reason = "epochs differ in length. In a new job, avoid that with TFRecordDataset(shard_equal_rows=True)"
+        log.warning("data_reread", batch=position, note=f"reading {position} batches again, because {reason}")
+
+
+def _close_if_alive(reference: weakref.ref[Reader]) -> None:
+    if (reader := reference()) is not None:
+        reader.close()
+
+
+def _skipping(position: int, log: Logger, restore: DataRestore) -> AbstractContextManager[None]:
+    """Pause while MindSpore skips. It does not count the batches, so only the time is logged."""
+    windows = count(1)
+
+    def watch() -> float:
+        if next(windows) % _WINDOWS_PER_REPORT == 0 and not restore.advances:
+            note = f"MindSpore is still skipping to batch {position} after {monotonic() - restore.began:.0f} s"
+            log.warning("replay_progress", note=note)
+        return working()
+
+    return pause_while(watch)
+
+
+def _mark_epochs(iterator: Any, numbers: Iterable[int], passes: int) -> Iterator[Any]:
+    """Yield the batches of the passes with these numbers, and None after every `passes` of them."""
+    for number in numbers:
+        yield from iterator
+        if (number + 1) % passes == 0:
+            yield None
 
 
 def _digest(value: Any, checksum: int = 0) -> int:

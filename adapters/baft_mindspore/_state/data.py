@@ -10,10 +10,12 @@ from threading import get_ident
 from typing import Any
 
 from baft_client.adapter import rng
+from baft_client.process._data_restore import restoring_data
 from baft_client.process._pauses import pause_while, reading
 from baft_mindspore._state import seeds
 from baft_mindspore._state._pipeline import Pipeline
 from baft_mindspore._state._reader import Cursor, Reader, report_reread
+from baft_mindspore._state._replay_cost import ReplayCost
 from baftd.telemetry import Logger
 
 __all__ = ["DataPosition"]
@@ -47,6 +49,10 @@ class DataPosition:
         self._cursors: dict[int, Cursor] = {}
         """The places after the last trained batch and those drawn since, by the job's batch count."""
         self._model_reader: Reader | None = None
+        self._kept_reader: Reader | None = None
+        """The reader of the last call of `batches`, if a new one would have to read all its epochs again."""
+        self._cost = ReplayCost(log)
+        self._offset, self._sinks = 0, False
         self._first_sink = ExitStack()
         self._is_unrecorded = False
         """Whether the checkpoint is from baftd 0.4 or older, which trusted `set_init_step`."""
@@ -165,8 +171,9 @@ class DataPosition:
         report_reread(pipeline, start + done, self._log)
         first, latest = Cursor(begin, begin, start, pipeline.size, *divmod(start, pipeline.size)), deque[Cursor]([], 1)
         reader = Reader(pipeline, first, {"num_epochs": epochs}, {}, latest.append, self._log)
-        with closing(reader), pause_while(lambda: latest[0].trained if latest else begin):
+        with closing(reader), restoring_data() as restore:
             for _ in chain.from_iterable([reader] * (epochs - first.epoch)):
+                restore.advance(latest[0].trained - begin, done)
                 if latest[0].trained == self.trained:
                     reader.ends_epoch()
                     self._record(latest[0])
@@ -180,17 +187,18 @@ class DataPosition:
         self.release()
         pipeline, undo = self._inspect(dataset), ExitStack()
         cursor = self._prepare(pipeline, start, self.trained - done, done, epoch_steps, undo)
+        self._sinks = sinks
         if sinks:  # the batches bypass Python, so there are none to compare
             position, self._cursors = cursor.position, {}
             epoch, batch = divmod(position, pipeline.size)
             stride = pipeline.stride(epoch) if pipeline.is_countable(position) else 0
-            if not stride:
-                report_reread(pipeline, position, self._log)
+            if reread := (batch if pipeline.repeats else 0) if stride else position:
+                report_reread(pipeline, reread, self._log)
             if position:  # the first launch waits while MindSpore skips
                 self._first_sink.enter_context(pause_while(reading, at_once=False))
             dataset.set_init_step(position)
             undo.callback(dataset.set_init_step, start)
-            if stride != pipeline.size:
+            if stride != pipeline.size or pipeline.explain_replay():
                 undo.enter_context(pipeline.sending_from(epoch * stride + batch if stride else position, stride))
             return undo
 
@@ -208,9 +216,11 @@ class DataPosition:
         return None if self._model_reader is None else self._model_reader.ends_epoch()
 
     def release(self) -> None:
-        """Let go of the iterator of a `Model.train` call that is over."""
+        """Let go of the iterator of a `Model.train` or `batches` call that is over."""
         self._first_sink.close()
-        self._model_reader = None
+        if self._kept_reader is not None:
+            self._kept_reader.close()
+        self._model_reader = self._kept_reader = None
 
     def _prepare(self, pipeline: Pipeline, start: int, begin: int, done: int, steps: int, undo: ExitStack) -> Cursor:
         """Return the place `done` batches after batch `start`. `undo` gets the work for the first batch's arrival."""
@@ -225,6 +235,7 @@ class DataPosition:
         else:
             cursor = cursor._replace(digests=())
         self._resuming, self._is_unrecorded, self.epoch_steps = False, False, steps
+        self._offset = start - begin
         if not done:
             self.initial_rng = rng.capture()
         elif self.initial_rng and seeds.rereads_data():
@@ -232,9 +243,10 @@ class DataPosition:
         pipeline.dataset.set_init_step(start)
         return cursor
 
-    def _read(self, pipeline: Pipeline, cursor: Cursor, options: Mapping[str, Any]) -> Reader:
+    def _read(self, pipeline: Pipeline, cursor: Cursor, options: Mapping[str, Any], *, keep: bool = False) -> Reader:
         needs_no_rewind = seeds.is_reproducible(pipeline.dataset) or cursor.trained == cursor.begin
-        return Reader(pipeline, cursor, options, {} if needs_no_rewind else self.initial_rng, self._record, self._log)
+        initial_rng = {} if needs_no_rewind else self.initial_rng
+        return Reader(pipeline, cursor, options, initial_rng, self._record, self._log, stays_open=keep)
 
     def _warn_if_corrected(self, pipeline: Pipeline, cursor: Cursor) -> None:
         if pipeline.stride(cursor.epoch) != pipeline.size:
@@ -318,7 +330,13 @@ class DataPosition:
             cursor = self._prepare(pipeline, start, 0, done, size, arrival)
             if was_uncorrected and cursor.batch and not cursor.is_last and cursor.epoch == epochs - 1:
                 cursor = cursor._replace(is_uncorrected=True, digests=())
-            reader = self._read(pipeline, cursor, {"num_epochs": epochs})
+            expects_more = bool(self._exhausted_at) or cursor.epoch + cursor.is_last == epochs - 1
+            keep = expects_more and pipeline.always_rereads and pipeline.can_stay_open
+            reader = self._kept_reader
+            if reader is None or not reader.extend(pipeline, done, epochs):
+                self.release()
+                reader = self._read(pipeline, cursor, {"num_epochs": epochs}, keep=keep)
+            self._kept_reader = None
             for _ in range(cursor.epoch + cursor.is_last, epochs):
                 for batch in reader:
                     arrival.close()
@@ -327,6 +345,7 @@ class DataPosition:
                     self._reader, self.epoch_started = get_ident(), True
                     yield batch
         self._exhausted_at, self.epoch_started = done, False
+        self._kept_reader = reader if keep else None
 
     def step(self, count: int) -> None:
         """Advance past the batches of `count` completed steps."""
@@ -337,6 +356,8 @@ class DataPosition:
         self.trained += count if self._reader is None or self._prefetch else drawn
         for passed in range(before, self.trained - self._surplus):
             self._cursors.pop(passed, None)
+        if self._pipeline is not None:
+            self._cost.step(self._pipeline, self._offset + self.trained, sinks=self._sinks)
 
     def _detect_prefetch(self, drawn: int, count: int) -> None:
         """Tell gradient accumulation, which draws several batches in every step, from filling a queue in the first."""

@@ -25,7 +25,7 @@ __all__ = ["DEFAULT_SEED", "RngReplay", "capture", "fix_data_seed", "is_reproduc
 
 DEFAULT_SEED = 5489
 """The value of the dataset seed if none was set. Each iterator then draws its own seed."""
-_DETERMINISTIC = (
+DETERMINISTIC = (
     transforms.OneHot, transforms.PadEnd, transforms.Slice, transforms.TypeCast, vision.CenterCrop, vision.Decode,
     vision.HWC2CHW, vision.Normalize, vision.Rescale, vision.Resize, vision.ToTensor,
 )  # fmt: skip
@@ -72,7 +72,7 @@ def _runs_user_code(data: Any) -> bool:
     """Return True if the data pipeline applies functions to the data or uses a Python sampler."""
     own = getattr(data, "per_batch_map", None) is not None
     if isinstance(data, MapDataset):
-        own = any(type(one) not in _DETERMINISTIC for one in data.operations)
+        own = any(type(one) not in DETERMINISTIC for one in data.operations)
     if isinstance(data, dataset.GeneratorDataset):
         own = not isinstance(data, dataset.NumpySlicesDataset)
     ordered = isinstance(getattr(data, "sampler", None), dataset.Sampler)

@@ -7,6 +7,7 @@ import itertools
 import os
 import random
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -80,7 +81,7 @@ def loop(job: str, build: Build, until: int = -1, *, by_epoch: bool = False, ahe
         return [batch for epoch in read_epochs(build) for batch in epoch]
     seen: list[Any] = []
     step, data = Step(seen.append), start(build)
-    with contextlib.closing(attach(step.dense, step.optimizer, job=job or next(_jobs))) as ckpt:
+    with contextlib.closing(attach(step.dense, step.optimizer, job=job or next(_jobs), extra={"ema": None})) as ckpt:
         ckpt.resume(takeover=True)
         for epochs in range(1 if by_epoch else EPOCHS, EPOCHS + 1):
             batches = ckpt.batches(data, epochs, prefetch=ahead)
@@ -202,6 +203,144 @@ def check_an_indexed_source_rereads_only_three_batches() -> None:
         assert len(reads) == expected.size + 3 * BATCH
 
 
+class Counted:
+    """An indexed source that counts its reads, adds `shift`, and may draw from the global RNG."""
+
+    reads = 0
+
+    def __init__(self, noise: int = 0) -> None:
+        self.noise, self.shift = noise, 0
+
+    def __len__(self) -> int:
+        return 4 * BATCH
+
+    def __getitem__(self, index: int) -> tuple[Any]:
+        type(self).reads += 1
+        return (np.int64(index + self.shift + (self.noise and 100 * random.randrange(self.noise))),)
+
+
+def indexed(source: Any = None, **options: Any) -> Any:
+    return dataset.GeneratorDataset(source or Counted(), ["x"], shuffle=True, **options)
+
+
+def check_repeat_is_not_read_again() -> None:
+    for build in (lambda: indexed().batch(BATCH).repeat(5), lambda: indexed().repeat(5).batch(BATCH)):
+        expected, job = loop("", build), next(_jobs)
+        head, Counted.reads = loop(job, build, 37), 0
+        assert head + loop(job, build) == expected
+        assert Counted.reads == (60 - 37 + 3) * BATCH
+
+
+def check_repeats_that_cannot_be_skipped_matrix() -> None:
+    class Drifting(Counted):
+        def __getitem__(self, index: int) -> tuple[Any]:
+            self.shift += 100
+            return super().__getitem__(index)
+
+    def noisy() -> Any:
+        generator = random.Random(0)
+        return indexed().map(lambda x: x + 100 * generator.randrange(99), num_parallel_workers=1).batch(BATCH).repeat(3)
+
+    assert compare(noisy, points=[10]) == {"data_reread"}
+    assert compare(lambda: indexed(Drifting()).batch(BATCH).repeat(3), points=[10]) == {"data_reread"}
+    assert compare(lambda: indexed().repeat(3).batch(5), train) == {"data_reread"}
+    assert not compare(lambda: SOURCES["mindrecord"]().batch(BATCH).repeat(2), train)
+
+
+def read_by_epoch(data: Any, between: Callable[[int], object]) -> list[Any]:
+    """Return the batches of one `batches` call per epoch, and the results of the work between them."""
+    position, seen = DataPosition(get_logger("mindspore")), list[Any]()
+    for epoch in range(1, EPOCHS + 1):
+        for batch in position.batches(data, epoch, False):
+            seen.append(samples(batch))
+            position.step(1)
+        time.sleep(0.05)  # a pipeline that is not held back loads the next epoch now
+        seen.append(between(epoch))
+    position.release()
+    return seen
+
+
+def reopens(build: Callable[[Counted], Any], between: Callable[[Counted, int], object], noise: int = 0) -> bool:
+    """Expect the batches of a new iterator per epoch, and return True if baftd has needed one."""
+
+    def read() -> list[Any]:
+        source = Counted(noise)
+        return read_by_epoch(start(lambda: build(source).shuffle(4).batch(BATCH)), partial(between, source))
+
+    with patch("baft_mindspore._state._pipeline.Pipeline.can_stay_open", False):
+        expected = read()
+    with Logged() as log:
+        assert read() == expected
+    return ".shuffle()" in log.text
+
+
+def draw(source: Counted, epoch: int) -> float:
+    return random.random()
+
+
+def shift(source: Counted, epoch: int) -> None:
+    source.shift = 1000 * epoch
+
+
+def check_one_call_per_epoch_reads_each_epoch_once() -> None:
+    assert not reopens(indexed, draw, noise=99)
+    assert not reopens(indexed, shift)
+    assert reopens(indexed, lambda _, epoch: dataset.config.set_seed(epoch))
+    resumed = compare(lambda: indexed(Counted(99)).shuffle(4).batch(BATCH), partial(loop, by_epoch=True), [4, 6])
+    assert resumed == {"data_reread"}
+
+
+def check_one_call_per_epoch_matrix() -> None:
+    def noisy(name: str, _: Counted) -> Any:
+        return SOURCES[name]().map(lambda x: int(x) + 100 * random.randrange(99), num_parallel_workers=1).repeat(2)
+
+    workers = partial(indexed, num_parallel_workers=2)
+    builds: list[Callable[[Counted], Any]] = [
+        *(partial(noisy, name) for name in ("text", "mindrecord", "slices", "stream")),
+        workers,
+        lambda _: SOURCES["tfrecord"](**SHARD),
+        lambda rows: indexed(rows).take(9),
+        lambda rows: indexed(rows).skip(2).filter(lambda x: x % 3 > 0),
+        lambda rows: indexed(rows) + indexed(),
+        lambda rows: indexed(rows).zip(SOURCES["csv"]().rename("x", "y")),
+    ]
+    for number, build in enumerate(builds):
+        print(number, flush=True)
+        assert not reopens(build, draw)
+    assert reopens(workers, shift)
+    assert reopens(lambda _: dataset.GeneratorDataset(Reshuffling(), ["x"]), draw)
+    assert reopens(lambda _: SOURCES["slices"](sampler=OwnSampler()), draw)
+    dataset.config.set_fast_recovery(False)
+    assert not reopens(indexed, draw, noise=99)
+
+
+def check_a_slow_replay_is_predicted_and_shown() -> None:
+    """The loop's waits are ignored here, as if prefetching hid them."""
+
+    def burn(x: Any) -> Any:
+        end = time.thread_time() + 0.002
+        while time.thread_time() < end:
+            pass
+        return x
+
+    def slow() -> Any:
+        return indexed().map(burn, num_parallel_workers=1)
+
+    with (
+        patch("baft_mindspore._state._replay_cost.SAMPLE_SECONDS", 0),
+        patch("baft_mindspore._state._reader.monotonic", float),
+        patch.multiple("baft_client.process._data_restore", SLOW_REPLAY=0.02, TURN_SECONDS=0.01),
+        Logged() as log,
+    ):
+        loop("seeks", lambda: slow().batch(BATCH), by_epoch=True)
+        assert "slow_replay" not in log.text
+        loop("replays", lambda: slow().shuffle(2).batch(BATCH), 11, by_epoch=True)
+        assert log.text.count("slow_replay") == 1
+        assert ".shuffle()" in log.text
+        loop("replays", lambda: slow().shuffle(2).batch(BATCH))
+        assert "of 8 trained batches again" in log.text
+
+
 def check_the_golden_cursor_is_verified() -> None:
     """The file has the position after 30 batches, where only its digests reveal that a seek goes wrong."""
     position = DataPosition(get_logger("mindspore"))
@@ -272,7 +411,8 @@ def check_operations_matrix() -> None:
     }
     for (name, build), script in itertools.product(table.items(), (loop, partial(train, sinks=True))):
         print(name)
-        assert compare(build, script) == ({"data_reread"} if name == "concat" else set())
+        rereads = name in ("concat", "shuffle") or (name == "repeat" and script is not loop)
+        assert compare(build, script) == ({"data_reread"} if rereads else set())
 
 
 def check_loop_shapes_matrix() -> None:
