@@ -73,7 +73,7 @@ def release(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(scope="module")
 def zygote(release: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zygote]:
     path = [framework_path(name) for name in (*RELEASES[release][1], "mindformers")]
-    stand_ins = ["tests.support.fakes.mindformers_deepseek4"] if release == "2.0.0" else []
+    stand_ins = ["scripts.harness.mindformers_deepseek4"] if release == "2.0.0" else []
     with pytest.MonkeyPatch.context() as patch:
         # Importing MindFormers creates log files, by default in the working directory.
         patch.setenv("LOCAL_DEFAULT_PATH", str(tmp_path_factory.mktemp("mindformers")))

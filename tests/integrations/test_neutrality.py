@@ -52,9 +52,7 @@ DEEPSPEED = Program("deepspeed_job", ("deepspeed",))
 MEGATRON = Program("megatron_job", ("megatron",))
 TITAN = Program("torchtitan_job", ("torchtitan",), ("torch._dynamo",))
 MINDSPORE = Program("mindspore_job")
-MINDFORMERS = Program(
-    "mindformers_job", ("mindformers-2.0", "mindformers"), ("tests.support.fakes.mindformers_deepseek4",)
-)
+MINDFORMERS = Program("mindformers_job", ("mindformers-2.0", "mindformers"), ("scripts.harness.mindformers_deepseek4",))
 
 
 def mindspore_case(flavor: str, kind: str) -> Case:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import tests.support.fakes.mindformers_deepseek4  # noqa: F401
+import scripts.harness.mindformers_deepseek4  # noqa: F401
 
 # isort: split
 import numpy as np
