@@ -29,7 +29,7 @@ class ReplayCost:
 
     def step(self, pipeline: Pipeline, position: int, *, sinks: bool) -> None:
         """Count the loading up to batch `position`."""
-        if monotonic() < self._sampled_at + SAMPLE_SECONDS:
+        if monotonic() < self._sampled_at + SAMPLE_SECONDS or not pipeline.size:
             return
         before, self._busy, self._sampled_at = self._busy, _cpu_seconds(pipeline.threads), monotonic()
         busiest = max((now - before.get(task, now) for task, now in self._busy.items()), default=0.0)
