@@ -29,6 +29,7 @@ from baftd.display import encodable
 from baftd.errors import BaftError, Degraded
 from baftd.launch import jobs
 from baftd.launch._attempt_watch import HANG_STATUS, AttemptWatch
+from baftd.launch._compile_cache import CompileCache
 from baftd.launch._incident_link import IncidentLink
 from baftd.launch._last_step import ExpectedStep
 from baftd.launch._launcher_membership import LauncherMembership
@@ -129,6 +130,9 @@ class Supervisor:
         self._auto_attach = None
         if options.auto_attach and options.job is not None:
             self._auto_attach = AutoAttach(options.job, directory.path() / "auto-attach")
+        self._compile_cache = None
+        if settings.compile_cache is not None:
+            self._compile_cache = CompileCache(settings.compile_cache, options.job, options.command, report)
         self._grace = settings.exit_wait + EXIT_MARGIN
         self._new_policy = partial(RestartPolicy, options.max_restarts, options.crash_loop_limit, options.restart_delay)
         self._policy = self._new_policy()
@@ -249,6 +253,8 @@ class Supervisor:
         environment = {**self._environment, RESTART_VARIABLE: str(restarts), STARTED_VARIABLE: str(self._started)}
         if job := self._membership.history.interrupted:
             environment[RESUME_VARIABLE] = job
+        if self._compile_cache is not None:
+            environment |= self._compile_cache.variables(environment, self._policy.failures)
         if self._grace > TORCHRUN_GRACE:
             environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(self._grace)))
         if self._auto_attach is not None:
@@ -276,6 +282,8 @@ class Supervisor:
             self._warm.note_trainers(rank.pid for rank in ranks)
         if self._recipes is not None:
             self._recipes.on_training()
+        if self._compile_cache is not None:
+            self._compile_cache.maintain()
         self._report_attachments(is_first)
 
     # ------------------------------------------------------------ 4. end the attempt
@@ -318,6 +326,8 @@ class Supervisor:
             initial=None if record.attached else initial, ended_at=time.monotonic(),
         )  # fmt: skip
         decision = self._policy.decide(result)
+        if self._compile_cache is not None and self._policy.failures:
+            self._compile_cache.discard()
         if isinstance(decision, Restart):
             if self._warm is not None:
                 self._warm.note_failures(

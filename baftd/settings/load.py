@@ -127,6 +127,11 @@ def _read_file(path: Path, display_name: str) -> Iterator[tuple[str, object, str
         raise SettingsError(f"{where}: invalid TOML: {shorten(str(error))}.", hint=hint) from None
     lines = _key_line_numbers(text)
     seen: dict[str, str] = {}
+    # An empty table is the only value of these settings that trainers before 0.5.0 do not refuse.
+    if tree.get("unattended") == {}:
+        tree["unattended"] = True
+    if tree.get("compile_cache") == {}:
+        tree["compile_cache"] = path.absolute().with_name("compile-cache")
     for dotted, value in _flatten(tree):
         origin = f"{display_name}:{lines.get(dotted, 1)}"
         name = dotted.replace(".", "_")
@@ -143,9 +148,7 @@ def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, o
     `[durable] every = ...` becomes `durable.every`, an alternative spelling of `durable_every`.
     """
     for key, value in tree.items():
-        if (prefix, key, value) == ("", "unattended", {}):  # the only form that trainers before 0.5.0 do not refuse
-            yield key, True
-        elif isinstance(value, dict):
+        if isinstance(value, dict):
             yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value

@@ -674,6 +674,10 @@ class Settings:
         _boolean, "false", "end hangs, roll back a divergence, wait out an outage and try spares without an operator",
         kind="true or false", reader="run", show=_show_boolean,
     )  # fmt: skip
+    compile_cache: Path | None = _setting(
+        _optional_path, "", "directory in which restarts and spares find the code that the job has compiled",
+        kind="path or off", reader="run", default_text="off", show=_show_off,
+    )  # fmt: skip
 
     @property
     def socket(self) -> Path:

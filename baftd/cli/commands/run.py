@@ -223,8 +223,8 @@ def _command_environment(settings: Settings) -> dict[str, str]:
     # The command may change its directory, and would then miss a baftd.toml that sets these two.
     names += ["run_dir", "save_signal"] if settings.save_signal else ["run_dir"]
     environment = {**os.environ, **{SETTINGS[name].variable: settings.shown(name) for name in names}}
-    environment.pop(SETTINGS["unattended"].variable, None)  # A trainer before 0.5.0 would refuse it.
-    return environment
+    own = {setting.variable for setting in SETTINGS.values() if setting.reader == "run"}  # old trainers refuse these
+    return {name: value for name, value in environment.items() if name not in own}
 
 
 def _describe_daemon(settings: Settings, status: StatusReply, started: bool) -> None:

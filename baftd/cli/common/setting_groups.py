@@ -35,7 +35,7 @@ _TOPICS = {
     "accelerators": ("device_", "launch_callback"),
     "cluster and monitoring": ("redis", "node", "domain", "listen", "bulk_", "keys_dir", "http_", "log_"),
     "replication": ("redundancy", "parity_group", "copies"),
-    "restarts": ("unattended",),
+    "restarts": ("unattended", "compile_cache"),
     "start-up": ("connect_timeout", "rendezvous_timeout", "restore_wait", "declare_timeout"),
     "directories and access": ("run_dir", "state_dir", "shm_dir", "clients"),
 }  # fmt: skip

@@ -1,0 +1,169 @@
+"""When an attempt uses the `compile_cache` directory, and that the directory never keeps a job from running."""
+
+import os
+import re
+import sys
+import threading
+import time
+
+import pytest
+
+from baftd.cli.main import main
+from baftd.errors import SettingsError
+from baftd.launch import _compile_cache
+from baftd.launch._compile_cache import MARKER, RETENTION, CompileCache
+from baftd.settings import load_settings
+from scripts.harness.daemon import wait_until
+from tests.support.framework_jobs import framework_path
+from tests.support.supervised import trainer
+from tests.support.tmpfs import small_tmpfs
+
+POISONED = """
+import os, pathlib, numpy, baft_client
+assert "BAFTD_COMPILE_CACHE" not in os.environ
+cache, attempt = os.environ.get("TRITON_CACHE_DIR"), int(os.environ["BAFT_RESTART_COUNT"])
+print("uses", bool(cache), flush=True)
+assert not (cache and os.path.exists(cache)), "half-written library"
+with baft_client.attach_arrays("demo", {"w": numpy.zeros(64)}) as ckpt:
+    ckpt.resume()
+    ckpt.step()
+    ckpt.save(durable=False)
+    if attempt == 0:
+        os.mkdir(cache)
+    if attempt < 3:
+        os._exit(1)
+"""
+JAX = """
+import sys, jax, numpy
+jax.monitoring.register_event_listener(lambda event, **_: print(event))
+print("result", jax.jit(lambda x: x.sum() * int(sys.argv[1]))(numpy.ones(4)))
+"""
+TORCH = """
+import sys, torch
+factor = int(sys.argv[1])
+print("result", torch.compile(lambda x: x.sum() * factor)(torch.ones(4)).item())
+print(dict(torch._dynamo.utils.counters["inductor"]))
+"""
+
+
+def variables(root, environment=(), job="demo", command=("python",)):
+    messages = []
+    return CompileCache(root, job, command, messages.append).variables(dict(environment), 0), "".join(messages)
+
+
+def assert_bypassed(root, why):
+    added, message = variables(root)
+    assert not added
+    assert why in message
+
+
+def test_each_job_has_a_private_directory(tmp_path):
+    for job, command in [("a", ["x"]), ("a", ["y"]), ("b", ["x"]), (None, ["x"]), (None, ["x"]), (None, ["\udcff"])]:
+        assert not variables(tmp_path / "new", job=job, command=command)[1]
+    assert [path.stat().st_mode & 0o777 for path in (tmp_path / "new").iterdir()] == [0o700] * 4
+
+
+def test_the_variables_of_the_user_are_kept(tmp_path):
+    added, _ = variables(tmp_path)
+    assert {"TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "JAX_COMPILATION_CACHE_DIR"} < added.keys()
+    for name in added:
+        assert name not in variables(tmp_path, {name: ""})[0]
+    rest, _ = variables(tmp_path, {"TORCHINDUCTOR_CACHE_DIR": "/a", "TRITON_HOME": "/b"})
+    assert rest.keys() == {"JAX_COMPILATION_CACHE_DIR", "BAFT_GRAPH_CACHE"}
+
+
+@pytest.mark.parametrize(("name", "mode"), [("root", 0o770), ("root", 0o1707), ("root/job-demo", 0o777), (".", 0o777)])
+def test_a_directory_that_others_can_write_to_is_bypassed(tmp_path, name, mode):
+    assert variables(tmp_path / "root")[0]
+    (tmp_path / name).chmod(mode)
+    assert_bypassed(tmp_path / "root", "other users can")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+def test_the_directory_of_another_user_is_bypassed(tmp_path):
+    (tmp_path / "job-demo").mkdir(mode=0o700)
+    os.chown(tmp_path / "job-demo", 12345, -1)
+    assert_bypassed(tmp_path, "other users can")
+
+
+@pytest.mark.parametrize(
+    ("size", "option", "why"), [("1m", "rw", "full"), ("1g", "noexec", "noexec"), ("1g", "ro", "Read-only")]
+)
+def test_an_unusable_file_system_is_bypassed(tmp_path, size, option, why):
+    with small_tmpfs(tmp_path / "mount", size, options=f"mode=700,{option}") as root:
+        assert_bypassed(root, why)
+
+
+def test_a_hung_directory_is_bypassed_until_it_responds(tmp_path, monkeypatch):
+    responds = threading.Event()
+    monkeypatch.setattr(_compile_cache, "probe_write", lambda path: responds.wait(60))
+    with monkeypatch.context() as patch:
+        patch.setattr(_compile_cache, "TIMEOUT", 0.01)
+        assert_bypassed(tmp_path, "hung")
+    responds.set()
+    wait_until(lambda: variables(tmp_path)[0], "the cache is used again")
+
+
+def test_only_abandoned_caches_are_removed(tmp_path):
+    messages, old = [], (time.time() - RETENTION - 60,) * 2
+    cache = CompileCache(tmp_path, "running", (), messages.append)
+    cache.variables({}, 0)
+    for job in ("old", "recent"):
+        os.mkdir(variables(tmp_path, job=job)[0]["TRITON_CACHE_DIR"])
+    (tmp_path / "foreign").mkdir()
+    for name in (f"job-old/{MARKER}", f"job-running/{MARKER}", "foreign"):
+        os.utime(tmp_path / name, old)
+    cache.maintain()
+    wait_until(lambda: all(one.name != "baftd-compile-cache" for one in threading.enumerate()), "the clean-up")
+    assert (sorted(os.listdir(tmp_path)), messages) == (["foreign", "job-recent", "job-running"], [])
+
+
+@pytest.mark.parametrize("given", [None, "off", "/shared/cache"])
+def test_init_sets_it(tmp_path, monkeypatch, given):
+    monkeypatch.chdir(tmp_path)
+    if given:
+        monkeypatch.setenv("BAFTD_COMPILE_CACHE", given)
+    assert main(["init", "--redis", "redis://127.0.0.1:1"]) == 0
+    assert load_settings(environ={}).shown("compile_cache") == (given or str(tmp_path / "compile-cache"))
+
+
+def test_a_relative_path_is_refused():
+    with pytest.raises(SettingsError, match="not an absolute path"):
+        load_settings(environ={"BAFTD_COMPILE_CACHE": "cache"}, files=())
+
+
+@pytest.mark.slow
+def test_a_damaged_cache_costs_one_attempt(launch, tmp_path):
+    run = launch([sys.executable, "-c", POISONED], "--max-restarts=3", f"--compile-cache={tmp_path}")
+    assert run.wait() == 0, run.output
+    assert re.findall(r"uses (\w+)", run.output) == ["True", "True", "False", "True"]
+    assert run.output.count("the last attempt made no progress") == 1
+
+
+@pytest.mark.full
+def test_a_parked_process_does_not_keep_a_bypassed_cache(launch, tmp_path):
+    run = launch(trainer(), "--warm-restart", f"--compile-cache={tmp_path}")
+    run.wait_for_text("warm restart: ready")
+    for attempt, mode in enumerate((0o700, 0o777), start=1):
+        pid = run.wait_for("training", attempt)[-1]["pid"]
+        assert "cold" not in run.output
+        tmp_path.chmod(mode)
+        os.kill(pid, 9)
+    with open(f"/proc/{run.wait_for('training', 3)[-1]['pid']}/environ", "rb") as environment:
+        assert b"BAFT_GRAPH_CACHE" not in environment.read()
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("script", "hit"), [(JAX, "/cache_hits"), (TORCH, "fxgraph_cache_hit")], ids=["jax", "torch"])
+def test_a_spare_finds_the_code_unless_an_argument_has_changed(launch, tmp_path, script, hit):
+    prefix = ["env", "JAX_PLATFORMS=cpu", "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0", "TORCHINDUCTOR_VEC_ISA_OK=0"]
+    prefix += [f"PYTHONPATH={framework_path('jax')}"] if script == JAX else []
+    for node, factor in enumerate((2, 2, 3)):
+        (home := tmp_path / str(node)).mkdir()
+        command = [*prefix, f"HOME={home}", f"TMPDIR={home}", sys.executable, "-c", script, str(factor)]
+        unset = ["env", "-u", "TORCHINDUCTOR_CACHE_DIR"]  # importing Inductor sets it in pytest's process
+        run = launch(command, "--job=demo", f"--compile-cache={tmp_path}/cache", prefix=unset)
+        assert run.wait() == 0, run.output
+        assert (f"result {4.0 * factor}" in run.output, hit in run.output) == (True, node == 1), run.output
+        assert not list(home.rglob("*.gch"))
