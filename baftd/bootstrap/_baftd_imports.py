@@ -180,19 +180,26 @@ class Recorder(ImportWatcher):
         for key in state.changes(self._tracked, tracked):
             self._write("state", key, tracked.get(key, [0])[0] if key.startswith(state.LOGGER) else 0)
         changed = state.changes(self._ambient, ambient)
-        changed += [name for name, value in self._attributes.changed() if self._is_patch(value)]
+        for owner, name, value, is_new in self._attributes.changed():
+            if self._is_patch(owner, value, is_new):
+                changed.append(f"{owner}.{name}")
         if changed:
             self._write("stop", f"the script changes {changed[0]} before {module} is imported. Import that earlier")
 
-    def _is_patch(self, value: Any) -> bool:
-        """Return whether a value is code from outside the preloaded modules."""
+    def _is_patch(self, owner: str, value: Any, is_new: bool) -> bool:
+        """Return whether an attribute of the module `owner` is foreign code, and not one that it defines lazily."""
         if type(value) is type(stamp):
             module = value.__globals__.get("__name__")
         elif issubclass(type(value), type):
             module = value.__module__
         else:
-            return type(value).__name__ == "partial"
-        return module in self._cold_modules
+            return type(value).__name__ == "partial" and (not is_new or self._is_patch(owner, value.func, is_new))
+        if module not in self._cold_modules:
+            return False
+        return not (is_new and self._catalog.requires(self._distribution(owner), self._distribution(module)))
+
+    def _distribution(self, module: str) -> str:
+        return self._catalog.classify(module, state.namespace(sys.modules.get(module)).get("__file__"))[1]
 
     def _on_variable(self, name: str, *value: str) -> None:
         current = os.environ._data.get(os.fsencode(name))  # type: ignore[attr-defined]

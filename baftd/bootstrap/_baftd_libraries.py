@@ -21,6 +21,8 @@ PROJECT, DEPENDENCY, LIBRARY, STANDARD = range(4)
 
 _BAFTD_PACKAGES = ("baftd", "baft_client", "baft_torch", "baft_mindspore", "baft_jax")  # even in a source checkout
 _STANDARD_DIRECTORY = os.path.dirname(os.__file__)
+_NAME_ONLY = str.maketrans("-.<>=!~;[(@\r\n", "__" + " " * 11)
+"""Spells the name in a requirement as in a metadata directory, and ends it with a space."""
 
 
 def distributions(directory: str) -> list[str]:
@@ -39,6 +41,7 @@ class Catalog:
     def __init__(self, program: str) -> None:
         self._module, self._script = program.replace(".", "/"), os.path.realpath(program)
         self._directories: dict[str, dict[str, tuple[int, str]]] = {}
+        self._requirements: dict[str, set[str]] = {}
 
     def classify(self, module: str, file: str | None) -> tuple[int, str]:
         """Return the trust in a module's file, and the name of its distribution if it has one."""
@@ -58,6 +61,10 @@ class Catalog:
                     return DEPENDENCY, ""
         return PROJECT, ""
 
+    def requires(self, library: str, distribution: str) -> bool:
+        """Return whether a library's metadata names a distribution as a dependency, even an optional one."""
+        return distribution in self._requirements.get(library, ())
+
     def _owners(self, directory: str) -> dict[str, tuple[int, str]]:
         if directory not in self._directories:
             owners: dict[str, tuple[int, str]] = {}
@@ -70,6 +77,8 @@ class Catalog:
                 is_local = is_local and "conda" not in _read(metadata, "INSTALLER")  # its builds leave that mark
                 if name in LIBRARIES:  # native code is often built locally, but a Python library only to be modified
                     trust = PROJECT if is_local and ".so," not in record else LIBRARY
+                    lines = _read(metadata, "METADATA").lower().split("\nrequires-dist:")[1:]
+                    self._requirements[name] = {line.translate(_NAME_ONLY).strip().partition(" ")[0] for line in lines}
                 else:
                     has_program = any(
                         f"\n{path}" in f"\n{record}" for path in (f"{script},", f"{self._module}.", f"{self._module}/")

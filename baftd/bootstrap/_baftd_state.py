@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 LOGGER, WARNINGS = "the logger ", "the warning filters"
+_PROBE = "_baftd_probe"
 
 
 def namespace(module: object) -> dict[str, Any]:
@@ -36,6 +37,27 @@ def changes(before: Mapping[str, object], after: Mapping[str, object]) -> list[s
     return [key for key in {**before, **after} if before.get(key) != after.get(key)]
 
 
+def _logger_state(logger: object) -> tuple[int, ...]:
+    """Return a logger's level, followed by its other settings. All are false unless it has been configured."""
+    found = vars(logger)
+    attached = map(id, [*found.get("handlers", ()), *found.get("filters", ())])
+    return found.get("level", 0), not found.get("propagate", True), found.get("disabled", False), *attached
+
+
+def _probe_logger() -> object:
+    """Return an unused logger, which is replaced whenever something has configured it.
+
+    Only a change to all existing loggers reaches it, as in `dictConfig`. That would also reach the preloaded ones.
+    """
+    if not (root := _attribute("logging", "root")):
+        return None
+    loggers = root.manager.loggerDict
+    if _PROBE not in loggers or any(_logger_state(loggers[_PROBE])):
+        loggers[_PROBE] = _attribute("logging", "Logger")(_PROBE)
+        loggers[_PROBE].parent = root
+    return loggers[_PROBE]
+
+
 def ambient_state() -> dict[str, object]:
     """Return the state that any import may read without leaving a trace."""
     state: dict[str, object] = {
@@ -45,6 +67,7 @@ def ambient_state() -> dict[str, object]:
         "sys.stdout": id(sys.stdout),
         "sys.stderr": id(sys.stderr),
         "the logger class": _attribute("logging", "_loggerClass"),
+        "all existing loggers": _probe_logger(),
         "which warnings are errors": [one for one in _attribute("warnings", "filters") or () if one[0] == "error"],
     }
     if get_dtype := _attribute("torch", "get_default_dtype"):
@@ -76,9 +99,8 @@ def tracked_state() -> dict[str, object]:
         }
     if root := _attribute("logging", "root"):
         for name, logger in {**root.manager.loggerDict, "root": root}.items():
-            found = vars(logger)
-            if found.get("level") or found.get("handlers") or not found.get("propagate", True):
-                state[LOGGER + name] = (found["level"], found["propagate"], *map(id, found["handlers"]))
+            if any(found := _logger_state(logger)):
+                state[LOGGER + name] = found
     return state
 
 
@@ -108,7 +130,8 @@ def used_by(load: Callable[[], object], configured: Mapping[str, int]) -> list[s
     for logger, original, level in watched:
         logger.__class__ = original
         logger.setLevel(level)
-    return [key for key in used if key in configured]
+    # A logger counts with its descendants, which `dictConfig` and `fileConfig` reset.
+    return [key for key in configured if any(f"{one}.".startswith(f"{key}.") for one in used)]
 
 
 class Attributes:
@@ -122,12 +145,12 @@ class Attributes:
         if module.count(".") <= 2 and "._" not in f".{module}":
             self._identities[module] = list(map(id, namespace(sys.modules.get(module)).copy().values()))
 
-    def changed(self) -> Iterator[tuple[str, object]]:
-        """Yield the names and values of the public attributes that were assigned since the last call."""
+    def changed(self) -> Iterator[tuple[str, str, object, bool]]:
+        """Yield each public attribute assigned since the last call: module, name, value, and whether it had none."""
         for module, before in self._identities.copy().items():
             found = namespace(sys.modules.get(module)).copy()
             if (after := list(map(id, found.values()))) != before:
                 self._identities[module], known = after, set(before)
-                for name, value in found.items():
+                for index, (name, value) in enumerate(found.items()):
                     if id(value) not in known and not name.startswith("_"):
-                        yield f"{module}.{name}", value
+                        yield module, name, value, index >= len(before) or before[index] == id(None)

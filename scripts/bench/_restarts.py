@@ -95,7 +95,8 @@ class Node:
 
     def is_parked(self) -> bool:
         """Return whether `baftd run` has reported its parked processes as ready since its last restart."""
-        return "warm restart: ready" in self._log.read_text(errors="replace").rpartition(". Restart ")[2]
+        recent = self._log.read_text(errors="replace").rpartition(". Restart ")[2]
+        return "warm restart: ready" in recent or "Still ready" in recent
 
     def is_spare(self) -> bool:
         """Return whether `baftd run` has reported that it waits for a node rank."""

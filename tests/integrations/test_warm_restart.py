@@ -52,7 +52,7 @@ def test_the_weights_are_those_of_a_cold_run(
             run.close()
     messages = [line for line in run.output.splitlines() if "baftd: warm restart" in line]
     assert any("_script.py starts in a parked process" in line for line in messages), messages
-    assert not [line for line in messages if "cold" in line or "only a part" in line]
+    assert not [line for line in messages if "cold" in line]
     assert_resumed(results(run_dirs.base, "steps")[0])
     reference.mkdir()
     subprocess.run(command, cwd=reference, env=env, capture_output=True, check=True, timeout=400)

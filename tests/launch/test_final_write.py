@@ -68,7 +68,8 @@ def test_the_step_is_durable_before_the_next_attempt_resumes(how, flags, is_over
             (run_dirs.base / "parked").touch()
         run.wait_for_text("resumed from 1 with 1.0")
         assert order(daemon) == (["exit", "durable"] if is_overlapped else ["durable", "exit"])
-        assert how != "warm" or "starts in a parked process" in run.output
+        if how == "warm":
+            run.wait_for_text("starts in a parked process")
         run.close()
 
 

@@ -32,7 +32,7 @@ def restart_warm(launch: Launch, command: Sequence[str], *flags: str, **options:
     run.wait_for_text("warm restart: ready")
     os.kill(pid, signal.SIGKILL)
     pid = run.wait_for("training", 2)[1]["pid"]
-    assert "supervised_job.py starts in a parked process, with numpy" in run.output
+    run.wait_for_text("supervised_job.py starts in a parked process, with numpy")
     assert "always starts cold" not in run.output
     return run, pid
 
@@ -82,7 +82,7 @@ def test_a_hang_is_detected_and_followed_by_another_restart(launch: Launch, daem
 @pytest.mark.full
 def test_nothing_outlives_a_killed_run(launch: Launch, daemon: Daemon) -> None:
     run, _ = restart_warm(launch, trainer())
-    wait_until(lambda: run.output.count("warm restart: ready") == 2, "the next parked process", timeout=TIMEOUT)
+    run.wait_for_text("Still ready")
     wait_until_gone(run, run.process.kill)
 
 
@@ -148,7 +148,7 @@ def test_a_trainer_in_a_new_interpreter_is_reported_as_cold(launch: Launch, daem
     script.write_text(f"if __name__ == '__main__': {code}; child.join()")
     run = launch([python, str(script), *arguments], "--warm-restart")
     run.wait_for("training")
-    run.wait_for_text("warm restart: ready")
+    run.wait_for_text("warm restart: not ready")  # the parent imports no library
     done.touch()
     assert run.wait() == 0
     assert run.output.count("the trainer always starts cold") == (method != "fork")

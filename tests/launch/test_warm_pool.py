@@ -103,7 +103,7 @@ class Job:
 
     def park(self, *arguments: str, **options: Any) -> Any:
         result = self.start(*arguments, **options)
-        self.wait_for("ready, with")
+        self.wait_for("ready")  # or "not ready", or "Still ready"
         return result
 
     def end(self, code: str) -> int:
@@ -233,6 +233,7 @@ def test_a_difference_makes_the_start_cold(job: Job, change: dict[str, Any], rea
     job.write("import lib_a, own_a", own_a="", lib_a="import os; os.getenv('MASTER_PORT'); dict(os.environ)")
     job.park()
     assert job.start(**change)["preloaded"] == []
+    job.wait_for("starts cold")
     assert job.messages[0].startswith("warm restart: train.py starts cold: ")
     assert reason in job.messages[0]
 
@@ -294,10 +295,94 @@ def test_preloading_continues_past_state_that_no_import_uses(job: Job) -> None:
 def test_a_start_without_any_library_is_reported_as_cold(job: Job, body: str, reason: str) -> None:
     job.write(body, lib_a="")
     job.park()
-    assert f"train.py will start cold: {reason}" in job.messages[0]
+    (message,) = job.messages
+    assert message.startswith(f"warm restart: not ready: train.py will start cold: {reason}")
+    job.start()
+    job.wait_for(f"train.py starts cold: {reason}")
+    assert "ready" not in "".join(job.messages)
+
+
+@pytest.mark.parametrize(
+    ("line", "before", "after"),
+    [
+        pytest.param("", "ready, with 4", "train.py starts in a parked process, with scipy preloaded.", marks=slow),
+        pytest.param("os.environ['A'] = '1'", "not ready", "train.py starts cold: train.py:6 changes A", marks=full),
+        pytest.param("if os.getenv('RANK') == '1': os.putenv('A', '')", "not ready", "=1) starts cold", marks=full),
+    ],
+)
+def test_a_restart_prints_one_line_for_all_ranks(job: Job, line: str, before: str, after: str) -> None:
+    launcher = """import os, subprocess, sys, lib_a
+ranks = [subprocess.Popen([sys.executable, "train.py"], env=os.environ | {"RANK": rank}) for rank in "012"]
+ranks[0].wait()
+"""
+    job.write(f"{line}\nimport lib_a; time.sleep(600 * int(os.environ['RANK']))", lib_a="", own_launcher=launcher)
+    job.park(python="own_launcher.py")
+    assert job.messages[-1].startswith(f"warm restart: {before}")
+    job.start(python="own_launcher.py")
+    job.wait_for(after)
+    wait_until(job.pool.journals, "the parked processes", timeout=TIMEOUT)
+    (message,) = job.messages
+    assert "own_launcher.py starts in a parked process" in message
+
+
+@pytest.mark.parametrize(
+    ("line", "is_patch"),
+    [
+        ("import needed; lib_a.Lazy", False),
+        pytest.param("lib_a.Lazy", False, marks=full),
+        pytest.param("import needed; lib_a.load = needed.Lazy", True, marks=full),
+        pytest.param("import other; lib_a.Lazy = other.Lazy", True, marks=full),
+        pytest.param("lib_a.load = lib_a.partial(lib_a.load)", True, marks=full),
+    ],
+)
+def test_a_lazy_attribute_is_not_a_patch(job: Job, line: str, is_patch: bool) -> None:
+    library = """from functools import partial
+placeholder = None
+def load(): pass
+def __getattr__(name):
+    if name != "Lazy":
+        raise AttributeError(name)
+    from needed import Lazy
+    globals().update(Lazy=Lazy, placeholder=Lazy, bound=partial(load))
+    return Lazy
+"""
+    job.write(f"import lib_a; {line}; import lib_b")
+    job.install("scipy", {"lib_a.py": library, "lib_b.py": ""}, {"METADATA": "\nRequires-Dist: Needed-Core>=1\n"})
+    job.install("needed_core", {"needed.py": "class Lazy: pass"})
+    job.install("other", {"other.py": "class Lazy: pass"})
     job.park()
-    assert f"train.py starts cold: {reason}" in "".join(job.messages)
-    assert "starts in a parked process" not in "".join(job.messages)
+    assert job.start()["preloaded"] == (["lib_a"] if is_patch else ["lib_a", "lib_b"])
+
+
+@pytest.mark.parametrize(
+    ("line", "is_preloaded"),
+    [
+        ("dictConfig({'version': 1})", False),
+        pytest.param("fileConfig('logging.ini')", False, marks=full),
+        pytest.param("import lib_configures; dictConfig({'version': 1})", False, marks=full),
+        pytest.param("[getLogger(name).setLevel(40) for name in list(root.manager.loggerDict)]", False, marks=full),
+        pytest.param("dictConfig(keep | {'loggers': {'b': {'level': 20}}})", False, marks=full),
+        pytest.param("dictConfig(keep | {'root': {'level': 20}})", True, marks=full),
+    ],
+)
+def test_logging_is_configured_as_in_a_cold_start(job: Job, line: str, is_preloaded: bool) -> None:
+    body = f"""
+    from logging import getLogger, root
+    from logging.config import dictConfig, fileConfig
+    keep = dict(version=1, disable_existing_loggers=False)
+    {line}
+    from lib_b import log
+    seen["logger"] = [log.disabled, log.level]
+    """
+    job.write(
+        body, lib_b="import logging; log = logging.getLogger('b.c'); log.setLevel(10)",
+        lib_configures="import logging.config; logging.config.dictConfig({'version': 1})",
+    )  # fmt: skip
+    ini = "[formatters]\nkeys=\n[handlers]\nkeys=\n[loggers]\nkeys=root\n[logger_root]\nhandlers="
+    (job.root / "logging.ini").write_text(ini)
+    cold, warm = job.park(), job.start()
+    assert cold["logger"] == warm["logger"] == [False, 10]
+    assert ("lib_b" in warm["preloaded"]) == is_preloaded
 
 
 COUNT_RUNS = "with open('runs', 'a') as file: file.write('x')\n"

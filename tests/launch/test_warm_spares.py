@@ -99,6 +99,7 @@ def test_a_spare_and_a_survivor_start_warm_in_any_node_rank(nodes: list[Node]) -
     spare.stand_by("ready, with 3")
     for node, rank, nnodes in [(spare, 2, 3), (first, 1, 2), (spare, 0, 1)]:
         seen = node.run(rank, nnodes)
+        node.wait_for("train.py starts")
         node.stop()
         assert (seen["preloaded"], seen["DERIVED"]) == (["lib_a"], node.environment["TOKEN"]), node.messages
         assert (seen["MS_NODE_ID"], seen["MS_SCHED_HOST"]) == (str(rank), f"host-{nnodes}")
@@ -114,7 +115,7 @@ def test_a_member_parks_what_only_node_rank_0_runs(nodes: list[Node]) -> None:
     member.exchange.on_training()
     member.wait_for("ready, with 3")
     member.run(0, 1)
-    member.wait_for("ready, with 3")
+    member.wait_for("Still ready")
     assert "cold" not in "".join(member.messages)
 
 
@@ -129,7 +130,7 @@ def test_an_import_never_sees_a_wrong_rank(nodes: list[Node]) -> None:
     spare.wait_for("ready, with")
     seen += [spare.run(2), spare.run(1)]
     assert [(one["rank"], len(one["preloaded"])) for one in seen] == [("2", 1), ("2", 2), ("1", 0)]
-    assert "starts cold: RANK has changed" in spare.messages[0]
+    spare.wait_for("starts cold: RANK has changed")
 
 
 @full

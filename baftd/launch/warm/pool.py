@@ -19,11 +19,11 @@ from functools import partial
 from pathlib import Path
 
 from baftd.bootstrap._baftd_warm import SOCKET_VARIABLE, peer, receive, send
-from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt, CannotExecute, Shims
 from baftd.launch.auto_attach import BOOTSTRAP_DIRECTORY, with_bootstrap
 from baftd.launch.signals import SETTLE_TIME
+from baftd.launch.warm._messages import Preload, format_readiness, format_start
 from baftd.launch.warm._recipes import Recipe, python_arguments
 from baftd.launch.warm.profile import Profile
 from baftd.launch.warm.worker import WarmAttempt, Worker
@@ -43,8 +43,13 @@ MAX_LOSSES = 2
 """The number of parked processes that may die before their role waits for the next attempt."""
 MAX_FAILURES = 2
 """The number of attempts without progress after which a warm attempt is followed by a cold one."""
+START_SPREAD = 0.5
+"""Seconds for which the report of a restart waits for a further process."""
 TICK = 0.1
-_NO_LIBRARY = "no library that is known to be safe has been preloaded for it"
+_SPAWNED = (
+    "the trainer always starts cold: it runs in an interpreter that cannot be parked, such as one that "
+    "multiprocessing has spawned. Start the ranks with a launcher such as torchrun"
+)
 
 
 @dataclass(eq=False)
@@ -73,6 +78,12 @@ class _Role:
     @property
     def journal_path(self) -> str:
         return f"/proc/{os.getpid()}/fd/{self.journal}"
+
+    @property
+    def preload(self) -> Preload | None:
+        if self.worker is not None:
+            return self.worker.preload
+        return Preload(self.profile, self.problem) if self.problem else None
 
     @property
     def is_taken(self) -> bool:
@@ -111,6 +122,12 @@ class WarmPool:
         self._spare: Shims | None = None
         self._children: list[int] = []
         self._reported: set[str] = set()
+        self._starts: list[Preload] = []
+        """The processes of this restart that have not been reported."""
+        self._report_at = 0.0
+        self._readiness = ""
+        """The last verdict about the next restart."""
+        self._had_roles = self._is_spawned = False
         self._trainers: set[int] = set()
         self._command: Profile | None = None
         """The command's own process, as it was last seen or as it is expected."""
@@ -128,6 +145,7 @@ class WarmPool:
             return Attempt(command, environment, directory=directory, grace=grace, ignored_signals=ignored_signals)
         environment = {**with_bootstrap(environment), SOCKET_VARIABLE: self._name}
         with self._lock:
+            self._report_starts()
             self._number += 1
             self._grace, self._base_rank = grace, Profile.rank_in(environment)
             self._reported.clear()
@@ -141,7 +159,7 @@ class WarmPool:
                     f"starting cold: no Python process of the command ran for {self._park_delay:g} s with PYTHONPATH "
                     "intact and without -I, -E or -S"
                 )
-            self._was_warm = False
+            self._was_warm, self._had_roles = False, bool(self._roles)
             shims, self._spare = self._spare, None
             self._attempt = WarmAttempt(
                 self._lock, command, environment, directory=directory, grace=grace, ignored_signals=ignored_signals,
@@ -186,6 +204,7 @@ class WarmPool:
             attached: Whether the command uses baftd. If not, its progress is unknown and every failure counts.
         """
         with self._lock:
+            self._report_starts()
             if self._was_warm and failures and (failures >= limit - 1 or (attached and failures >= MAX_FAILURES)):
                 self.report("starting cold: the last attempt was warm and committed no newer step")
                 self._command = None
@@ -193,16 +212,13 @@ class WarmPool:
                     self._drop(role)
 
     def note_trainers(self, pids: Iterable[int]) -> None:
-        """Report trainers that are neither a process that the pool serves nor a fork of one."""
+        """Notice trainers that are neither a process that the pool serves nor a fork of one."""
         for pid in set(pids) - self._trainers:
             self._trainers.add(pid)
             with self._lock:
                 served = {_stack_address(role.process.pid) for role in self._roles}
-                if self._thread.is_alive() and _stack_address(pid) not in {None, *served}:
-                    self.report(
-                        "the trainer always starts cold: it runs in an interpreter that cannot be parked, such as one "
-                        "that multiprocessing has spawned. Start the ranks with a launcher such as torchrun"
-                    )
+                if (address := _stack_address(pid)) is not None:
+                    self._is_spawned = address not in served
 
     def close(self) -> None:
         """End the parked processes."""
@@ -218,6 +234,34 @@ class WarmPool:
             self._reported.add(message)
             self._print(f"warm restart: {message}.")
 
+    def _note_start(self, start: Preload) -> None:
+        self._starts.append(start)
+        self._report_at = time.monotonic() + START_SPREAD
+
+    def _report_starts(self) -> None:
+        if self._starts:
+            suffix = ". Still ready" if self._format_readiness().startswith("ready") else ""
+            self._print(f"warm restart: {_SPAWNED if self._is_spawned else format_start(self._starts)}{suffix}.")
+            self._starts.clear()
+
+    def _format_readiness(self) -> str:
+        """Describe the next restart, or return "" while a process has yet to be parked."""
+        if self._is_spawned:
+            return f"not ready, because {_SPAWNED}"
+        found = [role.preload for role in self._roles if role.preload is not None]
+        return format_readiness(found) if found and len(found) == len(self._roles) else ""
+
+    def _report_changes(self, now: float) -> None:
+        """Report a restart once its processes have started, and after that any news about the next one."""
+        have_started = self._trainers or all(role.attempt == self._number for role in self._roles)
+        if have_started and now >= self._report_at and not any(role.request for role in self._roles):
+            self._report_starts()
+        readiness = self._format_readiness()
+        # Only the verdict before the colon counts as news. The details change as each rank meets the same limit.
+        if readiness and not self._starts and readiness.partition(":")[0] != self._readiness:
+            self._readiness = readiness.partition(":")[0]
+            self._print(f"warm restart: {readiness}.")
+
     def _serve(self) -> None:
         try:
             while not self._closing:
@@ -228,12 +272,14 @@ class WarmPool:
                     while ready := _readable(handlers := self._handlers(), 0.0):
                         handlers[ready[0]]()
                     due = self._maintain(time.monotonic())
+                    self._report_changes(time.monotonic())
                 if due is not None:
                     self._park(due)
         except (OSError, BaftError) as error:
             self.report(f"further attempts start cold: {error}")
         finally:
             with self._lock:
+                self._report_starts()
                 for role in list(self._roles):
                     self._drop(role)
                 for connection in (self._listener, *self._callers):
@@ -323,9 +369,9 @@ class WarmPool:
                 return True
             what = "changed since the last start" if role.predicted is None else "its parked process differs in"
             reason = f"{what}: {difference}" if difference else role.problem
-            self.report(f"{profile.label} starts cold: {reason or 'no process was parked yet'}")
-        elif self._number > 1 and profile.rank != self._base_rank and any(one.established for one in self._roles):
-            self.report(f"{profile.label} starts cold: it did not run on this node before")
+            self._note_start(Preload(profile, reason or "no process was parked yet"))
+        elif self._had_roles and profile.rank != self._base_rank:
+            self._note_start(Preload(profile, "it did not run on this node before"))
         self._start_cold(role, process, profile, caller)
         return False
 
@@ -382,15 +428,9 @@ class WarmPool:
             worker.exports = fields[1], dict(variable.split("=", 1) for variable in fields[2:])
             self._predict()
         elif kind == "ready":
-            stopped, *preloaded = fields
-            if not preloaded:
-                self.report(f"{role.profile.label} will start cold: {stopped or _NO_LIBRARY}")
-            elif stopped:
-                self.report(f"{role.profile.label} preloads only a part of its imports: {stopped}")
-            was_ready, worker.ready = worker.ready, True
-            ready = [one.worker is not None and one.worker.ready for one in self._roles if not one.problem]
-            if all(ready) and not was_ready:
-                self._print(f"warm restart: ready, with {len(ready)} parked process{'es' * (len(ready) > 1)}.")
+            if worker.preload is None and self._readiness.startswith("ready"):  # it has not been ready in between
+                self._readiness = ""
+            worker.ready, worker.preload = True, Preload(role.profile, fields[0], fields[1:])
         elif kind == "running":
             self._hand_over(role, worker, int(fields[0]), *fields[1:])
         elif role.request is not None:
@@ -425,11 +465,7 @@ class WarmPool:
         for one in self._roles:  # the launcher's replacement must not slow down the first steps either
             if one.attempt == self._number:
                 one.park_at = time.monotonic() + self._park_delay
-        if preloaded:
-            what = f"{join_limited(preloaded)} preloaded" + (f". Later imports are cold: {stopped}" if stopped else "")
-            self.report(f"{os.path.basename(role.profile.program)} starts in a parked process, with {what}")
-        else:
-            self.report(f"{role.profile.label} starts cold: {stopped or _NO_LIBRARY}")
+        self._note_start(Preload(role.profile, stopped, preloaded))
 
     def _refuse(self, role: _Role, reason: str) -> None:
         """Let the stand-in that waits for a parked process start cold."""
@@ -437,7 +473,7 @@ class WarmPool:
         assert role.worker is not None
         assert role.worker.stand_in is not None
         profile, process, _ = role.request
-        self.report(f"{profile.label} starts cold: {reason}")
+        self._note_start(Preload(profile, reason))
         role.worker.send(signal.SIGKILL)
         self._start_cold(role, process, profile, role.worker.stand_in[1])
 
@@ -515,7 +551,6 @@ class WarmPool:
     def _give_up(self, role: _Role, problem: str) -> None:
         self._discard_worker(role)
         role.problem = problem
-        self.report(f"{role.profile.label} will start cold: {problem}")
 
     def _discard_worker(self, role: _Role) -> None:
         if role.worker is not None:

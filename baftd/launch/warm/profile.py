@@ -133,11 +133,15 @@ class Profile:
         return tuple(environment.get(name) for name in _RANK_VARIABLES)
 
     @property
+    def program_name(self) -> str:
+        """The program, as messages name it."""
+        return "python -c" if self.program == "-c" else os.path.basename(self.program)
+
+    @property
     def label(self) -> str:
         """A short description, such as "train.py (RANK=1)"."""
         name = next((name for name in ("RANK", *_RANK_VARIABLES[2:], "LOCAL_RANK") if name in self.environment), None)
-        program = "python -c" if self.program == "-c" else os.path.basename(self.program)
-        return program + (f" ({name}={self.environment[name]})" if name else "")
+        return self.program_name + (f" ({name}={self.environment[name]})" if name else "")
 
     def changed_variables(self, other: Profile) -> list[str]:
         """Return the names of the variables that differ."""

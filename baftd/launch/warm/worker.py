@@ -14,6 +14,7 @@ from typing import Any
 
 from baftd.bootstrap._baftd_warm import PARKED_VARIABLE, send
 from baftd.launch.attempt import Attempt, Shims
+from baftd.launch.warm._messages import Preload
 from baftd.launch.warm.profile import Profile
 from baftd.system.processes import Process, find_process
 
@@ -29,6 +30,7 @@ class Worker:
         pid: The parked process, or the fork that this object stands for.
         channel: The connection from it, until it runs the script.
         ready: Whether it has preloaded the whole journal at least once.
+        preload: What it had loaded at that time.
         position: The size of the journal at that time.
         exports: Its `sys.executable` and the variables that its imports have set, which a launcher passes on.
         stand_in: The PID of the process whose place it takes, and the connection from that process.
@@ -46,6 +48,7 @@ class Worker:
         """The open workers with this `tree`."""
         self.channel: socket.socket | None = None
         self.ready = False
+        self.preload: Preload | None = None
         self.position = 0
         self.exports: tuple[str, dict[str, str]] | None = None
         self.stand_in: tuple[int, socket.socket] | None = None
