@@ -570,6 +570,11 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Set `BAFTD_LAUNCH_CALLBACK=true`.",
             lead="training stalls for {stall_ms} ms every {interval_steps} steps, or {overhead} of the time",
         ),
+        "graph_not_cached": Entry(
+            "MindSpore's training graph could not be loaded from `compile_cache`, or stored there.",
+            "This is expected once after a change. Otherwise, see [the cache](mindspore.md#compile-cache).",
+            lead="the training graph is not cached",
+        ),
         "profile_places_no_copies": Entry(
             "On a device, `profile=` does not decide when snapshots are copied.",
             "For a compiled step, set `BAFTD_LAUNCH_CALLBACK=true`.",
