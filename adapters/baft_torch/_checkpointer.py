@@ -46,6 +46,7 @@ from baft_torch._restore.shape_inference import isolate_shape_inference
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import TorchWalker
 from baft_torch._state.extra import ExtraState
+from baft_torch._state.megatron_rng import tracked_generators
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
 from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
@@ -97,6 +98,8 @@ class Checkpointer(LoopCheckpointer):
     """True in subclasses that call `waits.on_schedule_end()` themselves, so that no autograd hooks are needed."""
     _watches_backward = True
     """False in subclasses whose framework moves gradients away during the backward pass, but updates after it."""
+    _saves_megatron_tracker = False
+    """True in subclasses that save Megatron's RNG tracker themselves."""
 
     def __init__(
         self,
@@ -392,6 +395,8 @@ class Checkpointer(LoopCheckpointer):
         holders += [(f"optimizer{index}", each) for index, each in enumerate([*self._optimizers, *self._wrappers])]
         known = set(map(id, [default_generator, *self._generators.values()]))
         held = {name: each for name, each in _rng.find_generators(holders).items() if id(each) not in known}
+        if not self._saves_megatron_tracker:
+            held |= tracked_generators()
         self._generators.update(held)
         self._data.cursor.extra_generators.update(held)
 

@@ -37,6 +37,7 @@ ENTRY_POINTS = {
     "mindspore.train.model": ("Model", ("train", "fit", "build"), "baft_mindspore._auto"),
 }
 """By module: a class, its methods to wrap, and the adapter module that has a wrapper of the same name for each."""
+MEGATRON_ENTRY_POINT = "megatron pretrain()"
 
 
 def record(kind: str, text: str = "") -> None:
@@ -215,6 +216,28 @@ def _route_to_adapter(original: Callable[..., Any], adapter: str, name: str, ent
     return wrapper
 
 
+def _wrap_megatron_set_up(module: Any) -> None:
+    """Attach after the set-up, which the `pretrain()` functions of Megatron-LM and MindSpeed-LLM share."""
+    from functools import wraps
+    from importlib import import_module
+
+    record(IMPORTED, MEGATRON_ENTRY_POINT)
+    original = module.setup_model_and_optimizer
+
+    @wraps(original)
+    def set_up(*args: Any, **kwargs: Any) -> Any:
+        built = original(*args, **kwargs)
+        try:
+            run = import_module("baft_torch.integrations.megatron._auto").AutoRun()
+        except Exception as error:  # noqa: BLE001  an unsupported version can fail in any way
+            fall_back(MEGATRON_ENTRY_POINT, error, _format_import_error(error))
+        else:
+            run.start(built)
+        return built
+
+    module.setup_model_and_optimizer = set_up
+
+
 def _format_import_error(error: Exception) -> str:
     if type(error).__module__ == "baftd.errors":
         return str(error)
@@ -256,6 +279,7 @@ def _load_mindspore_adapter(module: Any) -> None:
 _HOOKS: dict[str, Callable[[Any], None]] = {
     **dict.fromkeys(ENTRY_POINTS, _wrap_entry_points),
     "baft_client.session": _record_sessions,
+    "megatron.training.training": _wrap_megatron_set_up,
     "mindspore": _load_mindspore_adapter,
     "torch": lambda module: record(IMPORTED, module.__name__),
 }

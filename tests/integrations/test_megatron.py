@@ -215,6 +215,11 @@ def test_scheduler_override_applies_a_new_learning_rate(jobs: Jobs) -> None:
         assert [lr for lr, _ in groups] == pytest.approx([expected] * 2)
 
 
+def test_plain_attach_restores_the_rng_tracker(jobs: Jobs) -> None:
+    first, second = (jobs.run(plain=True).check().reports[0] for _ in range(2))
+    assert second == {"start": 2, "draw": first["draw"]}
+
+
 def test_unsupported_uses_are_refused_before_the_first_step(jobs: Jobs) -> None:
     messages = jobs.run(refusals=True).check().reports[0]
     expected = {
@@ -228,7 +233,7 @@ def test_unsupported_uses_are_refused_before_the_first_step(jobs: Jobs) -> None:
     }
     for name in (
         "optimizer_cpu_offload", "use_precision_aware_optimizer", "fp8_param_gather", "use_megatron_fsdp",
-        "use_custom_fsdp", "reuse_fp32_param", "swap_optimizer",
+        "use_custom_fsdp", "reuse_fp32_param", "swap_optimizer", "fp4_param_gather", "optimizer_cuda_graph",
     ):  # fmt: skip
         expected[name] = f"{name}=True is not supported"
     for name, text in expected.items():

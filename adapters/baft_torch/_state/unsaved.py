@@ -39,6 +39,8 @@ __all__ = ["TorchObjects"]
 
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 _OPTIMIZER_INTERNALS = frozenset({"state", "param_groups", "defaults"})
+_MEGATRON_RERUN_CLASSES = ("RerunDataIterator", "RerunStateMachine", "RerunErrorInjector")
+"""Their state serves only to repeat the current iteration."""
 
 _attributes, _attribute = ObjectGraph.attributes, ObjectGraph.attribute
 
@@ -116,6 +118,8 @@ class TorchObjects(Framework):
     def candidate(self, node: Node, default: Candidate | None) -> Candidate | None:
         """Return how to watch an object that is not saved."""
         value = node.value
+        if any(is_instance(value, "megatron.core.rerun_state_machine", name) for name in _MEGATRON_RERUN_CLASSES):
+            return None
         if _is(value, torch.Generator):
             return generator_candidate(node, lambda before, after: bool(before != after))
         if _is(value, nn.Module):

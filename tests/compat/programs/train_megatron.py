@@ -1,6 +1,6 @@
 """Train a Megatron-Core GPT: in fp16 with a loss scale, or in fp32 with the distributed optimizer."""
 
-import tests.support.programs.megatron_cpu_shim  # noqa: F401
+import scripts.harness.megatron_cpu_shim  # noqa: F401
 
 # isort: split
 import torch

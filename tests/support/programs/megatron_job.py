@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import Any
 
-import tests.support.programs.megatron_cpu_shim  # noqa: F401
+import scripts.harness.megatron_cpu_shim  # noqa: F401
 
 # isort: split
 import torch
@@ -290,6 +290,8 @@ def _refusals(trainer: Trainer) -> dict[str, str]:
         (chunks[0].ddp_config, "fp8_param_gather"),
         (chunks[0].ddp_config, "use_megatron_fsdp"),
         (chunks[0].ddp_config, "use_custom_fsdp"),
+        (chunks[0].ddp_config, "fp4_param_gather"),
+        (optimizer.config, "optimizer_cuda_graph"),
         (trainer.config, "reuse_fp32_param"),
         (trainer.config, "swap_optimizer"),
     ):
@@ -297,6 +299,20 @@ def _refusals(trainer: Trainer) -> dict[str, str]:
         refused(name, attach, chunks, optimizer, scheduler=scheduler)
         setattr(config, name, False)
     return messages
+
+
+def _train_with_plain_attach() -> dict[str, Any]:
+    """Train with a torch optimizer and dropout from the RNG tracker, and return the tracker's next draw."""
+    model = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.Adam(model.parameters())
+    with baft_torch.attach(model, optimizer, job="plain") as ckpt:
+        for _ in range(start := ckpt.resume(), 2):
+            with get_cuda_rng_tracker().fork():
+                torch.nn.functional.dropout(model(torch.ones(4))).sum().backward()  # type: ignore[no-untyped-call]
+            optimizer.step()
+            ckpt.step()
+    with get_cuda_rng_tracker().fork():
+        return {"start": start, "draw": torch.rand(1).item()}
 
 
 def main() -> None:
@@ -307,6 +323,9 @@ def main() -> None:
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     parallel_state.initialize_model_parallel(args["tp"], args["pp"], args["vpp"], expert_model_parallel_size=args["ep"])
     model_parallel_cuda_manual_seed(1)
+    if args.get("plain"):
+        report(**_train_with_plain_attach())
+        return
     trainer = Trainer(args)
     if args["refusals"]:
         report(**_refusals(trainer))

@@ -1,4 +1,4 @@
-"""Checkpoint Megatron-Core training loops with baftd.
+"""Checkpoint Megatron-LM's `pretrain()` with `enable()`, or your own Megatron-Core loop with `attach()`.
 
 Example:
     with attach(model_chunks, optimizer, job="gpt", scheduler=scheduler) as ckpt:
@@ -10,17 +10,71 @@ Example:
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial, wraps
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from baft_torch._dist.group import new_session
-from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer
-from baft_torch.integrations.megatron._optimizer import OptimizerParts
-from baft_torch.integrations.megatron._state import MegatronState, unwrap_chunks, unwrap_modules
+from baft_torch._util.patching import patch_with_imports
+from baft_torch.integrations.megatron._support import incompatible_release, require
+from baftd.errors import UsageError
+
+import_module("megatron.core")  # a missing or broken installation keeps its own error
+try:
+    from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer
+    from baft_torch.integrations.megatron._optimizer import OptimizerParts
+    from baft_torch.integrations.megatron._pretrain import TRAINING_MODULE, PretrainRun
+    from baft_torch.integrations.megatron._state import MegatronState, unwrap_chunks, unwrap_modules
+except ImportError as error:
+    raise incompatible_release(error) from error
 
 if TYPE_CHECKING:
     from baftd.settings import Settings
 
-__all__ = ["MegatronCheckpointer", "attach"]
+__all__ = ["MegatronCheckpointer", "attach", "enable"]
+
+
+def enable(
+    *,
+    job: str,
+    extra: Mapping[str, Any] | None = None,
+    fresh: bool = False,
+    takeover: bool = False,
+    reshard: bool = False,
+    timeout: float | None = None,
+    rank_local: Sequence[str] = (),
+    strict: bool | None = None,
+    audit: int | None = None,
+    settings: Settings | None = None,
+) -> None:
+    """Make `pretrain()` of Megatron-LM or MindSpeed-LLM save snapshots to baftd and resume from the newest one.
+
+    Call this once on every rank, before `pretrain()`. The arguments are those of `attach()` and `resume()`.
+
+    Raises:
+        UsageError: It was already called, or Megatron-LM is missing or unsupported.
+    """
+    if PretrainRun.is_enabled_by_script:
+        raise UsageError("enable() was called twice.", hint="Call it once, before pretrain().")
+    try:
+        training = import_module(TRAINING_MODULE)
+    except ModuleNotFoundError as error:
+        hint = "Put a checkout of Megatron-LM on PYTHONPATH. For a loop of your own, use attach()."
+        raise UsageError(f"cannot import Megatron-LM's training loop: {error}.", hint=hint) from error
+    require(training, "setup_model_and_optimizer")
+    original = training.setup_model_and_optimizer
+    attach_job = partial(attach, job=job, rank_local=rank_local, strict=strict, audit=audit, settings=settings)
+
+    @wraps(original)
+    def set_up(*args: Any, **kwargs: Any) -> Any:
+        built, run = original(*args, **kwargs), PretrainRun()
+        if not run.args.skip_train:
+            run.attach(attach_job, built, extra or {})
+            run.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        return built
+
+    patch_with_imports(training, "setup_model_and_optimizer", set_up)
+    PretrainRun.is_enabled_by_script = True
 
 
 def attach(

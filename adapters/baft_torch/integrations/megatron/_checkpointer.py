@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-import torch
 from megatron.core import dist_checkpointing, parallel_state
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
@@ -21,8 +20,10 @@ from baft_torch._checkpointer import Checkpointer
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._state.extra import ExtraState
+from baft_torch._state.megatron_rng import TrackedGenerator
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import patch_attribute, patch_with_imports
+from baft_torch.integrations.megatron._iterators import OpenIterators
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._pipeline import ScheduleObserver, pause_evaluations
 from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState
@@ -32,6 +33,7 @@ from baftd.errors import UsageError
 __all__ = ["MegatronCheckpointer"]
 
 _RNG_TRACKER = "megatron_rng_tracker"
+_ITERATORS = "megatron_iterators"
 _SCHEDULED_OPTIONS = ("lr", "weight_decay")
 _SCHEDULE_BOUNDS = ("max_lr", "min_lr", "start_wd", "end_wd")
 """Parameter group options that take precedence over the scheduler's own."""
@@ -46,6 +48,9 @@ class MegatronCheckpointer(Checkpointer):
 
     _watches_backward = False
     _reports_schedule_end = True
+    _saves_megatron_tracker = True
+    _expects_older_checkpoint = False
+    """True if the script loads Megatron's latest checkpoint at every start, so that an older one needs no warning."""
 
     def __init__(
         self,
@@ -85,6 +90,8 @@ class MegatronCheckpointer(Checkpointer):
         try:
             self._patches.callback(patch_with_imports(dist_checkpointing, "save", pause()(dist_checkpointing.save)))
             pause_evaluations(self._patches)
+            self._iterators = OpenIterators(self._patches)
+            session.run_specific += [_ITERATORS]  # the count can depend on the garbage collector
             if parallel_state.get_pipeline_model_parallel_world_size() > 1:
                 self._schedule_observer = ScheduleObserver(session, self.waits, state.models.stages)
         except BaseException:
@@ -137,7 +144,7 @@ class MegatronCheckpointer(Checkpointer):
                 chunk.start_param_sync(force_sync=True)
             self._watch_epoch_start()
         step = self._session._state.steps.resumed
-        if step and iteration and step != iteration:
+        if step and iteration and step != iteration and not (step > iteration and self._expects_older_checkpoint):
             self._warn_once(
                 "newer_checkpoint",
                 f"Megatron's checkpoint is at iteration {iteration} and baftd's at {step}: continuing from the newer "
@@ -193,6 +200,7 @@ class MegatronCheckpointer(Checkpointer):
         return {
             **super()._aux_state(reads),
             _RNG_TRACKER: {"position": _model_parallel_position(), "states": to_tree(states)},
+            _ITERATORS: 0 if self._data.attached or self._data.cursor.has_position else self._iterators.count(),
         }
 
     # ------------------------------------------------------------ restore
@@ -227,23 +235,16 @@ class MegatronCheckpointer(Checkpointer):
         elif resumed.image is not None:
             aux_states = [resumed.image.small]
         position = _model_parallel_position()
-        trackers = (aux_state.get(_RNG_TRACKER, {}) for aux_state in aux_states)
-        saved = next((each for each in trackers if each.get("position") == position), None)
+        saved = next((each for each in aux_states if each.get(_RNG_TRACKER, {}).get("position") == position), None)
         if saved is None:
             self._not_carried = tuple(sorted((*self._not_carried, "rng.tracker")))
             (self._log.info if self.rank else self._log.warning)(
                 "not_carried", step=resumed.step, names="rng.tracker", note="the model-parallel sizes have changed"
             )
             return
-        tracker = get_cuda_rng_tracker()
-        states = dict(tracker.get_states())
-        for name, state in from_tree(saved["states"]).items():
-            if isinstance(states.get(name), torch.Generator):  # CUDA graphs keep a reference to the generator
-                states[name].set_state(state)
-            else:
-                states[name] = state
-        if states:
-            tracker.set_states(states)
+        self._iterators.to_rebuild = saved.get(_ITERATORS, 0)
+        for name, state in from_tree(saved[_RNG_TRACKER]["states"]).items():
+            TrackedGenerator(get_cuda_rng_tracker(), name).set_state(state)
 
 
 def _model_parallel_position() -> list[int]:

@@ -16,7 +16,7 @@ from baft_client.process._pauses import pause
 from baft_client.session import Session
 from baft_torch._observe.waits import WaitTracker
 from baft_torch._util.patching import patch_with_imports
-from baftd.errors import UsageError
+from baft_torch.integrations.megatron._support import require
 from baftd.pipeline.events import EventKind
 
 __all__ = ["ScheduleObserver", "pause_evaluations"]
@@ -57,11 +57,7 @@ class ScheduleObserver:
             (schedules, "backward_step", self._wrap_backward),
         ]
         for owner, name, _ in targets:
-            if not hasattr(owner, name):
-                raise UsageError(
-                    f"unsupported version of Megatron-Core: {owner.__name__}.{name} does not exist.",
-                    hint="Install megatron-core 0.12 or 0.16.",
-                )
+            require(owner, name)
         self._undo = [
             patch_with_imports(owner, name, wraps(getattr(owner, name))(wrap(getattr(owner, name))))
             for owner, name, wrap in targets

@@ -1,0 +1,122 @@
+"""Test `enable()` and auto-attach on a stand-in loop, and on the checkout of Megatron-LM that MEGATRON_LM names."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from baftd.launch.auto_attach import AutoAttach
+from scripts.harness.daemon import ROOT, Daemon
+from scripts.harness.zygote import Zygote
+from tests.support.check import assert_exact
+from tests.support.framework_jobs import Jobs, Run, framework_path
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+PROGRAM = "tests.support.programs.megatron_pretrain_job"
+COMMON = "--global-batch-size 4 --eval-interval 2 --eval-iters 1"
+PIPELINE = "--pipeline-model-parallel-size 2"
+PLAIN = f"{PIPELINE} --train-iters 8"
+RAMP = f"{PIPELINE} --train-samples 28 --rampup-batch-size 2 2 4"
+VIRTUAL = f"{PLAIN} --num-layers 4 --num-layers-per-virtual-pipeline-stage 1 --bf16 --use-distributed-optimizer"
+OWN = "--save own --load own --save-interval 4"
+
+
+def checkout() -> Path:
+    framework_path("megatron")  # it has the compiled dataset helpers
+    if "MEGATRON_LM" not in os.environ:
+        pytest.skip("set MEGATRON_LM to a checkout of Megatron-LM")
+    return Path(os.environ["MEGATRON_LM"]).resolve()
+
+
+class Pretrain:
+    """Runs the program on two ranks, or the stand-in on one."""
+
+    def __init__(self, jobs: Jobs, *, is_real: bool) -> None:
+        self._jobs, self.is_real = jobs, is_real
+        self.auto = AutoAttach("gpt", jobs.dirs.base / "auto")
+
+    def __call__(self, arguments: str, *, auto: bool = False, **options: Any) -> Run:
+        env = {k: v for k, v in self.auto.environment({}).items() if auto and k != "PYTHONPATH"}
+        return self._jobs.run(world=1 + self.is_real, arguments=f"{COMMON} {arguments}", env=env, **options)
+
+
+@pytest.fixture(scope="module", params=["stand-in", pytest.param("real", marks=pytest.mark.full)])
+def loop(request: pytest.FixtureRequest) -> Iterator[tuple[Zygote, bool]]:
+    is_real = request.param == "real"
+    with Zygote(PROGRAM, path=[checkout() if is_real else framework_path("megatron")]) as running:
+        yield running, is_real
+
+
+@pytest.fixture
+def pretrain(loop: tuple[Zygote, bool], daemon: Daemon) -> Pretrain:
+    return Pretrain(Jobs(loop[0], PROGRAM, daemon.dirs), is_real=loop[1])
+
+
+def assert_continues(run: Run, reference: Run, start: int) -> None:
+    """Check that `run` trained the iterations from `start` on exactly as `reference`, without a warning."""
+    for ours, theirs in zip(run.check().reports, reference.check().reports, strict=True):
+        assert str(start) in ours["iterations"]
+        assert ours["iterations"] == {key: each for key, each in theirs["iterations"].items() if int(key) >= start}
+    assert not [line for line in run.output.splitlines() if "baftd: warning" in line and "durable" not in line]
+
+
+def test_resume_after_a_ramp_a_skipped_iteration_and_an_older_checkpoint(pretrain: Pretrain) -> None:
+    arguments = f"{RAMP} --iterations-to-skip 4"
+    reference = pretrain(f"{arguments} --save reference --save-interval 4")
+    pretrain(f"{arguments} {OWN}", job="gpt", kill=5).check_killed()
+    run = pretrain(f"{arguments} {OWN}", job="gpt")
+    assert_continues(run, reference, 5)
+    assert run.reports[0]["operations"]["8"] == reference.reports[0]["operations"]["8"]
+    assert run.reports[0]["paused"] == [True] * 3
+
+
+def test_auto_attach_resumes_after_an_exit_interval(pretrain: Pretrain) -> None:
+    arguments = f"{PLAIN} --dataloader-type cyclic"
+    runs = [pretrain(f"{arguments} --exit-interval 5", auto=True, mindspeed=not pretrain.is_real) for _ in range(2)]
+    runs[0].check()
+    assert_continues(runs[1], pretrain(arguments), 5)
+    assert pretrain.auto.report().summary() == "auto-attach: checkpointed job gpt."
+
+
+def test_newer_checkpoint_of_megatron_is_kept(pretrain: Pretrain) -> None:
+    pretrain(PLAIN, job="gpt", kill=2).check_killed()
+    pretrain(f"{PLAIN} {OWN} --exit-interval 4").check()
+    run = pretrain(f"{PLAIN} --load own", job="gpt", auto=True).check()
+    assert "Megatron's checkpoint is at iteration 4 and baftd's at 2" in run.output
+    assert run.reports[0]["iterations"] == pretrain(f"{PLAIN} --load own").check().reports[0]["iterations"]
+
+
+def test_incompatible_release_names_the_supported_ones(pretrain: Pretrain) -> None:
+    message = "has no save_checkpoint_and_time. Use release 0.12"
+    refused = pretrain(PLAIN, job="gpt", remove="save_checkpoint_and_time")
+    assert message in " ".join(refused.output.split())
+    assert not refused.reports[0]["iterations"]
+    assert len(pretrain(PLAIN, auto=True, remove="save_checkpoint_and_time").check().reports[0]["iterations"]) == 8
+    assert message in " ".join(pretrain.auto.report().summary().split())
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("loop", ["real"], indirect=True)
+@pytest.mark.parametrize(
+    "layout", [VIRTUAL, "--train-iters 8 --num-experts 2 --expert-model-parallel-size 2 --disable-bias-linear"]
+)
+def test_interrupted_fine_tuning_resumes(pretrain: Pretrain, layout: str) -> None:
+    pretrain(f"{layout} {OWN} --exit-interval 6").check()
+    arguments = f"{layout} --load own --finetune"
+    pretrain(arguments, job="gpt", kill=4).check_killed()
+    assert_continues(pretrain(arguments, job="gpt"), pretrain(arguments), 4)
+
+
+@pytest.mark.full
+def test_check_says_exact(tmp_path: Path) -> None:
+    env = {**os.environ, "PYTHONPATH": f"{checkout()}{os.pathsep}{ROOT}", "GLOO_SOCKET_IFNAME": "lo"}
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    command = [*launcher, "-m", "scripts.harness.megatron_lm", *f"{COMMON} {PLAIN}".split()]
+    options = ("--auto-attach", "--steps", "7", "--kill-after", "4")
+    assert assert_exact(command, options=options, env=env, cwd=tmp_path)["warnings"] == []

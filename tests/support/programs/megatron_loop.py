@@ -1,0 +1,109 @@
+"""A stand-in for `megatron.training.training`, which no package has, around the real Megatron-Core.
+
+It calls the functions that baftd hooks in the same order as Megatron-LM, and takes the same arguments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+from typing import Any
+
+from tests.support.programs.megatron_job import DEFAULTS, Trainer
+
+# isort: split
+import torch
+import torch.distributed as dist
+from megatron.core import parallel_state
+from megatron.core.num_microbatches_calculator import (
+    get_num_microbatches,
+    init_num_microbatches_calculator,
+    update_num_microbatches,
+)
+from megatron.core.rerun_state_machine import RerunDataIterator
+from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
+
+COUNTERS = ("consumed_train_samples", "skipped_train_samples", "consumed_valid_samples")
+args = argparse.Namespace(iteration=0, num_floating_point_operations_so_far=0, **dict.fromkeys(COUNTERS, 0))
+
+
+def get_args() -> argparse.Namespace:
+    return args
+
+
+def setup_model_and_optimizer() -> Any:
+    args.trainer = trainer = Trainer(DEFAULTS)
+    if args.load and Path(args.load).exists():
+        args.iteration = trainer.load_own_checkpoint()
+        vars(args).update(torch.load(args.load))
+    return trainer.chunks, trainer.optimizer, trainer.scheduler
+
+
+def train_step(forward: None, data: Any, model: Any) -> None:
+    args.trainer.train_step(sum(int(next(data)) for _ in range(get_num_microbatches())))
+
+
+def num_floating_point_operations(_: object, batch: int) -> int:
+    return 1000 * batch
+
+
+def evaluate() -> None:
+    args.consumed_valid_samples += 4
+
+
+def evaluate_and_print_results() -> None:
+    evaluate()
+
+
+def save_checkpoint(iteration: int, model: Any, optimizer: None, scheduler: None, operations: float) -> None:
+    args.trainer.save_own_checkpoint(iteration)
+    torch.save({name: getattr(args, name) for name in COUNTERS}, args.save)
+
+
+def save_checkpoint_and_time(*arguments: Any) -> None:
+    save_checkpoint(*arguments)
+
+
+def maybe_finalize_async_save(*, blocking: bool) -> None:
+    pass
+
+
+def train(data: Any, model: Any) -> None:
+    operations = args.num_floating_point_operations_so_far
+    for done in range(args.iteration + 1, args.train_iters + 1):
+        update_num_microbatches(args.consumed_train_samples)
+        args.curr_iteration, batch = done - 1, get_num_microbatches()
+        if args.curr_iteration == args.iterations_to_skip:
+            args.skipped_train_samples += len([next(data) for _ in range(batch)])
+            args.consumed_train_samples += batch
+            continue
+        train_step(None, data, model)
+        args.consumed_train_samples += batch
+        operations += num_floating_point_operations(args, batch)
+        if done % args.eval_interval == 0:
+            evaluate_and_print_results()
+        if args.save and done % args.save_interval == 0:
+            save_checkpoint_and_time(done, model, None, None, operations)
+        if args.exit_interval and done % args.exit_interval == 0:
+            sys.exit(0)
+    maybe_finalize_async_save(blocking=True)
+
+
+def pretrain_gpt(arguments: list[str]) -> None:
+    parser = argparse.ArgumentParser()
+    for name in ("eval-interval", "save-interval", "exit-interval", "iterations-to-skip"):
+        parser.add_argument(f"--{name}", type=int)
+    for name in ("save", "load", "dataloader-type", "skip-train"):
+        parser.add_argument(f"--{name}")
+    parser.add_argument("--rampup-batch-size", type=int, nargs=3)
+    parser.set_defaults(train_iters=8)
+    sys.argv = ["pretrain_gpt.py", *arguments]
+    parser.parse_known_args(namespace=args)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    parallel_state.initialize_model_parallel()
+    model_parallel_cuda_manual_seed(1)
+    init_num_microbatches_calculator(0, args.rampup_batch_size, 4, 1, 1)
+    model = setup_model_and_optimizer()[0]
+    samples: Any = range(args.consumed_train_samples, 100)
+    train(RerunDataIterator(iter(torch.utils.data.DataLoader(samples))), model)
