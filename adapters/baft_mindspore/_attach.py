@@ -25,6 +25,7 @@ from baft_mindspore._layout.parallel import GRAPH_PARALLEL
 from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
 from baft_mindspore._pauses import install_pauses
 from baft_mindspore._rollback import refuse_in_process_recovery
+from baft_mindspore._state import compile_cache
 from baft_mindspore._state.compiled import find_step, select_local
 from baft_mindspore._state.optimizers import check_optimizer
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
@@ -110,6 +111,8 @@ def attach(
     """
     refuse_in_process_recovery()
     install_pauses()
+    if compile_cache.is_enabled():
+        compile_cache.refuse_unconnected_graphs()
     if not isinstance(network, nn.Cell):
         raise UsageError(
             f"invalid network: expected a mindspore.nn.Cell, got {type(network).__name__}.",

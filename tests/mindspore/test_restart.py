@@ -20,7 +20,8 @@ def test_the_final_checkpoint_holds_the_last_step(run_dirs: RunDirs, launcher: L
 
 
 @pytest.mark.full
-def test_compile_cache(daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
+@pytest.mark.parametrize("check", ["cached_model", "cached_function"])
+def test_compile_cache(check: str, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
     env = daemon.environ() | {"CACHE": str(tmp_path / "cache")}
     for _ in range(2):
-        launcher.run("cached_model", 1, 1, tmp_path, env=env, program=PROGRAM, timeout=90).check()
+        launcher.run(check, 1, 1, tmp_path, env=env, program=PROGRAM, timeout=90).check()

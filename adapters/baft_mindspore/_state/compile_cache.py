@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 import mindspore as ms
 
-__all__ = ["complete_layouts", "find_placeholders", "is_enabled", "is_from_cache"]
+from baft_mindspore._util.framework import graph_api
+from baftd.errors import UsageError
+
+__all__ = ["complete_layouts", "find_placeholders", "is_enabled", "is_from_cache", "refuse_unconnected_graphs"]
 
 Layouts = Mapping[str, Sequence[Any]]
 
@@ -21,6 +25,27 @@ def is_enabled() -> bool:
     """Return True if MindSpore reads and writes its compile cache."""
     enabled = ms.get_context("enable_compile_cache")
     return os.environ.get("MS_COMPILER_CACHE_ENABLE") == "1" if enabled is None else bool(enabled)
+
+
+@cache
+def refuse_unconnected_graphs() -> None:
+    """Make a `jit` function raise UsageError before it runs, if its cached graph would read uninitialized weights."""
+    original, checked = graph_api._JitExecutor.compile, set()
+
+    def compile_and_check(executor: Any, /, *args: Any, **kwargs: Any) -> Any:
+        phase = original(executor, *args, **kwargs)  # MindSpore calls this before every run
+        if phase not in checked and is_enabled():
+            held = executor.obj.parameters_dict() if isinstance(executor.obj, ms.nn.Cell) else ()
+            if outside := set(executor._graph_executor.get_params(phase)).difference(held):
+                raise UsageError(
+                    f"MindSpore's compile cache does not connect the jit function {executor.fn.__name__} to parameter "
+                    f"{min(outside)!r}, so a restart would compute with uninitialized memory.",
+                    hint="Make it a method of a cell that holds its parameters, or unset MS_COMPILER_CACHE_ENABLE.",
+                )
+        checked.add(phase)
+        return phase
+
+    graph_api._JitExecutor.compile = compile_and_check
 
 
 def is_from_cache(layouts: Layouts) -> bool:

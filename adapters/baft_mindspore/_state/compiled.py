@@ -15,7 +15,7 @@ from mindspore.train import dataset_helper
 
 from baft_mindspore._layout.layout import RankLayout, is_local
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL, ParallelConfig, parallel_of
-from baft_mindspore._state import compile_cache
+from baft_mindspore._state import _graph_cache, compile_cache
 from baft_mindspore._state.captured import find_captured
 from baft_mindspore._state.parameters import NamedParameter, find_parameters
 from baft_mindspore._util.framework import graph_api
@@ -126,7 +126,7 @@ def select_local(
 
 def build_model(model: Any, dataset: Any, **options: Any) -> None:
     """Call `Model.build` from inside `Model.train`, which still needs the `AutoParallel` context that it clears."""
-    model.build(dataset, **options)
+    _graph_cache.build(model, dataset, **options)
     parallel_utils._init_auto_parallel_context(model._network)
 
 

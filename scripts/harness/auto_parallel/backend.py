@@ -87,8 +87,8 @@ def _init(backend_name: str | None = None) -> None:
         rank = int(os.environ.get("RANK_ID") or os.environ.get("RANK", "0"))
         world = int(os.environ.get("RANK_SIZE") or os.environ.get("WORLD_SIZE", "1"))
     os.environ["RANK_ID"] = str(rank)
-    # Without HCCL, all ranks would share the compile cache of rank 0.
-    os.environ["MS_COMPILER_CACHE_PATH"] = os.path.join(os.environ.get("MS_COMPILER_CACHE_PATH", ""), f"rank_{rank}")
+    if "MS_COMPILER_CACHE_ENABLE" in os.environ:  # without HCCL, all ranks would share the directory of rank 0
+        os.environ["MS_COMPILER_CACHE_PATH"] = os.path.join(os.getenv("MS_COMPILER_CACHE_PATH", ""), f"rank_{rank}")
     _collectives.transport = Transport(Path(settings.directory), rank, world, settings.timeout)
     _collectives.groups = _comm_helper.CollectiveManager = Groups(rank, world)
     GlobalComm.INITED, GlobalComm.BACKEND, GlobalComm.WORLD_COMM_GROUP = True, "mccl", WORLD_GROUP

@@ -156,7 +156,7 @@ def check_one_device() -> None:
 
 def check_unknown_owner() -> None:
     """Refuse the compile cache if no cell shows that an earlier stage owns a tied weight."""
-    os.environ["MS_COMPILER_CACHE_ENABLE"] = "1"
+    os.environ.update(MS_COMPILER_CACHE_ENABLE="1", MS_COMPILER_CACHE_PATH=f"rank_{get_rank()}")
     graph_api.entry_script_path = harness.__file__  # a forked rank has no script for the compile cache to hash
     ms.set_context(mode=ms.GRAPH_MODE)
     options = graph_job.Options(stages=WORLD, tied=True)

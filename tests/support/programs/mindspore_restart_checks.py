@@ -66,6 +66,28 @@ def check_cached_model() -> None:
         attach(AutoParallel(lambda x: net(x).sum()), nn.SGD(net.trainable_params()), job="function")
 
 
+def check_cached_function() -> None:
+    """A cell's `jit` method trains from the cache. A plain function is refused, also once its graph is cached."""
+    enable_cache()
+    ms.set_context(mode=ms.PYNATIVE_MODE)
+    net = network()
+    optimizer = nn.SGD(net.trainable_params(), 0.5)
+    gradients = tuple(map(ops.ones_like, optimizer.parameters))
+
+    @ms.jit
+    def train_step(values):
+        return optimizer(values)
+
+    with attach(net, optimizer, job=f"function-{os.getpid()}") as ckpt:
+        ckpt.resume()
+        optimizer(gradients)
+        ckpt.step()
+        for _ in range(2):
+            with pytest.raises(UsageError, match="does not connect the jit function train_step"):
+                train_step(gradients)
+        assert (net.bias.asnumpy() == 0.5).all()
+
+
 def main() -> None:
     """Run the check named on the command line."""
     run(globals())

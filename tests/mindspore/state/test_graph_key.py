@@ -1,0 +1,56 @@
+"""The key of a cached graph changes with everything that is compiled into it."""
+
+import os
+import sys
+from types import ModuleType
+
+import pytest
+
+ms = pytest.importorskip("mindspore")
+
+from baft_mindspore._state import _graph_key  # noqa: E402
+
+config = ModuleType("config")
+config.scale = 1.0
+
+
+class Net(ms.nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.dense, self.mask = ms.nn.Dense(2, 2), ms.Tensor([1.0, 0.0])
+
+    def construct(self, x):
+        return self.dense(x) * self.mask * config.scale * len(os.getenv("MODEL_SIZE", "x"))
+
+
+CHANGES = {
+    "argument": lambda net, patch: sys.argv.append("--rate=2"),
+    "script": lambda net, patch: os.truncate(sys.argv[0], 0),
+    "module attribute": lambda net, patch: patch.setattr(config, "scale", 2.0),
+    "variable": lambda net, patch: patch.setenv("MODEL_SIZE", "xx"),
+    "compiler variable": lambda net, patch: patch.setenv("MS_DEV_JIT_SYNTAX_LEVEL", "0"),
+    "constant": lambda net, patch: setattr(net, "mask", ms.Tensor([1.0, 1.0])),
+    "strategy": lambda net, patch: net.dense.matmul.add_prim_attr("in_strategy", ((2, 1), (1, 1))),
+    "stage": lambda net, patch: setattr(net.dense, "pipeline_stage", 1),
+    "precision": lambda net, patch: net.to_float(ms.float16),
+    "frozen": lambda net, patch: setattr(net.dense.bias, "requires_grad", False),
+    "hook": lambda net, patch: net.dense.bias.register_hook(lambda gradient: gradient * 2),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_change_gives_another_key(name, monkeypatch, tmp_path):
+    (tmp_path / "train.py").write_text("pass")
+    monkeypatch.setattr(sys, "argv", [str(tmp_path / "train.py")])
+    first, net = Net(), Net()
+    key = _graph_key.graph_key(first)
+    monkeypatch.setenv("MS_SCHED_PORT", "1234")
+    assert _graph_key.graph_key(net) == key
+    CHANGES[name](net, monkeypatch)
+    assert _graph_key.graph_key(net) != key
+
+
+def test_the_walk_has_a_deadline(monkeypatch):
+    monkeypatch.setattr(_graph_key, "TIMEOUT", -1)
+    with pytest.raises(TimeoutError):
+        _graph_key.graph_key(Net())
