@@ -2,7 +2,8 @@
 # Quickstart: train a small model, cause a failure, restore and compare every loss with an uninterrupted run.
 #
 #   scripts/quickstart.sh              # PyTorch: a GPT as a 2-stage pipeline, which loses a process
-#   scripts/quickstart.sh mindspore    # MindSpore: an auto-parallel PanGu on two simulated nodes, which loses a node
+#   scripts/quickstart.sh mindspore    # MindSpore: an auto-parallel PanGu on two simulated nodes, which loses a node;
+#                                      # ends with a picture of the copies in its pipeline bubbles
 #
 # Creates .venv, installs the project and runs scripts/examples/quickstart.py or quickstart_mindspore.py, passing on any
 # options. Works as root on bare Debian, or as a regular user if a compiler and headers are installed. MindSpore also

@@ -33,7 +33,13 @@ from demonstration import (
     stop_daemon,
 )
 
+from baftd.cli.commands.trace import _node_trace
+from baftd.cli.common.options import MAX_STEP
+from baftd.errors import BaftError
 from baftd.system.processes import Process, descendants, find_process
+from baftd.telemetry.chrome_trace import TraceDocument, chrome_trace
+from baftd.wire.client import Connection
+from baftd.wire.messages import TraceReply, TraceRequest
 
 __all__ = ["Nodes", "Redis", "start_nodes"]
 
@@ -162,6 +168,20 @@ class Nodes:
         """Return the newest step of `job` that `node` knows to be committed to `tier` on all nodes."""
         jobs = json.loads(self.baftd(node, "status", "--json"))["jobs"]
         return max((int(one["committed"].get(tier, 0)) for one in jobs if one["job"] == job), default=0)
+
+    def trace(self, job: str, first: int) -> TraceDocument:
+        """Return a running job's trace from step `first` on. The nodes share a clock, so they fit on one time axis."""
+        traces = []
+        for node in self.hosts:
+            try:
+                with Connection(self.directories.run / node / "baftd.sock", connect_timeout=30.0) as connection:
+                    reply = connection.request(TraceRequest(job=job, first=first, last=MAX_STEP), 30.0)
+            except BaftError as error:
+                raise DemoError(f"cannot read the trace on {node}: {error}") from error
+            if not isinstance(reply, TraceReply) or not reply.steps:
+                raise DemoError(f"{node} has no trace of job {job}; see {LOGS}")
+            traces.append(_node_trace(reply))
+        return chrome_trace(job, traces)
 
     def baftd(self, node: str, *arguments: str) -> str:
         """Run the baftd command on a node and return its stdout."""

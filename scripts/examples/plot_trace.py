@@ -31,6 +31,7 @@ COLORS = {
     "forward": "#9ecae9",
     "backward": "#3d6fa8",
     "gradient reduction": "#8c6bb1",
+    "rest of the step": "#9ecae9",
     "bubble": "#e2e2e2",
     "snapshot copy in a bubble": "#f28e0c",
     "other snapshot copy": "#c9252d",
@@ -81,6 +82,22 @@ def read_ranks(trace: dict[str, Any]) -> dict[int, list[Slice]]:
     return dict(sorted(ranks.items()))
 
 
+def copied_bytes(trace: dict[str, Any]) -> tuple[int, int]:
+    """Return the bytes that were copied in bubbles, and all copied bytes.
+
+    A copy counts in proportion to its overlap with its rank's waits, because it may outlast the window that started it.
+    """
+    inside, total = 0.0, 0
+    for slices in read_ranks(trace).values():
+        bubbles = [s for s in slices if s.kind == "bubble"]
+        for copy in (s for s in slices if "copy" in s.kind):
+            end = max(copy.end, copy.begin + 1e-6)
+            overlap = sum(max(0, min(end, s.end) - max(copy.begin, s.begin)) for s in bubbles)
+            inside += copy.args["bytes"] * min(1, overlap / (end - copy.begin))
+            total += copy.args["bytes"]
+    return round(inside), total
+
+
 def select_steps(ranks: dict[int, list[Slice]], first: int | None, count: int) -> range:
     """Return `count` steps that all ranks recorded: those from `first`, or else the latest, preferably with copies."""
     steps = [{int(s.label): s.args["copied"] for s in slices if s.kind == "step"} for slices in ranks.values()]
@@ -127,8 +144,10 @@ def plot(trace: dict[str, Any], first: int | None = None, count: int = 2) -> str
         visible = [s for s in slices if s.kind != "step" and s.args["step"] in steps]
         stages = sorted({s.args["stage"] for s in visible if s.label and "stage" in s.args})
         shapes.append(text(LEFT - 8, y + 24, f"stage {stages[0]}" if len(stages) == 1 else f"rank {rank}", "end"))
-        # Bubbles go at the back and copies at the front.
-        for s in sorted(visible, key=lambda s: (s.kind != "bubble", "copy" in s.kind)):
+        visible.sort(key=lambda s: (s.kind != "bubble", "copy" in s.kind))  # bubbles at the back, copies at the front
+        if not any(s.label for s in visible):  # a compiled graph reports its waits, but not its passes
+            visible[:0] = [s._replace(kind="rest of the step", label="") for s in slices if s in periods]
+        for s in visible:
             x, width = x_of(s.begin), x_of(s.end) - x_of(s.begin)
             if "copy" in s.kind:
                 shapes.append(rect(x, y + 6, max(width, MIN_COPY_WIDTH), ROW_HEIGHT - 12, COLORS[s.kind]))
@@ -153,7 +172,8 @@ def plot(trace: dict[str, Any], first: int | None = None, count: int = 2) -> str
         shapes += [rect(x, axis + 34, 14, 14, COLORS[kind]), text(x + 19, axis + 45, kind, "start")]
         x += 40 + 6.2 * len(kind)
 
-    shapes.append(text(WIDTH - RIGHT, 24, "unshaded: optimizer step and other host work", "end", "#666"))
+    if "rest of the step" not in drawn:
+        shapes.append(text(WIDTH - RIGHT, 24, "unshaded: optimizer step and other host work", "end", "#666"))
     shown = f"step {steps[0]}" if count == 1 else f"steps {steps[0]} to {steps[-1]}"
     return document(f"Job {trace['otherData']['job']}, {shown}", shapes, axis + 62)
 

@@ -1,29 +1,39 @@
 """MindSpore quickstart, run by `scripts/quickstart.sh mindspore`: train PanGu on two nodes and replace one of them.
 
 Runs the unmodified pangu_ascend.py under `baftd run` and msrun. scripts/harness/auto_parallel executes its graphs on
-CPUs. Exits with 0 only if all losses match an uninterrupted run.
+CPUs. It ends with the share of bytes that `launch_callback` copied in pipeline bubbles, and a picture of the trace.
+Exits with 0 only if all losses match an uninterrupted run without that setting.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import textwrap
 import time
 from collections.abc import Callable
+from importlib import metadata
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 import numpy as np
-from demonstration import LOGS, DemoError, compare, echo, run_demo
+from demonstration import HOME, LOGS, DemoError, compare, echo, run_demo
 from nodes import Nodes, start_nodes
+from plot_trace import copied_bytes, plot
 
+from baft_mindspore._launch.build import build_library
+from baftd.display import format_bytes
+from baftd.errors import Degraded
 from scripts.harness import auto_parallel
+from scripts.harness.auto_parallel.build import find_mindspore
 
 TRAINER = Path(__file__).resolve().with_name("pangu_ascend.py")
 MODEL = "--width 32 --layers 2 --heads 2 --length 16 --micro-batches 2 --learning-rate 0.003"
@@ -35,25 +45,28 @@ SETUP = """\
 Real:      the training script for Ascend, msrun, MindSpore's partitioning of the graph, baftd and Redis.
 Replaced:  CPUs run the graph, with stand-ins for HCCL, the overflow status and the device's data queue.
            Snapshots therefore copy host memory. A node is a set of processes and directories on this machine.
-Not shown: copying in pipeline bubbles. Without the `launch_callback` setting, a graph waits for each snapshot.
 """
 
 
 class Job:
     """A job with one pipeline stage on each of two nodes, which all run the same command."""
 
-    def __init__(self, nodes: Nodes, name: str, steps: int, ranks_per_node: int) -> None:
+    def __init__(self, nodes: Nodes, name: str, steps: int, ranks_per_node: int, *, launch_callback: bool) -> None:
         self.nodes, self.name, self.steps = nodes, name, steps
         self.launcher = f"run --job {name} --nnodes 2 -- msrun --local_worker_num {ranks_per_node}"
         self.options = f"--job {name} --steps {steps} --tensor-parallel {min(2, ranks_per_node)} {MODEL}"
         self._loss_ranks = range(ranks_per_node, 2 * ranks_per_node)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        threads = 2 if launch_callback else 1
         try:
-            self._env = auto_parallel.environment(nodes.directories.run / name, timeout=TIMEOUT)
+            self._env = auto_parallel.environment(nodes.directories.run / name, timeout=TIMEOUT, threads=threads)
         except (OSError, RuntimeError) as error:
-            raise DemoError(f"cannot compile the stand-ins for Ascend: {error}") from error
+            hint = "" if shutil.which("g++") else ". As root: apt-get install g++"
+            raise DemoError(f"cannot compile the stand-ins for Ascend: {error}{hint}") from error
         self._env |= {
             "PATH": f"{Path(sys.executable).parent}:{os.environ.get('PATH', os.defpath)}",  # for msrun and its `python`
+            "BAFTD_LAUNCH_CALLBACK": str(launch_callback).lower(),
+            "MS_DEV_RUNTIME_CONF": "new_pipeline:False",  # or one thread of each rank would spin on a core
             "OMP_NUM_THREADS": "1",
             "MS_RETRY_INTERVAL_LOWER": "1",  # seconds between retries while the workers connect
             "MS_RETRY_INTERVAL_UPPER": "1",
@@ -120,12 +133,41 @@ class Job:
         return LOGS / self.name / node / f"{name}.log"
 
 
-def lose_node(job: Job) -> dict[int, str]:
-    """Destroy the node of the last stage halfway through the job, and return the losses that it had printed."""
+def build_callback() -> bool:
+    """Compile and test the launch callback, as the first rank otherwise would. Return whether it works."""
+    try:
+        build_library(find_mindspore(), metadata.version("mindspore"), os.environ)
+    except Degraded as error:
+        echo(f"      continuing without `launch_callback`: {error.message} {error.hint}")
+        return False
+    return True
+
+
+def show_bubbles(trace: dict[str, Any]) -> None:
+    """Print the share of bytes that were copied in bubbles, and write the trace and its picture."""
+    (HOME / "trace.json").write_text(json.dumps(trace))
+    inside, total = copied_bytes(trace)
+    if not total:
+        raise DemoError(f"the trace has no snapshot copies; see {LOGS}")
+    (HOME / "bubbles.svg").write_text(plot(trace), encoding="utf-8")
+    steps = "steps {first_step} to {last_step}".format(**trace["otherData"])
+    state = f"{format_bytes(total)} of weights and optimizer state"
+    echo(f"copied in bubbles         {inside / total:.1%}  (of {state} in {steps})")
+    echo(f"picture of two steps      {HOME / 'bubbles.svg'}")
+    echo(f"trace                     {HOME / 'trace.json'}  (for https://ui.perfetto.dev)")
+
+
+def train_half(job: Job) -> None:
+    """Wait until half of the steps are trained, and a snapshot is on both nodes."""
     job.wait_until(lambda: bool(job.losses(job.last_stage())), "its first step")
+    node = job.last_stage()
+    job.wait_until(lambda: job.nodes.committed_step(node, job.name, "peer") > 0, "a snapshot was replicated")
+    job.wait_until(lambda: len(job.losses(node)) >= job.steps // 2, "half of its steps")
+
+
+def lose_node(job: Job) -> dict[int, str]:
+    """Destroy the node of the last stage, and return the losses that it had printed."""
     victim = job.last_stage()
-    job.wait_until(lambda: job.nodes.committed_step(victim, job.name, "peer") > 0, "a snapshot was replicated")
-    job.wait_until(lambda: len(job.losses(victim)) >= job.steps // 2, "half of its steps")
     killed = job.nodes.destroy(victim)
     losses = job.losses(victim)
     if len(losses) == job.steps:
@@ -142,7 +184,10 @@ def demo(nodes: Nodes, steps: int, ranks_per_node: int) -> None:
     start = time.monotonic()
     echo(SETUP)
     echo(f"1/5  Start Redis at {nodes.redis.address} and daemons on {' and '.join(NODES)}; compile the stand-ins")
-    reference, job = (Job(nodes, name, steps, ranks_per_node) for name in ("uninterrupted", "pangu"))
+    reference = Job(nodes, "uninterrupted", steps, ranks_per_node, launch_callback=False)
+    echo("      compile the launch callback, with which baftd copies while a pipeline stage waits for another")
+    has_callback = build_callback()
+    job = Job(nodes, "pangu", steps, ranks_per_node, launch_callback=has_callback)
 
     echo(f"2/5  Train {steps} steps without interruption: 2 pipeline stages on {2 * ranks_per_node} ranks")
     echo("      each launch first imports MindSpore and compiles the graph")
@@ -150,8 +195,12 @@ def demo(nodes: Nodes, steps: int, ranks_per_node: int) -> None:
     expected = reference.finish()
 
     echo("3/5  Train again with a snapshot at every step, and destroy a node. Each node runs:")
+    if has_callback:
+        echo("      export BAFTD_LAUNCH_CALLBACK=true")
     echo(f"      baftd {job.launcher} {TRAINER.name} \\\n          {job.options}")
     job.start(*NODES)
+    train_half(job)
+    trace = dict(nodes.trace(job.name, steps // 4))  # in the first steps, baftd only measures the bubbles
     before = lose_node(job)
 
     echo(f"4/5  Start the empty {REPLACEMENT}, and run `baftd restore --job {job.name}` there")
@@ -168,6 +217,10 @@ def demo(nodes: Nodes, steps: int, ranks_per_node: int) -> None:
     compare(steps, first, expected, before, after)
     echo(f"\nsteps lost with the node  {complete - first}  ({complete} completed, {first} restored)")
     echo(f"losses                    bit-identical  ({steps - first} after the restart, {complete} before the crash)")
+    if has_callback:
+        show_bubbles(trace)
+    else:
+        echo("copied in bubbles         nothing, because `launch_callback` is unavailable: see step 1")
     echo(f"\nFinished in {time.monotonic() - start:.0f} s. Logs are in {LOGS}")
 
 

@@ -57,6 +57,32 @@ def test_copies_are_drawn_inside_bubbles(tmp_path: Path, monkeypatch: pytest.Mon
     assert all(left < begin < end < right for (left, right), (begin, end) in zip(bubbles, copies, strict=True))
 
 
+def make_graph_trace() -> str:
+    """Return two steps of a compiled graph. Half of its first copy is in a wait, and none of its second."""
+    spans = [
+        (EventKind.WAIT_RECV, 20, 60, 0),
+        (EventKind.COPY_INSIDE, 50, 70, 600),
+        (EventKind.COPY_FENCE, 80, 90, 400),
+    ]
+    periods = []
+    for step in (1, 2):
+        start = step * 100 * MS
+        events = [Event(kind, -1, -1, start + begin * MS, start + end * MS, size) for kind, begin, end, size in spans]
+        periods.append(Period(0, step, start, 100 * MS, events, True))
+    return json.dumps(chrome_trace(JOB, [NodeTrace("node-a", periods, [])]))
+
+
+def test_a_graph_is_drawn_behind_its_bubbles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    svg = plot(make_graph_trace(), tmp_path, monkeypatch)
+    assert [rect.get("fill") for rect in svg.findall("{*}rect")][1:5] == ["#9ecae9"] * 2 + ["#e2e2e2"] * 2
+    assert "rest of the step" in {element.text for element in svg.findall("{*}text")}
+
+
+def test_only_bytes_copied_during_a_wait_count_as_in_a_bubble() -> None:
+    copied_bytes = runpy.run_path(str(ROOT / "scripts/examples/plot_trace.py"))["copied_bytes"]
+    assert copied_bytes(json.loads(make_graph_trace())) == (600, 2000)
+
+
 @pytest.mark.parametrize(
     ("trace", "message"),
     [

@@ -127,6 +127,26 @@ def test_pangu_continues_exactly_on_a_replacement_node(tmp_path: Path) -> None:
     assert not (ROOT / ".quickstart" / victim).exists()
     losses = [float(loss) for loss in re.findall(r"step +\d+ +loss (\S+)", output)]
     assert losses[-1] < 0.8 * losses[0], output
+    (share,) = re.findall(r"copied in bubbles +([\d.]+)%", output)
+    assert 0 < float(share) <= 100, output
+    picture = (ROOT / ".quickstart/bubbles.svg").read_text()
+    assert all(label in picture for label in ("rank 0", "rank 3", "snapshot copy in a bubble"))
+
+
+@pytest.mark.full
+@needs_mindspore
+@pytest.mark.timeout(600)
+def test_pangu_continues_without_the_callback_if_it_cannot_be_built(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    monkeypatch.setenv("CXX", "no-such-compiler")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
+    with mindspore_demo(tmp_path) as demo:
+        assert demo.stdout is not None
+        assert any(re.search(r"without `launch_callback`.*no-such-compiler.*Install g", line) for line in demo.stdout)
+        assert next(demo.stdout).startswith("2/5")
+        os.killpg(demo.pid, signal.SIGINT)
+        demo.communicate()
 
 
 @pytest.mark.full
