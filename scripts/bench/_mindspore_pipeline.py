@@ -1,14 +1,16 @@
 """Measure snapshots in a pipeline that MindSpore partitions, and that the auto-parallel harness executes on CPUs.
 
-Two equal jobs take turns running blocks of steps. One has baftd and its launch callback. The other has neither and
-keeps MindSpore's fastest launch path, so the comparison includes everything that `launch_callback` costs. Its
-blocks either save nothing or use `ModelCheckpoint` at every step.
+Three equal jobs take turns running blocks of steps. One has baftd and its launch callback, and one has baftd on default
+settings. The third has neither and keeps MindSpore's fastest launch path, so the comparison includes everything that
+`launch_callback` costs. Its blocks either save nothing or use the framework's checkpoint at every step.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
+import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -18,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, median_low
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from _effects import overlap
 from _report import Report, interleave, median, ratio
@@ -29,16 +31,17 @@ sys.path.append(str(ROOT))
 
 from baftd.system._cgroups import usable_cores
 from baftd.wire.client import Connection
-from baftd.wire.messages import StatusReply, StatusRequest
+from baftd.wire.messages import PacingStatus, StatusReply, StatusRequest
 from scripts.harness.auto_parallel import environment
 
-__all__ = ["bench_pipeline"]
+__all__ = ["PANGU", "Measurement", "Program", "add_default", "bench_pipeline", "bytes_in_gaps", "measure"]
 
-JOB, STAGES, MICRO_BATCHES = "pangu", 2, 4
-BLOCK_STEPS = {"pipeline": 4, "none": 4, "model_checkpoint": 1, "async_model_checkpoint": 1}
+STAGES, MICRO_BATCHES = 2, 4
+BLOCK_STEPS = {"pipeline": 4, "default": 4, "none": 4, "model_checkpoint": 1, "async_model_checkpoint": 1}
 """Measured steps per block. One more comes first, in which the stages fall into step and background work starts."""
 DESCRIPTIONS = {
     "pipeline": "baftd with launch_callback",
+    "default": "baftd without launch_callback",
     "model_checkpoint": "ModelCheckpoint with safetensors at every step",
     "async_model_checkpoint": "the same with async_save='thread'",
 }
@@ -47,18 +50,45 @@ BUSY_CORES = 3 * STAGES
 Step = dict[str, Any]
 
 
+class Program(NamedTuple):
+    """A rank script that uses `ranks/mindspore_blocks.py`."""
+
+    job: str
+    script: str
+    savers: Sequence[str]
+    """The methods that use the framework's own checkpoint."""
+    packages: Sequence[Path] = ()
+    """Additional directories to import from."""
+
+
+PANGU = Program("pangu", "ranks/mindspore_pipeline.py", ("model_checkpoint", "async_model_checkpoint"))
+
+
+class Measurement(NamedTuple):
+    """The result of `measure`."""
+
+    times: dict[str, list[float]]
+    """For each method, the mean step time of each block."""
+    steps: list[tuple[Step, ...]]
+    """The steps of the job with `launch_callback`."""
+    default_steps: list[tuple[Step, ...]]
+
+
 class Pipeline:
     """The ranks of one job."""
 
-    def __init__(self, stack: ExitStack, environ: Mapping[str, str], disk: Path, **spec: Any) -> None:
+    def __init__(self, stack: ExitStack, program: Program, environ: Mapping[str, str], disk: Path, **spec: Any) -> None:
         """Start the ranks, which `stack` ends."""
         scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk))
         harness = environment(scratch, threads=2)
-        harness["PYTHONPATH"] += os.pathsep + environ["PYTHONPATH"]
+        paths = [harness["PYTHONPATH"], environ["PYTHONPATH"], *map(str, program.packages)]
+        harness["PYTHONPATH"] = os.pathsep.join(paths)
+        harness["REGISTER_PATH"] = str(ROOT / "adapters/baft_mindspore/integrations/mindformers")
+        harness["LOCAL_DEFAULT_PATH"] = scratch  # for MindFormers' log files
         self._ranks = []
         for rank in range(STAGES):
             own = SimpleNamespace(environ={**environ, **harness, "RANK_ID": str(rank), "RANK_SIZE": str(STAGES)})
-            self._ranks.append(Trainer(own, script="ranks/mindspore_pipeline.py", scratch=scratch, **spec))
+            self._ranks.append(Trainer(own, script=program.script, scratch=scratch, **spec))
             stack.callback(self._ranks[-1].close)
         self._replies = [rank.lines() for rank in self._ranks]
         self.steps: list[tuple[Step, ...]] = []
@@ -74,9 +104,12 @@ class Pipeline:
             rank.proceed(json.dumps({"method": method, "steps": steps}))
         return self.wait()
 
-    def time_block(self, method: str) -> float:
-        """Run a block, and return the mean seconds per step of the first stage, which begins and ends each step."""
-        steps = self.run(method, 1 + BLOCK_STEPS[method])
+    def time_block(self, method: str, interval: int = 1) -> float:
+        """Run a block, and return the mean seconds per step of the first stage, which begins and ends each step.
+
+        The measured steps are a multiple of the snapshot `interval`, so that they have their share of the snapshots.
+        """
+        steps = self.run(method, 1 + interval * math.ceil(BLOCK_STEPS[method] / interval))
         self.steps += steps
         return fmean(stages[0]["seconds"] for stages in steps[1:])
 
@@ -87,70 +120,114 @@ def bytes_in_gaps(step: Step) -> float:
     return float(sum(share * nbytes for share, (_, _, nbytes) in zip(shares, step["copies"], strict=True)))
 
 
-def bench_pipeline(report: Report, disk: Path, *, width: int, forward: float, seconds: float, settle: int) -> None:
-    """Report each method's overhead, and how often and where baftd copies.
+def measure(
+    report: Report, program: Program, disk: Path, *, width: int, forward: float, seconds: float, settle: int,
+    trace: Path | None = None,
+) -> Measurement:  # fmt: skip
+    """Run a program's three jobs.
 
     Args:
-        report: Receives the results.
+        report: Receives the notes.
+        program: What the ranks run.
         disk: The directory for checkpoint files.
         width: The width of the network.
         forward: Seconds that a stage sleeps in a micro-batch's forward pass. Backward sleeps twice as long.
         seconds: How long to measure.
         settle: Unmeasured steps in which the daemon's planner converges.
+        trace: The file for `baftd trace` of the job with `launch_callback`.
     """
     sys.path.sort(key=lambda entry: Path(entry) == Path(__file__).parent)  # mindspore.py would shadow the framework
     spec = {"width": width, "forward": forward, "micro_batches": MICRO_BATCHES, "seconds": seconds}
     runtime = {}
     if usable_cores() < BUSY_CORES:
         runtime["MS_DEV_RUNTIME_CONF"] = "new_pipeline:False"
-        report.note("Both jobs set new_pipeline:False, because there are too few cores for threads that spin.")
+        report.note(f"{program.job}: all jobs set new_pipeline:False, for lack of cores for threads that spin.")
     with ExitStack() as stack:
-        service = stack.enter_context(Service(durable=disk, settings={"interval": "auto", "launch_callback": "true"}))
-        ours = Pipeline(stack, service.environ | runtime, disk, job=JOB, **spec)
-        plain = Pipeline(stack, Service.plain_environ() | runtime, disk, job="", **spec)
-        ours.wait()
-        plain.wait()
-        for method in BLOCK_STEPS.keys() - {"pipeline"}:
+        services, jobs = {}, {}
+        for name, settings in (("pipeline", {"launch_callback": "true"}), ("default", {})):
+            services[name] = stack.enter_context(Service(durable=disk, settings={"interval": "auto", **settings}))
+            jobs[name] = Pipeline(stack, program, services[name].environ | runtime, disk, job=program.job, **spec)
+        plain = Pipeline(stack, program, Service.plain_environ() | runtime, disk, job="", **spec)
+        for job in (*jobs.values(), plain):
+            job.wait()
+        for method in ("none", *program.savers):
             plain.run(method, 1)
-        ours.run("pipeline", settle)
-        methods = {name: partial((ours if name == "pipeline" else plain).time_block, name) for name in BLOCK_STEPS}
+        for name, job in jobs.items():
+            job.run(name, settle)
+
+        def time_block(name: str) -> float:
+            pacing = _pacing(services[name]) if name in services else None
+            return jobs.get(name, plain).time_block(name, pacing.interval if pacing else 1)
+
+        methods = {name: partial(time_block, name) for name in (*jobs, "none", *program.savers)}
         times = interleave(methods, 0, warm_up=0, seconds=seconds)
-        with Connection(service.socket, connect_timeout=5.0) as connection:
-            status = connection.request(StatusRequest(job=JOB), 10.0)
+        for name, service in services.items():
+            if pacing := _pacing(service):
+                report.note(f"{program.job}, {DESCRIPTIONS[name]}: strategy {pacing.rung}: {pacing.why}")
+        if trace:
+            command = [sys.executable, "-m", "baftd.cli.main", "trace", "-o", str(trace)]
+            subprocess.run(command, env=services["pipeline"].environ, stdout=sys.stderr, timeout=60, check=True)
     report.note(
-        f"Simulated device time: {STAGES} stages with {MICRO_BATCHES} micro-batches sleep for "
+        f"Simulated device time of {program.job}: {STAGES} stages with {MICRO_BATCHES} micro-batches sleep for "
         f"{3 * forward * (MICRO_BATCHES + STAGES - 1):.2f} s of a {fmean(times['none']):.2f} s step. "
-        f"Each method ran {len(times['none'])} blocks."
+        f"Each method ran {len(times['none'])} blocks. The framework's checkpoint writes "
+        f"{fmean(one['file_bytes'] for one in plain.steps[-1]) / 1e6:.0f} MB per stage."
     )
-    if isinstance(status, StatusReply) and (pacing := status.jobs[0].pacing):
-        report.note(f"Strategy {pacing.rung}, interval {pacing.interval}: {pacing.why}")
-    report.note(f"ModelCheckpoint writes {fmean(one['file_bytes'] for one in plain.steps[-1]) / 1e6:.0f} MB per stage.")
-    _report_snapshots(report, ours.steps)
-    for name, description in DESCRIPTIONS.items():
-        value, error = ratio(times[name], times["none"], fmean)
-        report.add(
-            f"overhead_{name}_percent", (100 * (value - 1), 100 * error), unit="%",
-            goal=1.0 if name == "pipeline" else None, better="lower",
-            how=f"{description}; mean step time, relative to a job without checkpoints",
-        )  # fmt: skip
+    steps = jobs["pipeline"].steps
+    if gates := {stage["gate"] for stages in steps for stage in stages if "gate" in stage} - {"launch_callback"}:
+        raise RuntimeError(f"expected the launch callback, got gates {gates}. Run baftd selftest --framework mindspore")
+    return Measurement(times, steps, jobs["default"].steps)
 
 
-def _report_snapshots(report: Report, steps: Sequence[tuple[Step, ...]]) -> None:
+def _pacing(service: Service) -> PacingStatus | None:
+    with Connection(service.socket, connect_timeout=5.0) as connection:
+        status = connection.request(StatusRequest(), 10.0)
+    return status.jobs[0].pacing if isinstance(status, StatusReply) else None
+
+
+def bench_pipeline(report: Report, disk: Path, **sizes: Any) -> None:
+    """Report each method's overhead in PanGu, and how often and where baftd copies. `sizes` are those of `measure`."""
+    measured = measure(report, PANGU, disk, **sizes)
+    _add_snapshots(report, measured.steps)
+    _add_interval(report, "interval_pipeline_steps", measured.steps, goal=1.0)
+    _add_overhead(report, "overhead_pipeline_percent", measured, "pipeline", goal=1.0)
+    add_default(report, measured, overhead="overhead_default_percent", interval="interval_default_steps")
+    for method in PANGU.savers:
+        _add_overhead(report, f"overhead_{method}_percent", measured, method)
+
+
+def add_default(report: Report, measured: Measurement, *, overhead: str, interval: str) -> None:
+    """Report the overhead and the snapshot interval without `launch_callback`, under these names."""
+    _add_interval(report, interval, measured.default_steps)
+    _add_overhead(report, overhead, measured, "default")
+
+
+def _add_overhead(report: Report, name: str, measured: Measurement, method: str, goal: float | None = None) -> None:
+    value, error = ratio(measured.times[method], measured.times["none"], fmean)
+    report.add(
+        name, (100 * (value - 1), 100 * error), unit="%", goal=goal, better="lower",
+        how=f"{DESCRIPTIONS[method]}; mean step time, relative to a job without checkpoints",
+    )  # fmt: skip
+
+
+def _add_interval(report: Report, name: str, steps: Sequence[tuple[Step, ...]], goal: float | None = None) -> None:
     saved = [number for number, stages in enumerate(steps) if all("copies" in stage for stage in stages)]
     if len(saved) < 2:
-        report.note(f"Only {len(saved)} of {len(steps)} steps had a snapshot. Run longer or on a quieter machine.")
+        report.note(f"No {name}: {len(saved)} of {len(steps)} steps had a snapshot. Run on a quieter machine.")
         return
-    shards = [stage for number in saved for stage in steps[number]]
-    if (gates := {shard["gate"] for shard in shards}) != {"launch_callback"}:
-        raise RuntimeError(f"expected the launch callback, got gates {gates}. Run baftd selftest --framework mindspore")
+    report.add(
+        name, (median_low(b - a for a, b in pairwise(saved)), 0.0), unit="steps", goal=goal, better="lower",
+        how=f"median distance of snapshots; {len(saved)} of {len(steps)} steps had one",
+    )  # fmt: skip
+
+
+def _add_snapshots(report: Report, steps: Sequence[tuple[Step, ...]]) -> None:
+    if not (shards := [stage for stages in steps for stage in stages if "copies" in stage]):
+        return
     sizes = [shard["bytes"] for shard in shards]
     report.add(
         "in_receive_gaps_percent", ratio([100 * bytes_in_gaps(shard) for shard in shards], sizes, fmean), unit="%",
         goal=95.0, better="higher", how=f"bytes copied while a Receive ran, of {fmean(sizes) / 1e6:.0f} MB per stage",
-    )  # fmt: skip
-    report.add(
-        "interval_pipeline_steps", (median_low(b - a for a, b in pairwise(saved)), 0.0), unit="steps", goal=1.0,
-        better="lower", how=f"median distance of snapshots; {len(saved)} of {len(steps)} steps had one",
     )  # fmt: skip
     report.add(
         "held_ms_pipeline", median([shard["held_ms"] for shard in shards]), unit="ms", goal=1.0, better="lower",
