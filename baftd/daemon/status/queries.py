@@ -113,8 +113,8 @@ class QueryHandler:
         if timings is None:
             raise UsageError(
                 f"no rank of job {message.job} has registered on node {self._context.node} since this daemon "
-                f"started, {self._context.clock() - self._started:.0f} s ago.",
-                hint="Ranks register at their first step boundary; `baftd status` shows the running jobs.",
+                f"started, {self._context.clock() - self._started:.0f} s ago, or the job has finished.",
+                hint="Timings exist from a job's first step until it finishes. `baftd status` shows the running jobs.",
             )
         if isinstance(message, BubblesRequest):
             return await bubble_report(job, timings, message)
