@@ -563,18 +563,18 @@ def unordered_workers(job: str, edit: str) -> object:
 @CASES.add("dataloader_inexact", "Derive such state from set_epoch()", at_resume=True)
 def curriculum(job: str, edit: str) -> object:
     class Curriculum(Dataset[Any]):
-        reads = 0
+        scale = 0.0
 
         def set_epoch(self, epoch: int) -> None:
             if edit:
-                self.reads = 8 * epoch
+                self.scale = 8.0 * epoch
 
         def __len__(self) -> int:
             return 8
 
         def __getitem__(self, index: int) -> torch.Tensor:
-            self.reads += 1
-            return DATA[index] * self.reads
+            self.scale += 1
+            return DATA[index] * self.scale
 
     return train(job, *build(), loader=DataLoader(Curriculum(), 2))
 

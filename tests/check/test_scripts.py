@@ -162,7 +162,7 @@ with baft_torch.attach(model, [], job="manual") as ckpt:
 
 @full
 def test_an_unseeded_loop_with_workers_is_exact_in_all_epochs() -> None:
-    document = assert_exact([*EPOCHS, "workers", "unseeded"], options=("--seed",))
+    document = assert_exact([*EPOCHS, "workers", "augments", "unseeded"], options=("--seed",))
     assert (document["kill_points"], document["compared_steps"]) == ([5, 7, 12], list(range(6, 19)))
     assert document["not_tested"] == document["warnings"] == document["not_compared_values"] == []
 
@@ -171,7 +171,6 @@ def test_an_unseeded_loop_with_workers_is_exact_in_all_epochs() -> None:
 @pytest.mark.parametrize(
     ("quirks", "options", "result", "words"),
     [
-        ("workers augments", (), "mismatch", "dataloader_inexact"),
         ("starts_over", (), "mismatch", "epoch_loop_not_resumable"),
         ("evaluates", ("--kill-after", "3"), "incomplete", "rng_used_after_step"),
         ("omits_average", ONE_KILL, "incomplete", "contents of the Average `holder.average`."),

@@ -16,16 +16,17 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from baft_client.process._data_restore import restoring_data
 from baft_torch._data.loader import (
     USE_BATCHES,
     base_loader,
-    generators_of,
     has_initial_iterator,
     is_map_style,
     length_of,
     stream_is_stateless,
 )
-from baft_torch._data.replay import END, LoaderReplay, Probes
+from baft_torch._data.loader_pass import LoaderPass
+from baft_torch._data.replay import END, Probes
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._util.patching import override_method
@@ -43,9 +44,10 @@ class LoaderState:
         self._undo_iter_hook: Callable[[], None] | None = None
         self._base = base_loader(loader)
         self._yielded = 0
-        self._replay = LoaderReplay(loader, warn, lambda state: _rng.restore(state, {}))
+        self._saved_workers: Mapping[str, Any] | None = None
         self._probes: Probes = {}
         self._probed_iterator: Callable[[], Any] = lambda: None
+        self._resumed_iterator: Callable[[], Any] = lambda: None
         self._batches_per_step = 1
         self.skip_empty_pass: Callable[[], bool] | None = None
         """Decides whether to start the next epoch if the first pass after a resume would be empty."""
@@ -56,10 +58,26 @@ class LoaderState:
                 "cannot be saved.",
                 hint=f"{USE_BATCHES} and leave dataloader= out.",
             )
+        self._pass = LoaderPass(loader, warn)
+        """The script fetches the batches, so this only follows the generators and the workers."""
+        self._replay = self._pass.replay
+
+    def close(self) -> None:
+        """Remove all hooks from the loader."""
+        self.remove_iter_hook()
+        self.skip_empty_pass = None
+        self._pass.close()
+
+    def workers(self) -> Mapping[str, Any] | None:
+        """Return the workers' states, which differ between ranks even if their positions are equal."""
+        recorder = self._pass.recorder
+        if recorder is None or self._undo_iter_hook is not None:
+            return self._saved_workers
+        return recorder.saved_workers() if any(recorder.latest.values()) else None
 
     def generators(self) -> dict[str, torch.Generator]:
         """Return the generators of the loader and its sampler, which are saved with the RNG state."""
-        return generators_of(self._loader)
+        return self._pass.generators
 
     def state(self) -> dict[str, object]:
         """Return the loader's position, counting only the batches that it has yielded."""
@@ -105,7 +123,8 @@ class LoaderState:
             return
         # Use weak references: an iterator stops its workers only when its last reference is dropped.
         owner, reference = weakref.ref(self), weakref.ref(iterator)
-        self._probes.clear()
+        if iterator is not self._resumed_iterator():
+            self._probes.clear()
         self._probed_iterator = reference
         fetch = vars(iterator).get("_next_data") or partial(type(iterator)._next_data, weakref.proxy(iterator))
 
@@ -141,8 +160,10 @@ class LoaderState:
         state = getattr(self._loader, "next_iter_state", None) or {}
         return self._yielded == length and not state.get("_iterator_finished")
 
-    def load(self, saved: Mapping[str, Any], restore_rng: Callable[[], None]) -> None:
-        """Restore the position.
+    def load(
+        self, saved: Mapping[str, Any], restore_rng: Callable[[], None], workers: Mapping[str, Any] | None = None
+    ) -> None:
+        """Restore the position, and the result of `workers()`.
 
         `restore_rng` is called now. If the loader had an iterator when it was saved, it is called again after the next
         iterator is created.
@@ -158,7 +179,7 @@ class LoaderState:
         if saved["position"] is not None:
             self._loader.load_state_dict(from_tree(saved["position"]))
         self._yielded = _batches_yielded(getattr(self._base, "next_iter_state", None) or {})
-        self._probes = dict(saved.get("probes", {}))
+        self._probes, self._saved_workers = dict(saved.get("probes", {})), workers
         self._batches_per_step = saved.get("batches_per_step", 1)
         if "iteration" in saved:
             self._loader.iteration = saved["iteration"]
@@ -190,10 +211,18 @@ class LoaderState:
 
             def get_iterator() -> Any:
                 self.remove_iter_hook()
-                self._check_state()
-                iterator = original_get_iterator()
+                skips = self.skip_empty_pass is not None and self.skip_empty_pass()
+                ended = skips or (getattr(loader, "next_iter_state", None) or {}).get("_iterator_finished")
+                # Without workers, the script may already have reseeded the dataset for the next epoch.
+                applies = loader is self._loader and (loader.num_workers or not ended)
+                with restoring_data():
+                    self._check_state()
+                    self._replay.restore_workers(self._saved_workers if applies else None)
+                    iterator = original_get_iterator()
+                    self._replay.restore_workers(None)
+                self._resumed_iterator = weakref.ref(iterator)
                 restore_rng()
-                if self.skip_empty_pass is not None and self.skip_empty_pass():
+                if skips:
                     next(iterator, None)  # StatefulDataLoader.__iter__ replaces a finished iterator
                 return iterator
 

@@ -1,12 +1,9 @@
-"""Implement `ckpt.batches()`: iterate over epochs and resume at the first batch that was not trained.
-
-A loader that can restore its own position does so. Any other loader is replayed: the epoch restarts from the RNG
-state it began with, and the trained batches are discarded. Both ways consume random numbers as a plain loop does.
-"""
+"""Implement `ckpt.batches()`: iterate over epochs and resume at the first batch that was not trained."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any
@@ -17,19 +14,19 @@ import torch
 from baft_torch._data.loader import (
     base_loader,
     drop_initial_iterator,
-    generators_of,
     has_initial_iterator,
-    has_running_workers,
     has_state,
     inner_loader,
-    is_persistent,
+    is_reiterable,
     length_of,
     prepared_loader,
     set_epoch,
     stream_is_stateless,
     unsaved_sampler,
+    workers_of,
 )
-from baft_torch._data.replay import END, LoaderReplay, Probes, SavedPass, batch_digest, carry_over, start_workers
+from baft_torch._data.loader_pass import LoaderPass, Position
+from baft_torch._data.replay import END, Probes, carry_over
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baftd.errors import FormatError, UsageError
@@ -42,32 +39,35 @@ WATCHED_STEPS = 4
 """Number of steps whose batches are counted, to recognize a loop that reads ahead."""
 
 
+_PASS_KEYS = {
+    "index": "index",
+    "epoch_rng": "iter_rng",
+    "workers_running": "workers_running",
+    "first_batch": "first_batch",
+    "prefetch_rng": "last_fetch_rng",
+    "loader": "loader",
+}
+"""The fields of `Position` by their names in a checkpoint. Optional ones are stored beside the position."""
+
+
 @dataclass
 class _Position:
-    """A position in the data. The field names are part of the checkpoint format."""
+    """A position in the data. The field names, other than `current`, are part of the checkpoint format."""
 
     epoch: int = 0
-    index: int = 0
-    """Number of batches of this epoch that were yielded."""
     length: int | None = None
-    epoch_rng: dict[str, Any] | None = None
-    """RNG state just before this epoch's iterator was created."""
-    workers_running: bool = False
-    """Persistent workers existed when this epoch began."""
     initial_iterator: bool = False
     """This epoch uses the iterator that `accelerator.prepare()` created for a stateful loader."""
-    first_batch: int | None = None
-    """Digest of this epoch's first batch, which verifies a replay."""
-    prefetch_rng: dict[str, Any] | None = None
-    """RNG state before the latest fetch, for loaders that read one batch ahead."""
-    loader: Any = None
-    """The loader's own `state_dict()` at this position."""
     previous_epoch: Any = None
     """The loader's own `state_dict()` at the end of the previous epoch."""
     rng: dict[str, Any] | None = None
     """RNG state to continue with, where it differs from or adds to the checkpoint's."""
-    probes: Probes = field(default_factory=dict)
-    """Fetches of this epoch which test `loader`. They are optional, and are stored outside the position."""
+    current: Position = field(default_factory=Position)
+
+    @property
+    def index(self) -> int:
+        """Return the number of batches of this epoch that were yielded."""
+        return self.current.index
 
 
 class BatchCursor:
@@ -81,17 +81,16 @@ class BatchCursor:
         self.extra_generators: dict[str, torch.Generator] = {}
         """The generators in `extra`. The dataset may draw from them, so a replay must not leave them advanced."""
         self._warn = warn
-        self._replay = LoaderReplay(None, warn, self._set_rng)
+        self._pass: LoaderPass | None = None
         self._position = _Position()
         self._rewind: _Position | None = None
         """The position at the last step, once later batches were fetched. A late `save()` must not count those."""
-        self._iterator: Iterator[Any] | None = None
-        self._generators: dict[str, torch.Generator] = {}
         self._restoring = False
         self._checkpoint_rng: Mapping[str, Any] = {}
         self._is_foreign = False
         """Whether the position to restore belongs to a checkpoint that has no loader state from baftd."""
-        self._seekable = False
+        self._is_exact = True
+        """False if the saved run had other batches, so that replaying them would gain nothing."""
         self._yielded = 0
         """Number of batches that this run has yielded."""
         self._yielded_by_step = [0]
@@ -150,24 +149,36 @@ class BatchCursor:
 
     def close(self) -> None:
         """Release the iterator, which stops its workers."""
-        self._iterator = None
-        self._use(None)
+        if self._pass is not None:
+            self._pass.close()
+        self.loader = self._pass = None
 
     def state(self) -> dict[str, Any]:
         """Return the entries for the auxiliary state, which hold the position at the last step."""
         position = self._rewind or self._position
         saved = {"version": VERSION, **vars(position)}
-        if self._rewind is None and not self._restoring:
-            saved["rng"] = {"generators": _rng.capture_generators(self._generators)}
-            if self._seekable and position.index:
+        current = saved.pop("current")
+        saved |= {key: getattr(current, name) for key, name in _PASS_KEYS.items()}
+        seek = current.seek
+        if self._rewind is None and not self._restoring and self._pass is not None:
+            saved["rng"] = {"generators": _rng.capture_generators(self._pass.generators)}
+            if self._pass.iterator is None:
+                seek = self._pass.between_passes()
+            elif self._pass.loads_position and position.index:
                 saved["loader"] = to_tree(self.loader.state_dict(), "dataloader")
-        probes = dict(saved.pop("probes"))
-        entries: dict[str, Any] = {"batches": saved, "batch_probes": probes} if probes else {"batches": saved}
+        optional = {"batch_probes": dict(current.probes), "batch_seek": seek}
+        entries: dict[str, Any] = {"batches": saved, **{key: value for key, value in optional.items() if value}}
         if self.has_fetched and not position.index:
             entries["entered_epoch"] = position.epoch
         return entries
 
-    def load(self, saved: Mapping[str, Any], rng: Mapping[str, Any], probes: Probes | None = None) -> None:
+    def load(
+        self,
+        saved: Mapping[str, Any],
+        rng: Mapping[str, Any],
+        probes: Probes | None = None,
+        seek: Mapping[str, Any] | None = None,
+    ) -> None:
         """Set the position to resume from. `rng` is the checkpoint's RNG state."""
         fields = dict(saved)
         if (version := fields.pop("version", None)) != VERSION:
@@ -175,19 +186,23 @@ class BatchCursor:
                 f"unsupported data position in the checkpoint: expected version {VERSION}, got {version!r}.",
                 hint="Resume with the baftd version that wrote the checkpoint.",
             )
-        self._position = _Position(**fields, probes=dict(probes or {}))
+        current = {name: fields.pop(key) for key, name in _PASS_KEYS.items() if key in fields}
+        self._position = _Position(**fields, current=Position(**current, probes=dict(probes or {}), seek=seek or {}))
         self._checkpoint_rng = {key: value for key, value in rng.items() if key != "generators"}
         self.has_position = self._restoring = True
 
     def discard_loader_state(self, layout_change: str) -> None:
         """Continue by the number of batches alone. `layout_change` says why the batches differ now, if they do."""
-        position = self._position
-        position.loader, position.previous_epoch, position.probes = None, None, {}
+        position, current = self._position, self._position.current
+        current.loader, position.previous_epoch, current.probes = None, None, {}
+        if layout_change:
+            current.seek = {}  # several ranks would get the same random transforms
         if layout_change and position.index:
-            position.first_batch = None
-            self._replay.inexact(
+            current.first_batch, self._is_exact = None, False
+            self._warn(
+                "dataloader_inexact",
                 f"{layout_change}, so epoch {position.epoch} continues without the loader's state, and some "
-                "samples may be repeated or skipped"
+                "samples may be repeated or skipped",
             )
 
     def start_at(self, epoch: int, index: int) -> None:
@@ -212,13 +227,12 @@ class BatchCursor:
         """Raise UsageError if `iterate(loader, epochs)` could not be resumed."""
         if isinstance(epochs, bool) or not isinstance(epochs, int | np.integer) or epochs < 0:
             raise UsageError(f"invalid epochs for ckpt.batches(): expected an integer >= 0, got {epochs!r}.")
-        iterable = isinstance(loader, Iterable) or hasattr(loader, "__getitem__")
-        if not iterable or (isinstance(loader, Iterator) and not has_state(loader)):
+        if not is_reiterable(loader):
             raise UsageError(
                 f"ckpt.batches() needs a loader that can be iterated once per epoch, got {type(loader).__name__}.",
                 hint="Pass the DataLoader itself, and apply enumerate() or tqdm() to the result of ckpt.batches().",
             )
-        if self._iterator is not None and loader is not self.loader:
+        if self._pass is not None and self._pass.iterator is not None and loader is not self.loader:
             raise UsageError(
                 f"ckpt.batches() got a second loader in the middle of epoch {self.epoch}.",
                 hint="Use it for the training loader only, and iterate over validation loaders directly.",
@@ -228,48 +242,42 @@ class BatchCursor:
                 "no_batches",
                 f"ckpt.batches(loader, {epochs}) yields nothing: epochs is the job's total, and {self.epoch} are done",
             )
-        LoaderReplay(loader, self._warn, self._set_rng).check_order()
 
     def iterate(self, loader: Any, epochs: int) -> Iterator[Any]:
         """Yield the remaining batches of the first `epochs` epochs."""
-        self._use(loader)
-        self.has_position = True
-        self._generators = generators_of(loader) | self.extra_generators
-        prepared = prepared_loader(loader)
-        prefetches = prepared is not None  # Accelerate reads one batch ahead
-        self._seekable = has_state(loader) and not prefetches and unsaved_sampler(loader) is None
+        if self._pass is None or loader is not self.loader:
+            self.close()
+            self.loader, self._pass = loader, LoaderPass(loader, self._warn, self.extra_generators)
+            self._pass.replay.check_order()
+        tracker, self.has_position = self._pass, True
+        tracker.find_generators()
         if self._restoring and self.epoch + bool(self._position.index) <= epochs:
-            self._restore()
+            self._restore(tracker)
         while self.epoch < epochs:
             position, trained, self._in_loop_body = self._position, self._rewind is None, False
-            rng = _rng.capture(self._generators)
+            if tracker.iterator is None:
+                position.current.seek = tracker.between_passes()
+            rng = tracker.capture_rng()
             if trained:
-                self._rewind = replace(position, rng=rng)
-            if self._iterator is None:
+                self._rewind = replace(position, rng=rng, current=copy(position.current))
+            if tracker.iterator is None:
                 # Replacing Accelerate's iterator would draw a seed that a plain loop does not draw.
-                position.initial_iterator = has_initial_iterator(prepared)
+                position.initial_iterator = has_initial_iterator(prepared_loader(loader))
                 if not position.initial_iterator:
                     drop_initial_iterator(loader)  # it was created from an RNG state that was not recorded
-                position.epoch_rng, position.length = rng, length_of(loader)
-                position.workers_running = has_running_workers(loader)
+                tracker.begin(rng)
+                position.current, position.length = tracker.position, length_of(loader)
                 set_epoch(loader, position.epoch)
-                self._iterator = iter(loader)
-            if self._seekable:
-                batch = self._replay.fetch(self._iterator, position.index, position.probes, self._generators)
-            else:
-                batch = next(self._iterator, END)
-            if batch is END:
-                self._iterator = None
+                tracker.open()
+            if (batch := tracker.fetch(rng if position.index else None)) is END:
+                tracker.iterator = None
                 stateful = _stateful_loader(loader)
                 previous = None if stateful is None else to_tree(stateful.state_dict(), "dataloader")
                 self._position = _Position(position.epoch + 1, previous_epoch=previous)
                 if trained:
                     self._rewind = None
                 continue
-            if not position.index:
-                position.first_batch = batch_digest(batch)
-            position.index = index = position.index + 1
-            position.prefetch_rng = rng if prefetches else None
+            index = position.index
             self._yielded += 1
             self._in_loop_body = True
             self.saved_rng = None
@@ -290,21 +298,12 @@ class BatchCursor:
                 "or run it inside torch.random.fork_rng()",
             )
 
-    def _use(self, loader: Any) -> None:
-        if loader is not self.loader:
-            self.loader, self._replay = loader, LoaderReplay(loader, self._warn, self._set_rng)
-
-    def _set_rng(self, state: Mapping[str, Any]) -> None:
-        generators = {name: each for name, each in _saved_generators(state).items() if name in self._generators}
-        for message in _rng.restore({**state, "generators": generators}, self._generators):
-            self._warn("random_numbers", message)
-
-    def _restore(self) -> None:
+    def _restore(self, tracker: LoaderPass) -> None:
         """Restore the loader and the RNGs to the saved position."""
         position, loader = self._position, self.loader
         if self._is_foreign and position.index:
             self._complete_foreign_position()
-        rng = {**_rng.capture(self._generators), **(self._checkpoint_rng if position.index else {})}
+        rng = {**tracker.capture_rng(), **(self._checkpoint_rng if position.index else {})}
         rng.update(position.rng or {})
         # Between epochs, the script may have drawn from these since resume(), as it did in the saved run.
         extra = _rng.capture_generators(self.extra_generators)
@@ -316,32 +315,33 @@ class BatchCursor:
         if hasattr(loader, "next_iter_state"):
             base_loader(loader).next_iter_state = None  # left by attach(dataloader=) for an estimated position
         self._rescale()
-        stateful = _stateful_loader(loader)
-        if stateful is None or stream_is_stateless(stateful, (position.loader, position.previous_epoch)):
-            position.loader = position.previous_epoch = None  # torchdata would replay it without restoring RNGs
-        saved = SavedPass(position.index, position.first_batch, rng, position.epoch_rng, position.prefetch_rng)
-        if self._seekable and position.loader is not None:
-            set_epoch(loader, position.epoch)
-            self._iterator = self._replay.seek(from_tree(position.loader), saved, position.probes)
-        else:
-            if position.previous_epoch is not None:
+        current, stateful = position.current, _stateful_loader(loader)
+        if stateful is None or stream_is_stateless(stateful, (current.loader, position.previous_epoch)):
+            current.loader = position.previous_epoch = None  # torchdata would replay it without restoring RNGs
+        previous = None if tracker.can_load(current.loader) else position.previous_epoch
+        # A wrapper may end its pass before the loader inside it does.
+        exhausted = stateful is base_loader(loader) or bool(previous and previous.get("_iterator_finished"))
+
+        def prepare() -> None:
+            if previous is not None:
                 set_epoch(loader, position.epoch - 1)
-                state = from_tree(position.previous_epoch)
-                # A wrapper may end its pass before the loader inside it does.
-                exhausted = stateful is base_loader(loader) or bool(state.get("_iterator_finished"))
-                carry_over(stateful, state, exhausted=exhausted)
-            elif is_persistent(loader) and (position.workers_running if position.index else position.epoch):
-                start_workers(loader)
-            if position.index:
-                position.epoch_rng = position.epoch_rng or _rng.capture(self._generators)
-                self._set_rng(position.epoch_rng)
-                set_epoch(loader, position.epoch)
-                self._iterator = iter(loader)
-                self._replay.replay_pass(self._iterator, saved)
-        if is_persistent(loader) and position.epoch:
-            self._replay.report_worker_rng()
-        self._set_rng(rng)
-        position.loader = position.rng = None
+                carry_over(stateful, from_tree(deepcopy(previous)), exhausted=exhausted)
+            if current.iter_rng:
+                tracker.set_rng(current.iter_rng)
+            set_epoch(loader, position.epoch)
+
+        if position.index:
+            current.iter_rng = current.iter_rng or tracker.capture_rng()
+            tracker.resume(current, rng, prepare, exact=self._is_exact)
+            position.current = tracker.position
+        elif position.epoch:
+            if previous is not None:
+                set_epoch(loader, position.epoch - 1)
+            # Without workers, the script may already have reseeded the dataset for the next epoch.
+            seek = current.seek if workers_of(loader) else {}
+            tracker.resume_between_passes(seek, stateful, from_tree(previous), exhausted=exhausted)
+        tracker.set_rng(rng)
+        position.rng = None
         self._restoring = False
 
     def _complete_foreign_position(self) -> None:
@@ -354,19 +354,21 @@ class BatchCursor:
                 hint="Count the batches from the start of that epoch, not of the job.",
             )
         if loaded := getattr(self.loader, "next_iter_state", None):  # the script has restored its StatefulDataLoader
-            position.loader = to_tree(loaded, "dataloader")
+            position.current.loader = to_tree(loaded, "dataloader")
 
     def _rescale(self) -> None:
         """Keep the completed fraction of the epoch if the number of batches has changed."""
         position, length = self._position, length_of(self.loader)
         if position.index and position.length and length is not None and length != position.length:
             index = position.index * length // position.length
-            self._replay.inexact(
+            self._warn(
+                "dataloader_inexact",
                 f"the loader had {position.length} batches and now has {length}. Epoch {position.epoch} continues "
-                f"after batch {index} instead of {position.index}, so some samples may be repeated or skipped"
+                f"after batch {index} instead of {position.index}, so some samples may be repeated or skipped",
             )
-            position.index, position.length, position.probes = index, length, {}
-            position.loader = position.first_batch = position.prefetch_rng = position.previous_epoch = None
+            old = position.current
+            position.current = Position(index, iter_rng=old.iter_rng, workers_running=old.workers_running)
+            position.length, position.previous_epoch, self._is_exact = length, None, False
 
 
 def _stateful_loader(loader: Any) -> Any:

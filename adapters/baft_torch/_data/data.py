@@ -19,6 +19,7 @@ from baft_torch._data.loader import (
     unsaved_sampler,
     watch_loader,
 )
+from baft_torch._data.other_loaders import OtherLoaders
 from baft_torch._state.aux_state import walk_values
 from baft_torch._util.resume_step import ResumeStep
 from baftd.errors import UsageError
@@ -28,8 +29,12 @@ if TYPE_CHECKING:
 
 __all__ = ["RUN_SPECIFIC", "DataState", "parse_position"]
 
-RUN_SPECIFIC = ("batch_probes.*", "loader.probes.*", "extra.*.loaders*.probes.*")
-"""Auxiliary state that differs after an exact resume: the first fetch after a seek is not recorded as a probe."""
+RUN_SPECIFIC = (
+    "batch_probes.*", "loader.probes.*", "extra.*.loaders*.probes.*", "extra.trainer*.data.probes*",
+    "batch_seek*", "extra.*.loaders*.seek*", "extra.trainer*.data.seek*", "loader_workers*", "other_loaders*",
+)  # fmt: skip
+"""Auxiliary state that differs after an exact resume, because it depends on the fetches that this process has seen."""
+_BESIDE_POSITION = ("batch_probes", "batch_seek")
 
 
 def parse_position(position: object) -> tuple[int, int] | None:
@@ -52,6 +57,7 @@ class DataState:
         self._needs_batches = isinstance(loader, DataLoader) and not hasattr(loader, "state_dict")
         self.attached = None if loader is None or self._needs_batches else LoaderState(loader, warn)
         self.cursor = BatchCursor(warn)
+        self._others = OtherLoaders()
         self._started_early = False
         self._checked = False
         self._loaded: Mapping[str, Any] = {}
@@ -69,8 +75,8 @@ class DataState:
         """Remove all hooks from the loaders."""
         self.cursor.close()
         if self.attached is not None:
-            self.attached.remove_iter_hook()
-            self.attached.skip_empty_pass = None
+            self.attached.close()
+        self._others.close()
         while self._unwatch:
             self._unwatch.popitem()[1]()
         self.attached = self._loader = None  # do not keep the loader's workers alive
@@ -81,7 +87,7 @@ class DataState:
         saved = None
         if loader is self._loader:
             if self.attached is not None:
-                self.attached.remove_iter_hook()
+                self.attached.close()
                 saved = self._loaded.get("loader", {}).get("position")
             self.attached, self._needs_batches = None, False
         if self._resumed_step and not self.cursor.has_position:
@@ -95,6 +101,7 @@ class DataState:
             self._check()
             self._checked, self._resumed_step, self._loaded = True, 0, {}
         self.cursor.step()
+        self._others.step()
         if self.attached is not None:
             self.attached.step()
 
@@ -152,6 +159,10 @@ class DataState:
         found: dict[str, Any] = {}
         if self.attached is not None:
             found["loader"] = self.attached.state()
+            if workers := self.attached.workers():
+                found["loader_workers"] = workers
+        if others := self._others.state():
+            found["other_loaders"] = others
         if self.cursor.has_position:
             found.update(self.cursor.state())
         return found
@@ -164,11 +175,11 @@ class DataState:
         """Load the entries of `state()`, and call `restore_rng` at the point where the loader needs it."""
         self._loaded = aux_state
         if self.attached is not None and "loader" in aux_state:
-            self.attached.load(aux_state["loader"], restore_rng)
+            self.attached.load(aux_state["loader"], restore_rng, aux_state.get("loader_workers"))
         else:
             restore_rng()
         if "batches" in aux_state:
-            self.cursor.load(aux_state["batches"], aux_state["rng"], aux_state.get("batch_probes"))
+            self.cursor.load(aux_state["batches"], aux_state["rng"], *map(aux_state.get, _BESIDE_POSITION))
             self.cursor.entered_epoch = _entered_epoch(aux_state)
 
     def load_resharded_batches(self, aux_state: Mapping[str, Any], *, keep_state: bool, layout_change: str) -> None:
@@ -182,7 +193,7 @@ class DataState:
         saved = aux_state["batches"]
         generators = (saved.get("rng") or {}).get("generators", {})
         rng = {"generators": {k: v for k, v in generators.items() if k not in self.cursor.extra_generators}}
-        self.cursor.load({**saved, "rng": rng}, {}, aux_state.get("batch_probes"))
+        self.cursor.load({**saved, "rng": rng}, {}, *map(aux_state.get, _BESIDE_POSITION))
         self.cursor.entered_epoch = _entered_epoch(aux_state)
         if not keep_state:
             self.cursor.discard_loader_state(layout_change)
@@ -195,6 +206,7 @@ class DataState:
         if position is not None and not self.cursor.has_position:
             self.cursor.start_at(*position)
         self._resumed_step = step
+        self._others.start(self._loaded.get("other_loaders", ()))
         attached = self.attached
         self._started_early = attached is not None and attached.started
         if attached is None or "loader" not in self._loaded or not attached.at_last_batch(step):

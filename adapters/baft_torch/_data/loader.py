@@ -7,7 +7,7 @@ window opens.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -29,13 +29,15 @@ if TYPE_CHECKING:
     from baft_torch._observe.waits import WaitTracker
 
 __all__ = [
-    "USE_BATCHES", "base_loader", "components", "drop_initial_iterator", "generators_of",
+    "USE_BATCHES", "base_loader", "can_load_position", "components", "drop_initial_iterator", "generators_of",
     "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_map_style",
-    "is_persistent", "length_of", "prepared_loader", "set_epoch", "stream_is_stateless", "unsaved_sampler",
-    "watch_loader", "workers_of",
+    "is_persistent", "is_reiterable", "is_torch_loader", "length_of", "prepared_loader", "reseed_collator",
+    "set_epoch", "start_workers", "stream_is_stateless", "unsaved_sampler", "watch_loader", "workers_of",
+    "wrapped_loader",
 ]  # fmt: skip
 
 USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
+_MAX_WRAPPERS = 4
 _STREAM_KEYS = (".dataset_state", ".dataset_iter_state")
 
 
@@ -44,12 +46,38 @@ def base_loader(loader: Any) -> Any:
     return loader.base_dataloader if hasattr(loader, "end_of_dataloader") else loader
 
 
+def is_torch_loader(loader: Any) -> bool:
+    """Return True for a DataLoader that loads data itself. Ray Train's wrapper, for example, only inherits from it."""
+    if not issubclass(type(loader), DataLoader) or "_dataset_kind" not in vars(loader):
+        return False
+    parts = (each for name, each in vars(loader).items() if name != "dataset")
+    return type(loader).__iter__ is DataLoader.__iter__ or not any(issubclass(type(each), DataLoader) for each in parts)
+
+
+def wrapped_loader(loader: Any, depth: int = _MAX_WRAPPERS) -> Any:
+    """Return the next layer toward the one DataLoader that `loader` wraps, or None."""
+    if is_torch_loader(loader) or not depth:
+        return None
+    parts = {id(each): each for each in getattr(loader, "__dict__", {}).values() if hasattr(type(each), "__iter__")}
+    found = [each for each in parts.values() if isinstance(each, DataLoader)]
+    found = found or [each for each in parts.values() if wrapped_loader(each, depth - 1) is not None]
+    return found[0] if len(found) == 1 else None
+
+
 def inner_loader(loader: Any) -> Any:
     """Return the DataLoader inside wrappers such as Accelerate's, Fabric's or a prefetcher, or else `loader` itself."""
-    if issubclass(type(loader), DataLoader):
-        return loader
-    found = {id(each): each for each in getattr(loader, "__dict__", {}).values() if isinstance(each, DataLoader)}
-    return inner_loader(*found.values()) if len(found) == 1 else loader
+    for _ in range(_MAX_WRAPPERS):
+        if (wrapped := wrapped_loader(loader)) is None:
+            break
+        loader = wrapped
+    return loader
+
+
+def is_reiterable(loader: Any) -> bool:
+    """Return True if `iter()` may start a new pass. A wrapper may do that and then return itself."""
+    if isinstance(loader, Iterator) and not has_state(loader):
+        return bool(getattr(getattr(type(loader).__iter__, "__code__", None), "co_names", ()))
+    return isinstance(loader, Iterable) or hasattr(loader, "__getitem__")
 
 
 def prepared_loader(loader: Any) -> Any:
@@ -77,7 +105,7 @@ def workers_of(loader: Any) -> int:
 def is_persistent(loader: Any) -> bool:
     """Return True if the loader keeps its workers between passes."""
     loader = inner_loader(loader)
-    return isinstance(loader, DataLoader) and loader.persistent_workers and loader.num_workers > 0
+    return is_torch_loader(loader) and loader.persistent_workers and loader.num_workers > 0
 
 
 def has_running_workers(loader: Any) -> bool:
@@ -85,10 +113,15 @@ def has_running_workers(loader: Any) -> bool:
     return is_persistent(loader) and inner_loader(loader)._iterator is not None
 
 
+def start_workers(loader: Any) -> None:
+    """Start a validation loader's persistent workers: starting them draws a seed, but reusing them does not."""
+    iter(inner_loader(loader))
+
+
 def is_map_style(loader: Any) -> bool:
     """Return True if a sampler, and not the dataset, decides the order of the samples."""
     loader = inner_loader(loader)
-    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+    return is_torch_loader(loader) and not isinstance(loader.dataset, IterableDataset)
 
 
 def has_state(loader: Any) -> bool:
@@ -96,11 +129,18 @@ def has_state(loader: Any) -> bool:
     return all(callable(getattr(base_loader(loader), name, None)) for name in ("state_dict", "load_state_dict"))
 
 
+def can_load_position(loader: Any) -> bool:
+    """Return True if the loader's own state is that of the next batch. Accelerate's loaders are one batch ahead."""
+    is_hidden = prepared_loader(loader) is not None or _wrapped_samplers(loader)
+    return has_state(loader) and not is_hidden and unsaved_sampler(loader) is None
+
+
 def is_data_source(value: object) -> bool:
     """Return True for a loader, sampler, dataset or iterator, whose state is a position in this rank's data."""
     if isinstance(value, Mapping | Module):
         return False
-    if isinstance(value, Iterable | Dataset) or hasattr(type(value), "__next__") or inner_loader(value) is not value:
+    is_iterable = isinstance(value, Iterable | Dataset) or hasattr(type(value), "__next__")
+    if is_iterable or wrapped_loader(value, 1) is not None:
         return True
     return "Loader" in type(value).__name__  # hand-written loaders often have only a method such as next_batch()
 
@@ -135,9 +175,37 @@ def set_epoch(loader: Any, epoch: int) -> None:
 
 def generators_of(loader: Any) -> dict[str, torch.Generator]:
     """Return the generators of the loader's components by path."""
-    parts = {**components(loader), "sampler": getattr(loader, "sampler", None)}
+    parts = {**components(loader), "sampler": getattr(loader, "sampler", None), "collator": _collator(loader)}
+    if getattr(parts["collator"], "generator", None) is None:
+        reseed_collator(loader)
+    for path, sampler in _wrapped_samplers(loader).items():
+        parts |= {f"{path}.{name}": part for name, part in components(sampler).items()}
     found = {path: getattr(part, "generator", None) for path, part in parts.items()}
+    for path, part in components(inner_loader(loader)).items():  # a prefetcher may hide them
+        if all(getattr(part, "generator", None) is not each for each in found.values()):
+            found[f"inner.{path}"] = getattr(part, "generator", None)
     return {path: each for path, each in found.items() if isinstance(each, torch.Generator)}
+
+
+def reseed_collator(loader: Any) -> None:
+    """Give a seeded collator of Transformers the generator that it would create at its first call."""
+    collator = _collator(loader)
+    if getattr(collator, "seed", None) and hasattr(collator, "create_rng") and not workers_of(loader):
+        if isinstance(generator := getattr(collator, "generator", None), torch.Generator):
+            generator.manual_seed(collator.seed)
+        elif generator is None:
+            collator.create_rng()
+
+
+def _collator(loader: Any) -> Any:
+    collator = getattr(inner_loader(loader), "collate_fn", None)
+    return getattr(collator, "data_collator", collator)  # Trainer wraps it to remove columns
+
+
+def _wrapped_samplers(loader: Any) -> dict[str, Any]:
+    """Return the samplers inside Lightning's DistributedSamplerWrapper, which hides their state, by path."""
+    parts = components(loader).items()
+    return {path: part._sampler for path, part in parts if type(part).__name__ == "_DatasetSamplerWrapper"}
 
 
 def unsaved_sampler(loader: Any) -> Any:

@@ -1,30 +1,29 @@
-"""Return a loader to a position within a pass. `ckpt.batches()` and the trainer integrations share this.
+"""Return a loader to a position by discarding batches, or by loading its own state.
 
-There are two ways. A *replay* restarts the pass from the RNG state that it began with, and discards the batches that
-were fetched. A *seek* loads the loader's own `state_dict()`. That is faster, but some states omit data that the loader
-has read ahead, such as a shuffle buffer. Some fetches of each pass are therefore recorded as *probes*, and a seek is
-trusted only if loading the latest probe's state reproduces the batch that followed it.
+A *replay* restarts the pass from the RNG state that it began with, and discards the batches that were fetched. Loading
+the loader's `state_dict()` is faster, but some states omit data that the loader has read ahead, such as a shuffle
+buffer. Some fetches of each pass are therefore recorded as *probes*, and a state is trusted only if loading the latest
+probe's state reproduces the batch that followed it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
-import numpy as np
-import torch
-import xxhash
 from torch.utils.data import DataLoader
 
-from baft_client.process._pauses import pause_while, reading, working
-from baft_torch._data.loader import components, inner_loader, is_map_style, workers_of
+from baft_client.process._data_restore import restoring_data
+from baft_client.process._pauses import pause_while, working
+from baft_torch._data.digest import batch_digest
+from baft_torch._data.loader import components, inner_loader, is_map_style, stream_is_stateless, workers_of
+from baft_torch._data.recorder import Recorder
 from baft_torch._state import rng as _rng
-from baft_torch._state.aux_state import from_tree, to_tree, walk_values
+from baft_torch._state.aux_state import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import decode, encode
-from baftd.errors import StateTreeError, UnsupportedTensor
 
-__all__ = ["END", "LoaderReplay", "Probes", "SavedPass", "batch_digest", "carry_over", "start_workers"]
+__all__ = ["END", "PROBE_INTERVAL", "LoaderReplay", "Probes", "RngState", "SavedPass", "carry_over"]
 
 END = object()
 """Stands for the batch after the last one."""
@@ -42,10 +41,15 @@ The limit is a count and not a time, so that ranks that read the same data make 
 
 Probes = dict[str, dict[str, Any]]
 """The "first" and the "latest" recorded fetch of a pass. Each has the loader's encoded "state" and the "rng" state
-before the fetch, and the digest of its "batch".
+before the fetch, the digest of its "batch", and optionally the states of the "workers".
 """
 
 RngState = Mapping[str, Any]
+
+_FIRST_BATCH_DIFFERS = (
+    "the loader did not reproduce the first batch of the epoch: the data has changed, or the dataset, sampler or "
+    "collator has state that is not saved. Derive such state from set_epoch()"
+)
 
 
 @dataclass(frozen=True)
@@ -60,46 +64,56 @@ class SavedPass:
     """RNG state at the saved position."""
     iter_rng: RngState | None = None
     """RNG state before the iterator was created."""
-    last_fetch_rng: RngState | None = None
-    """RNG state before the latest fetch, for loaders that read one batch ahead."""
+    fetch_rngs: Mapping[int, RngState] = field(default_factory=dict)
+    """RNG states before the latest fetches by index, for loaders that read ahead."""
+    workers: Mapping[str, Any] | None = None
+    """The workers' states at the saved position."""
+    may_end_early: bool = False
+    """Whether the pass may have fewer batches than were counted."""
 
 
 class LoaderReplay:
-    """Replays or seeks one loader, and reports whatever makes the result inexact."""
+    """Replays one loader or loads its state, and reports whatever makes the result inexact."""
 
-    def __init__(self, loader: Any, warn: Callable[[str, str], None], set_rng: Callable[[RngState], object]) -> None:
+    def __init__(
+        self,
+        loader: Any,
+        warn: Callable[[str, str], None],
+        set_rng: Callable[[RngState], object],
+        recorder: Recorder | None,
+    ) -> None:
         """Wrap a loader that has not been iterated yet. `set_rng` restores the global RNGs and its generators."""
+        self.is_stateless: bool | None = None
+        """Whether the loader's state has nothing of its stream, once that is known."""
+        self._recorder = recorder
+        self._restores_workers = is_map_style(loader) and hasattr(loader, "next_iter_state")
+        """Other loaders may rely on their workers' initial RNG state to find a position, so a probe decides."""
         self._loader = loader
         self._warn = warn
         self._set_rng = set_rng
-        # Random transforms in workers would fail the probe, and turn a quick seek into a replay.
+        # Indexed datasets have no buffer to omit, and a probe would start their workers once more.
         self._can_probe = not (is_map_style(loader) and workers_of(loader)) and not _holds_iterator(loader)
         self._after_seek = False
-        self._discarded = 0
 
     def fetch(self, iterator: Iterator[Any], index: int, probes: Probes, generators: dict[str, Any]) -> Any:
         """Return batch `index` of a pass over a seekable loader, or END. Record the fetch in `probes` if one is due."""
         # Some loaders report an outdated state until their first fetch after a seek.
         due = self._can_probe and (index == 1 or index % PROBE_INTERVAL == 0) and not (index and self._after_seek)
         self._after_seek = False
+        if self.is_stateless is None and index and hasattr(self._loader, "next_iter_state"):
+            with _rng.preserved(generators):
+                state = self._encoded_state()
+            self.is_stateless = state is None or stream_is_stateless(self._loader, decode(state))
         if not due:
             return next(iterator, END)
         with _rng.preserved(generators):
             state = self._encoded_state()
         rng = _rng.capture(generators)
+        workers = {"workers": self._recorder.saved_workers()} if self._recorder and self._recorder.seed else {}
         batch = next(iterator, END)
         if state is not None and batch is not END and (digest := batch_digest(batch)) is not None:
-            probes["latest" if index else "first"] = {"state": state, "rng": rng, "batch": digest}
+            probes["latest" if index else "first"] = {"state": state, "rng": rng, "batch": digest, **workers}
         return batch
-
-    def replay_pass(self, iterator: Iterator[Any], saved: SavedPass, *, may_end_early: bool = False) -> None:
-        """Discard the saved number of batches from `iterator`, which is at the start of the pass."""
-        with pause_while(self._progress):
-            for problem in self._discard(iterator, saved, may_end_early=may_end_early):
-                self.inexact(problem)
-
-    def _progress(self) -> float:
-        return self._discarded + reading()  # the first batch may have to fill a shuffle buffer
 
     def seek(self, state: Any, saved: SavedPass, probes: Probes) -> Iterator[Any]:
         """Return an iterator at the position of the loader's `state`. Replay instead if that may lose samples."""
@@ -114,7 +128,7 @@ class LoaderReplay:
                     if too_far
                     else "A replay did not reach the saved position either"
                 )
-        if workers_of(self._loader):
+        if not self.restore_workers(saved.workers) and workers_of(self._loader):
             self.report_worker_rng()
         self._after_seek = True
         return self._load(state, saved.iter_rng)
@@ -125,16 +139,23 @@ class LoaderReplay:
             return False
         # The second try fails if load_state_dict() moves relative to the current position. Workers start from a copy.
         tries = 1 if workers_of(self._loader) else 2
-        try:
-            digests = [batch_digest(next(self._load_probe(probe, iter_rng), None)) for _ in range(tries)]
-        except Exception:  # noqa: BLE001  a replay may still work; if not, loading the saved state raises this again
-            return True
-        return digests != [probe["batch"]] * tries
+        workers = probe.get("workers")
+        for saved in [workers, None] if workers and len(workers["states"]) >= workers["count"] else [None]:
+            try:
+                digests = [batch_digest(next(self._load_probe(probe, iter_rng, saved), None)) for _ in range(tries)]
+            except Exception:  # noqa: BLE001  a replay may still work; if not, loading the state raises this again
+                return True
+            if digests == [probe["batch"]] * tries:
+                self._restores_workers |= saved is not None
+                return False
+        return True
 
-    def check_first_batch(self, batch: object, expected: int | None) -> None:
-        """Report a first batch whose digest is not the expected one."""
-        for problem in _compare_first_batch(batch, expected):
-            self.inexact(problem)
+    def restore_workers(self, saved: Mapping[str, Any] | None) -> bool:
+        """Make the workers of a loader that loads its state continue from `saved`. Return False if they cannot."""
+        return self._set_workers(saved if self._restores_workers else None)
+
+    def _set_workers(self, saved: Mapping[str, Any] | None) -> bool:
+        return self._recorder is not None and self._recorder.continue_from(saved, with_loader_state=True)
 
     def check_order(self) -> None:
         """Report a loader that yields batches in the order in which its workers finish them."""
@@ -165,29 +186,35 @@ class LoaderReplay:
         if "first" not in probes or saved.batches > MAX_REPLAY_BATCHES:
             return None
         try:
-            iterator = self._load_probe(probes["first"], saved.iter_rng)
-            with pause_while(self._progress):
-                problem = next(self._discard(iterator, saved), None)
+            iterator = self._load_probe(probes["first"], saved.iter_rng, probes["first"].get("workers"))
+            problem = next(filter(None, self.discard(iterator, saved)), None)
         except Exception:  # noqa: BLE001  a loader may reject a state from before its first batch; a seek follows
             return None
         return iterator if problem is None and self._encoded_state() == encode(to_tree(state)) else None
 
-    def _discard(self, iterator: Iterator[Any], saved: SavedPass, *, may_end_early: bool = False) -> Iterator[str]:
-        """Discard the saved number of batches, and yield each problem as it is found."""
+    def discard(
+        self, iterator: Iterator[Any], saved: SavedPass, *, start: int = 0, is_indexed: bool = False
+    ) -> Iterator[str]:
+        """Discard the batches from `start` to the saved position, and yield each problem as it is found.
+
+        The first item is about the pass's first batch, and is "" if that is as expected. `is_indexed` says that the
+        random numbers which earlier batches drew have no effect on later ones.
+        """
         after_first: RngState | None = None
-        for index in range(saved.batches):
-            if saved.last_fetch_rng and after_first and index == saved.batches - 1:
-                yield from self._compare_stream_rng(after_first, saved.last_fetch_rng)
-                self._set_rng(saved.last_fetch_rng)
-                after_first = None
-            if (batch := next(iterator, END)) is END:
-                if not may_end_early:
-                    yield f"the epoch now has {index} batches, but {saved.batches} were fetched before the checkpoint"
-                return
-            self._discarded += 1
-            if index == 0:
-                yield from _compare_first_batch(batch, saved.first_batch)
-                after_first = _rng.capture({})
+        with restoring_data() as progress:
+            for index in range(start, saved.batches):
+                if index in saved.fetch_rngs and (index > start or (start and is_indexed)):
+                    yield from self._compare_stream_rng(after_first, saved.fetch_rngs[index]) if after_first else ()
+                    self._set_rng(saved.fetch_rngs[index])
+                    after_first = None
+                if (batch := next(iterator, END)) is END:
+                    if not saved.may_end_early:
+                        yield f"the epoch now has {index} batches, but the checkpoint is after {saved.batches}"
+                    return
+                progress.advance(index + 1 - start, saved.batches - start)
+                if index == 0:
+                    yield "" if saved.first_batch in (None, batch_digest(batch)) else _FIRST_BATCH_DIFFERS
+                    after_first = None if is_indexed else _rng.capture({})
         if after_first:
             yield from self._compare_stream_rng(after_first, saved.final_rng)
 
@@ -208,7 +235,8 @@ class LoaderReplay:
             self._set_rng(iter_rng)
         return _continue_pass(self._loader, state)
 
-    def _load_probe(self, probe: Mapping[str, Any], iter_rng: RngState | None) -> Iterator[Any]:
+    def _load_probe(self, probe: Mapping[str, Any], iter_rng: RngState | None, workers: Any) -> Iterator[Any]:
+        self._set_workers(workers)
         iterator = self._load(from_tree(decode(probe["state"])), iter_rng)
         self._set_rng(probe["rng"])
         return iterator
@@ -229,30 +257,6 @@ def carry_over(loader: Any, state: Any, *, exhausted: bool) -> None:
     # Samplers and datasets may apply a loaded state at their first fetch, which must not be the next pass's.
     if exhausted or is_map_style(loader):
         next(iterator, None)
-
-
-def start_workers(loader: Any) -> None:
-    """Start persistent workers ahead of use: starting them draws a seed, but reusing them does not."""
-    iter(inner_loader(loader))
-
-
-def batch_digest(batch: object) -> int | None:
-    """Hash the tensors, arrays and scalars in a batch. Return None if one of them cannot be serialized."""
-    kinds = (torch.Tensor, np.ndarray, int, float, str, bytes)
-    leaves = [item for _, item in walk_values(batch) if isinstance(item, kinds)]
-    try:
-        data = encode(to_tree([item.cpu() if isinstance(item, torch.Tensor) else item for item in leaves]))
-    except (StateTreeError, UnsupportedTensor):
-        return None
-    return int(xxhash.xxh3_64_intdigest(data))
-
-
-def _compare_first_batch(batch: object, expected: int | None) -> Iterator[str]:
-    if expected is not None and expected != batch_digest(batch):
-        yield (
-            "the loader did not reproduce the first batch of the epoch: the data has changed, or the dataset, sampler "
-            "or collator has state that is not saved. Derive such state from set_epoch()"
-        )
 
 
 def _continue_pass(loader: Any, state: Any) -> Iterator[Any]:

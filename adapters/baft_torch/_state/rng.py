@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import random
+from array import array
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -24,8 +26,11 @@ __all__ = [
     "capture_host",
     "find_cudnn_dropout",
     "find_generators",
+    "get_generator_state",
     "preserved",
     "restore",
+    "set_generator_state",
+    "unwrap",
 ]
 
 _BUILT_IN_DEVICE_TYPES = ("cuda", "xpu", "hpu", "mps", "mtia")
@@ -48,6 +53,32 @@ class HostGenerator:
         except (FormatError, KeyError, TypeError, ValueError) as error:
             kind = type(self._generator).__name__
             raise ModelMismatch(f"a {kind} in extra was saved as another kind of generator: {error}.") from error
+
+
+def unwrap(generator: object) -> object:
+    """Return the generator inside a `HostGenerator`, or else `generator` itself."""
+    return generator._generator if isinstance(generator, HostGenerator) else generator
+
+
+def get_generator_state(generator: Any) -> bytes:
+    """Return the state of a generator of torch, NumPy or Python."""
+    if isinstance(generator, torch.Generator):
+        return bytes(generator.get_state().numpy().tobytes())
+    state = rng.state_of(generator)
+    if isinstance(generator, random.Random):
+        state = (state[0], array("I", state[1]).tobytes(), state[2])
+    return bytes(encode(state))
+
+
+def set_generator_state(generator: Any, encoded: bytes) -> None:
+    """Restore the result of `get_generator_state`."""
+    if isinstance(generator, torch.Generator):
+        generator.set_state(_tensor(encoded))
+        return
+    state = decode(encoded)
+    if isinstance(generator, random.Random):
+        state = (state[0], tuple(array("I", state[1])), state[2])
+    rng.set_state(generator, state)
 
 
 def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:

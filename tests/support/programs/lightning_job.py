@@ -119,7 +119,7 @@ class UnsavableStream(Stream):
 def train_loader(config: Config, world: int) -> Any:
     """Return a loader with 7 batches per rank."""
     common = {"batch_size": 4, "num_workers": config.workers, "persistent_workers": config.persistent}
-    samples = Samples(28 * world, noise=not config.persistent)
+    samples = Samples(28 * world, noise=True)
     if config.loader == "several":
         short = DataLoader(Samples(12), shuffle=True, generator=torch.Generator().manual_seed(1), **common)
         return [DataLoader(samples, shuffle=True, **common), short, DataLoader(Samples(8), shuffle=True, **common)]

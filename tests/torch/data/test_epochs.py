@@ -140,7 +140,7 @@ def test_batches_resume_exactly(daemon: Daemon, job: str, kind: str, caplog: pyt
         batches, final = run_batches(daemon, job, LOADERS[kind], stop, seed=seed)
         seen += batches
     assert (seen, final) == expected
-    assert ("dataloader_inexact" in caplog.text) == (kind in ("persistent_workers", "stateful_workers"))
+    assert "dataloader_inexact" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["shuffle", "stateful"])

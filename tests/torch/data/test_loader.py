@@ -95,11 +95,11 @@ def test_the_next_batch_and_the_next_numbers_are_those_of_the_uninterrupted_run(
 ) -> None:
     torch.manual_seed(1)
     first = _loader(kind, workers)
-    loop = Loop(first)
+    loop, state = Loop(first), LoaderState(first, fail)
     for _ in range(at):
         loop.step()
-    state = LoaderState(first, fail)
     saved = decode(encode({"loader": state.state(), "rng": _rng.capture(state.generators())}))
+    saved_workers = decode(encode(state.workers()))
     expected = [loop.step() for _ in range(9)]
     loop.batches = None
 
@@ -110,11 +110,12 @@ def test_the_next_batch_and_the_next_numbers_are_those_of_the_uninterrupted_run(
     def put_back() -> None:
         _rng.restore(saved["rng"], other.generators())
 
-    other.load(saved["loader"], put_back)
+    other.load(saved["loader"], put_back, saved_workers)
     loop = Loop(again)
     found = [loop.step() for _ in range(9)]
     loop.batches = None
-    if workers:  # items are made in the workers, each with its own generator: their draws begin anew with the workers
+    state.close(), other.close()
+    if workers and kind == "stream":  # without a probe, a stream's workers begin their draws anew
         strip = lambda steps: [([row[0] for row in batch], number) for batch, number in steps]  # noqa: E731
         found, expected = strip(found), strip(expected)
     assert found == expected

@@ -1,7 +1,6 @@
 """Track and restore the position of Lightning's loaders without changing the order in which they use the RNGs.
 
-Each training loader is tracked separately, because a `CombinedLoader` restarts short loaders within an epoch. A loader
-that can restore its own position does so. Any other is replayed from the RNG state that its current pass began with.
+Each training loader is tracked separately, because a `CombinedLoader` restarts short loaders within an epoch.
 """
 
 from __future__ import annotations
@@ -9,147 +8,113 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
-from functools import partial
 from typing import Any
 
 from baft_torch._data.loader import (
-    components,
     generators_of,
     has_running_workers,
     has_state,
     is_persistent,
     length_of,
-    stream_is_stateless,
-    unsaved_sampler,
+    start_workers,
     watch_loader,
 )
-from baft_torch._data.replay import END, LoaderReplay, Probes, SavedPass, batch_digest, carry_over, start_workers
+from baft_torch._data.loader_pass import LoaderPass, Position
+from baft_torch._data.replay import END
 from baft_torch._observe.waits import WaitTracker
 from baft_torch._state import rng as _rng
-from baft_torch._state.aux_state import to_tree
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._support import Warn
-from baftd.checkpoint.serialization.state_tree import validate
-from baftd.errors import UsageError
 
 __all__ = ["TrainingData"]
 
+_PASS_KEYS = {
+    "index": "index",
+    "iter_rng": "iter_rng",
+    "fetch_rng": "first_fetch_rng",
+    "first_batch": "first_batch",
+    "workers_running": "workers_running",
+    "loader": "loader",
+    "probes": "probes",
+    "seek": "seek",
+}
+"""The fields of `Position` by their names in a checkpoint."""
+
 
 class TrackedLoader:
-    """Iterates over one loader and records how to reproduce the current pass."""
+    """Presents a `LoaderPass` to Lightning as a loader."""
 
     def __init__(self, loader: Any, warn: Warn) -> None:
         self.loader = loader
-        self.generators = _generators_of(loader)
-        self._replay = LoaderReplay(loader, warn, partial(_rng.restore, generators=self.generators))
-        self._seekable = has_state(loader) and unsaved_sampler(loader) is None and not _wrapped_samplers(loader)
+        self.tracker = LoaderPass(loader, warn)
         dataset = getattr(loader, "dataset", None)
-        self._dataset = dataset if has_state(loader) and not self._seekable and has_state(dataset) else None
+        self._dataset = (
+            dataset if has_state(loader) and not self.tracker.loads_position and has_state(dataset) else None
+        )
         """A dataset whose state is part of the loader's. A replay has to begin from it."""
-        self._warn = warn
-        self._iterator: Iterator[Any] = iter(())
-        self._pass: dict[str, Any] = {}
-        self._probes: Probes = {}
-        self._keep_iterator = False
+        self._iter_dataset: object = None
+        self._exhausted = self._keep_iterator = False
 
     def __len__(self) -> int:
         return len(self.loader)
 
     def __iter__(self) -> TrackedLoader:
-        if self._keep_iterator:
-            self._keep_iterator = False
-            return self
-        self._pass = {
-            "index": 0,
-            "exhausted": False,
-            "iter_rng": _rng.capture(self.generators),
-            "workers_running": has_running_workers(self.loader),
-            "iter_dataset": self._read_state(self._dataset),
-        }
-        self._probes = {}
-        self._iterator = iter(())  # stops the previous pass's workers
-        self._iterator = iter(self.loader)
+        if not self._keep_iterator:
+            self.tracker.begin()
+            self._exhausted, self._iter_dataset = False, self.tracker.read_state(self._dataset)
+            self.tracker.open()
+        self._keep_iterator = False
         return self
 
     def __next__(self) -> Any:
-        current = self._pass
-        if not current["index"]:  # samplers draw their seed at the first fetch
-            current["fetch_rng"] = _rng.capture(self.generators)
-        if self._seekable:
-            batch = self._replay.fetch(self._iterator, current["index"], self._probes, self.generators)
-        else:
-            batch = next(self._iterator, END)
-        if batch is END:
-            current["exhausted"] = True
+        if self.tracker.iterator is None or (batch := self.tracker.fetch()) is END:
+            self._exhausted = True
             raise StopIteration
-        if not current["index"]:
-            current["first_batch"] = batch_digest(batch)
-        current["index"] += 1
         return batch
 
     def state(self) -> dict[str, Any]:
         """Return the position after the batches fetched so far."""
-        state = self._read_state(self.loader if self._seekable else None)
-        return {**self._pass, "loader": state, "dataset": self._read_state(self._dataset), "probes": dict(self._probes)}
+        position = self.tracker.position
+        return {key: getattr(position, name) for key, name in _PASS_KEYS.items()} | {
+            "probes": dict(position.probes),
+            "exhausted": self._exhausted,
+            "loader": self.tracker.read_state(self.loader if self.tracker.loads_position else None),
+            "iter_dataset": self._iter_dataset,
+            "dataset": self.tracker.read_state(self._dataset),
+        }
 
     def restore_pass(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any]) -> None:
         """Make the next `iter()` continue the saved pass. `final_rng` is the RNG state at the saved position."""
-        position = SavedPass(saved["index"], saved.get("first_batch"), final_rng, saved["iter_rng"])
-        self._probes = dict(saved.get("probes", {}))  # release 0.2.0 saved none
-        if self._can_seek(saved):
-            self._iterator = self._replay.seek(saved["loader"], position, self._probes)
-        else:
-            if saved["workers_running"] and is_persistent(self.loader):
-                start_workers(self.loader)
-                self._replay.report_worker_rng()
-            self._load_dataset(saved.get("iter_dataset"))
-            _rng.restore(saved["iter_rng"], self.generators)
-            self._iterator = iter(self.loader)
-            if saved["index"]:
-                _rng.restore(saved["fetch_rng"], self.generators)
-                self._replay.replay_pass(self._iterator, position)
-        self._replay.check_order()
-        self._pass = {key: value for key, value in saved.items() if key not in ("loader", "dataset", "probes")}
+        self._drop_loaded_state()
+        self._exhausted, self._iter_dataset = saved["exhausted"], saved.get("iter_dataset")
+
+        def prepare() -> None:
+            self._load_dataset(self._iter_dataset)
+            self.tracker.set_rng(saved["iter_rng"])
+
+        position = Position(**{name: saved[key] for key, name in _PASS_KEYS.items() if key in saved})
+        self.tracker.resume(position, final_rng, prepare)
         self._keep_iterator = True
 
     def restore_between_passes(self, saved: Mapping[str, Any]) -> None:
         """Restore the state that the loader carries from the saved pass into the next one."""
-        if is_persistent(self.loader):
-            self._replay.report_worker_rng()
-        if self._can_seek(saved):
-            exhausted = saved["exhausted"] or saved["index"] == length_of(self.loader)
-            carry_over(self.loader, saved["loader"], exhausted=exhausted)
+        self._drop_loaded_state()
+        state = saved["loader"] if self.tracker.can_load(saved["loader"]) else None
+        exhausted = saved["exhausted"] or saved["index"] == length_of(self.loader)
+        self.tracker.resume_between_passes(saved.get("seek", {}), self.loader, state, exhausted=exhausted)
         self._load_dataset(saved.get("dataset"))
-
-    def _read_state(self, owner: Any) -> object:
-        if owner is None:
-            return None
-        try:
-            state = to_tree(owner.state_dict(), "dataloader")
-            validate(state)
-        except Exception as error:  # noqa: BLE001  this also runs between snapshots, where it must not stop training
-            if isinstance(error, UsageError) or self._pass.get("index"):  # there may be no state before the first batch
-                self._warn(
-                    "state_not_saved",
-                    f"{type(owner).__name__}.state_dict() is not saved, so a resume replays the epoch without that "
-                    f"state: {error}",
-                )
-            return None
-        return state
 
     def _load_dataset(self, state: object) -> None:
         if self._dataset is None:
             return
         if state is None:
-            self._replay.inexact(f"the checkpoint lacks the state of {type(self._dataset).__name__}")
+            self.tracker.replay.inexact(f"the checkpoint lacks the state of {type(self._dataset).__name__}")
         else:
             self._dataset.load_state_dict(deepcopy(state))
 
-    def _can_seek(self, saved: Mapping[str, Any]) -> bool:
+    def _drop_loaded_state(self) -> None:
         if getattr(self.loader, "next_iter_state", None) is not None:
             self.loader.next_iter_state = None  # loaded by a DataModule or from ckpt_path
-        state = saved["loader"]
-        return self._seekable and state is not None and not stream_is_stateless(self.loader, state)
 
 
 class TrainingData:
@@ -207,6 +172,13 @@ class TrainingData:
             "val_reload_epoch": val_loop._last_val_dl_reload_epoch,
             "rng": _rng.capture(self._generators()),
         }
+
+    def end_epoch(self) -> None:
+        """Record what the next passes begin from. Lightning does not read a loader to its end."""
+        for index, each in enumerate(self._loaders):
+            seek = each.tracker.position.seek = each.tracker.between_passes()
+            if self._before_prefetch is not None:
+                self._before_prefetch["loaders"][index] = {**self._before_prefetch["loaders"][index], "seek": seek}
 
     def check_savable(self) -> None:
         """Warn about loaders whose state cannot be saved."""
@@ -274,8 +246,8 @@ class TrainingData:
         return [] if combined is None else list(combined.flattened)
 
     def _generators(self) -> dict[str, Any]:
-        groups = {f"train{i}": each.generators for i, each in enumerate(self._loaders)}
-        groups.update({f"val{i}": _generators_of(each) for i, each in enumerate(self._val_loaders())})
+        groups = {f"train{i}": each.tracker.generators for i, each in enumerate(self._loaders)}
+        groups.update({f"val{i}": generators_of(each) for i, each in enumerate(self._val_loaders())})
         found = {f"{prefix}.{name}": each for prefix, group in groups.items() for name, each in group.items()}
         return found | self.extra_generators
 
@@ -326,6 +298,8 @@ class TrainingData:
 
     def _untrack(self, combined: Any, base: type) -> None:
         combined.__class__ = base
+        for each in self._loaders:
+            each.tracker.close()
         self._loaders, self._before_prefetch = [], None
 
     def _watch(self) -> None:
@@ -333,16 +307,3 @@ class TrainingData:
         if self._waits is not None:
             for each in self._loaders:
                 self._watching.callback(watch_loader(each.loader, self._waits))
-
-
-def _wrapped_samplers(loader: Any) -> dict[str, Any]:
-    """Return the samplers inside Lightning's DistributedSamplerWrapper, which hides their state, by path."""
-    parts = components(loader).items()
-    return {path: part._sampler for path, part in parts if type(part).__name__ == "_DatasetSamplerWrapper"}
-
-
-def _generators_of(loader: Any) -> dict[str, Any]:
-    found = generators_of(loader)
-    for path, sampler in _wrapped_samplers(loader).items():
-        found.update({f"{path}.{name}": each for name, each in generators_of(sampler).items()})
-    return found

@@ -228,6 +228,7 @@ class FitHooks:
         with self._defer_sigterm(), self._state.metrics.complete_epoch():
             on_advance_end()
         if self._step_ends_with_epoch:
+            self._data.end_epoch()
             self._step_ends_with_epoch = False
             self._end_step(mid_epoch=False)
         if self._has_epoch_start_hooks:

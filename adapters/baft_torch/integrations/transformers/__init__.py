@@ -50,8 +50,8 @@ def enable(
         job: Name of the job. After a `train()` call has completed, the next uses `"<job>-train2"`, and so on.
         extra: Other state and further models to save, as in `baft_torch.attach()`. Names that start with "trainer."
             are reserved. Modules in attributes of the trainer or of a callback are saved anyway once they change.
-        replay_data: With data loader workers, reload the epoch's trained batches on resume, so that random transforms
-            in the workers are reproduced. If False, skip them in the sampler, which is faster and keeps their order.
+        replay_data: Whether a resume may read the epoch's trained batches again, if skipping them in the sampler would
+            not be exact. If False, an indexed dataset always skips them, which keeps the order of its samples.
         fresh: Start from step 0, or from `resume_from_checkpoint`, even if the job has checkpoints.
         takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
         reshard: Accept a checkpoint saved with a different world size.

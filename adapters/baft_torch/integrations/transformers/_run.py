@@ -170,6 +170,7 @@ class TrainingRun:
         trainer, options = self._trainer, self._options
         check_loop_attributes(trainer)
         self._data = DataPosition(trainer, loader, options.extra, self._warn, replay=options.replay_data)
+        self._session.callback(self._data.close)
         self._batching = {
             "global_batch_size": trainer.get_total_train_batch_size(trainer.args),
             "steps_per_epoch": self._loop.steps_per_epoch if has_length(loader) else None,

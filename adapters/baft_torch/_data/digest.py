@@ -1,0 +1,81 @@
+"""Hash batches, to verify that a resumed loader reproduces them. Checkpoints store these digests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+
+from baft_torch._state.aux_state import to_tree, walk_values
+from baftd.checkpoint.serialization.state_tree import encode
+from baftd.errors import StateTreeError, UnsupportedTensor
+
+__all__ = ["batch_digest", "quick_digest"]
+
+SAMPLED_RUNS, RUN_LENGTH = 256, 32
+"""`quick_digest` reads this many evenly spaced runs of elements from a large tensor."""
+MAX_ITEMS, MAX_DEPTH = 64, 6
+_SCALARS = frozenset((int, float, bool, str, bytes))
+
+
+def batch_digest(batch: object) -> int | None:
+    """Hash the tensors, arrays and scalars in a batch. Return None if one of them cannot be serialized."""
+    kinds = (torch.Tensor, np.ndarray, int, float, str, bytes)
+    leaves = [item for _, item in walk_values(batch) if isinstance(item, kinds)]
+    try:
+        data = encode(to_tree([item.cpu() if isinstance(item, torch.Tensor) else item for item in leaves]))
+    except (StateTreeError, UnsupportedTensor):
+        return None
+    return int(xxhash.xxh3_64_intdigest(data))
+
+
+def quick_digest(batch: object, *, may_synchronize: bool = False) -> int | None:
+    """Hash a sample of a batch, cheaply enough for every fetch.
+
+    Returns None if the batch has nothing to hash, or if it is on a device and `may_synchronize` is False.
+    """
+    digest, is_empty = xxhash.xxh3_64(), True
+    for leaf in _leaves(batch, MAX_DEPTH):
+        if isinstance(leaf, torch.Tensor) and not (leaf.is_cpu or may_synchronize):
+            return None
+        try:
+            digest.update(leaf if isinstance(leaf, bytes) else _sample(leaf))
+        except (TypeError, RuntimeError):  # a sparse, nested or distributed tensor, for example
+            return None
+        is_empty = False
+    return None if is_empty else int(digest.intdigest())
+
+
+def _sample(array: Any) -> bytes:
+    if isinstance(array, torch.Tensor) and array.is_cpu and array.dtype is not torch.bfloat16:
+        array = array.numpy(force=True)
+    flat = array.reshape(-1)
+    if (stride := len(flat) // SAMPLED_RUNS) > RUN_LENGTH:
+        stride -= stride % 2 == 0  # an odd stride does not keep hitting the border of an image
+        flat = flat[: stride * SAMPLED_RUNS].reshape(SAMPLED_RUNS, stride)[:, :RUN_LENGTH]
+    if isinstance(flat, torch.Tensor):
+        flat = flat.detach().contiguous().cpu().view(torch.uint8).numpy()
+    return bytes(flat.tobytes())
+
+
+def _leaves(value: Any, depth: int) -> Iterator[Any]:
+    """Yield tensors, arrays, and the bytes of other values."""
+    if isinstance(value, np.ndarray) and value.dtype.hasobject:
+        value = value.tolist()
+    if isinstance(value, torch.Tensor | np.ndarray | np.generic | bytes):
+        yield value
+    elif type(value) in _SCALARS:
+        yield repr(value).encode()
+    elif depth and not callable(value):
+        if hasattr(type(value), "__array_interface__"):  # an image of Pillow
+            value = [np.asarray(value)]
+        elif not isinstance(value, list | tuple):
+            value = list((value if isinstance(value, Mapping) else getattr(value, "__dict__", {})).values())
+        items = value[:: len(value) // MAX_ITEMS + 1]
+        if items and {int, float}.issuperset(map(type, items)):
+            items = [repr(items)]
+        for item in items:
+            yield from _leaves(item, depth - 1)

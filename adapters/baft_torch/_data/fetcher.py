@@ -1,0 +1,286 @@
+"""Record and restore the state that loading a batch changes. This runs where the batch is loaded, often in a worker.
+
+That state consists of a worker's global RNGs, and of the generators and counters that the dataset and the collator
+hold. Other attributes that change may be the keys of a cache, so they are compared but never overwritten.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from time import perf_counter
+from typing import Any, NamedTuple
+
+import xxhash
+from torch.utils.data import IterableDataset, _DatasetKind, get_worker_info
+
+from baft_torch._data.digest import quick_digest
+from baft_torch._data.holdings import NUMBERS, Slot, changed_slots, find_slots, is_generator, is_opaque_iterator
+from baft_torch._data.loader import has_state
+from baft_torch._state import rng as _rng
+from baft_torch._util.patching import patch_attribute
+from baftd.checkpoint.serialization.state_tree import decode, encode
+from baftd.errors import FormatError
+
+__all__ = ["Loaded", "Record", "RecordingFetcher", "Restore", "patch_fetchers"]
+
+SEARCH_GROWTH = 8
+"""The dataset is searched for new state around its first two batches, and then at counts that grow by this factor."""
+
+
+@dataclass
+class Record:
+    """What one fetch has left behind."""
+
+    worker: int
+    state: bytes
+    digest: int | None
+    """Digest of the batch and of the numbers that loading changes. It is None if the batch cannot be hashed."""
+    seconds: float
+    unsaved: str
+    """The path of something that loading changes and that `state` omits, if any."""
+    has_batch: bool = True
+
+
+class Loaded(NamedTuple):
+    """A worker's result. Pinning descends into a named tuple."""
+
+    batch: Any
+    record: Record
+
+
+@dataclass
+class Restore:
+    """The states that new workers continue from."""
+
+    states: Mapping[int, bytes] = field(default_factory=dict)
+    delays: Mapping[int, int] = field(default_factory=dict)
+    """The number of batches that each worker loads before its state applies."""
+    with_loader_state: bool = False
+    """The loader's own `load_state_dict()` restores the position, so counters and stateful datasets are left to it."""
+
+
+class RecordingFetcher:
+    """Wraps the object that turns indices into a batch. It reaches a worker in the place of `collate_fn`."""
+
+    def __init__(self, saved_elsewhere: Iterable[object] = ()) -> None:
+        """Create a fetcher that ignores the generators in `saved_elsewhere`."""
+        self.collate_fn: Any = None
+        self.restore = Restore()
+        self.report: Callable[[Record], None] | None = None
+        """Receives the records if there are no workers. Otherwise they travel with the batches."""
+        self.reports_end = False
+        """Whether the end of a stream sends a record without a batch."""
+        self.keeps_state = True
+        self._saved_elsewhere = list(saved_elsewhere)
+        self._worker = self._fetches = 0
+        self._next_search = 1
+        self._generators: dict[str, Slot] = {}
+        self._used_generators: set[str] = set()
+        self._numbers: dict[str, Slot] = {}
+        self._changing_numbers: dict[str, bool] = {}
+        """The numbers that loading changes, and whether each is a counter."""
+        self._is_lazy = False
+        """Whether the first fetch in a process sets something up, which could overwrite a restored state."""
+        self._unsaved = ""
+
+    def __call__(self, samples: Any) -> Any:
+        """Collate without a record, if the loader does not create its fetcher as PyTorch does."""
+        return self.collate_fn(samples)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        patch_fetchers()  # a spawned worker does not inherit the patch
+
+    def begin_pass(self, dataset: Any, create: Callable[[], Any]) -> RecordingFetcher:
+        """Wrap the fetcher that `create` returns. For a stream, that call begins the iteration."""
+        self._dataset, self._is_stream = dataset, isinstance(dataset, IterableDataset)
+        if self.report is None:
+            self._worker = getattr(get_worker_info(), "id", 0)
+        self._initial_generators: dict[str, bytes] = {}
+        self._generators, self._has_ended = {}, False
+        slots = self._search()
+        self._numbers = {path: slot for path, slot in slots.items() if slot.set and type(slot.value) in NUMBERS}
+        self._pending = self.restore.states.get(self._worker)
+        self._delay = self.restore.delays.get(self._worker, 0)
+        if self._pending and not self._delay:
+            self.load_state(self._pending)
+        self._numbers_at_start = self._read_numbers()
+        self._fetcher = create()
+        if self.report is not None:
+            self.report(Record(0, self._pending or self.state(), None, 0.0, "", has_batch=False))
+        return self
+
+    @property
+    def dataset_iter(self) -> Any:
+        """The stream's iterator, which a StatefulDataLoader saves and replaces."""
+        return self._fetcher.dataset_iter
+
+    @dataset_iter.setter
+    def dataset_iter(self, value: Any) -> None:
+        self._fetcher.dataset_iter = value
+
+    @property
+    def ended(self) -> Any:
+        """Whether the stream has ended, which a StatefulDataLoader saves and replaces."""
+        return self._fetcher.ended
+
+    @ended.setter
+    def ended(self, value: bool) -> None:
+        self._fetcher.ended = value
+
+    @property
+    def dataset(self) -> Any:
+        """The dataset, as in PyTorch's fetchers."""
+        return self._dataset
+
+    def fetch(self, indices: Any) -> Any:
+        """Load a batch, and report or attach its record."""
+        if self._has_ended:
+            raise StopIteration
+        if self._pending and not self._delay:
+            self._apply_pending(self._pending, indices)
+        self._delay -= 1
+        began = perf_counter()
+        try:
+            batch = self._fetch_watched(indices) if self.keeps_state else self._fetcher.fetch(indices)
+        except StopIteration:
+            if not (self._is_stream and self.reports_end):
+                raise
+            batch, self._has_ended = None, True
+        digest = None if self._is_stream else quick_digest(batch)
+        if digest is not None and self._changing_numbers:
+            digest = xxhash.xxh3_64_intdigest(repr(sorted(self._changed_numbers().items())).encode(), digest)
+        record = Record(self._worker, self.state(), digest, perf_counter() - began, self._unsaved, not self._has_ended)
+        if self.report is None:
+            return Loaded(batch, record)
+        self.report(record)
+        return batch
+
+    def state(self) -> bytes:
+        """Return the encoded state. It is empty if there is none."""
+        in_worker = self.report is None
+        if not self.keeps_state or not (in_worker or self._used_generators or self._changing_numbers):
+            return b""
+        numbers = self._changed_numbers().items()
+        counts = self._is_stream or not self._unsaved  # otherwise, a counter may be the size of a cache
+        state = {
+            "rng": _rng.capture_host({}) if in_worker else None,
+            "generators": self._read_generators(sorted(self._used_generators)),
+            "numbers": {path: value if counts and self._changing_numbers[path] else None for path, value in numbers},
+            "lazy": self._is_lazy,
+        }
+        return bytes(encode(state))
+
+    def load_state(self, encoded: bytes) -> None:
+        """Restore the result of `state()`, as far as its generators and counters exist."""
+        state = decode(encoded)
+        if state["rng"] is not None:
+            _rng.restore(state["rng"], {})
+        if self._dataset_restores_itself:
+            return
+        for path, saved in (self._initial_generators | state["generators"]).items():
+            if path in self._generators and is_generator(generator := self._generators[path].get()):
+                with suppress(FormatError, KeyError, TypeError, ValueError, RuntimeError):  # the script was edited
+                    _rng.set_generator_state(generator, saved)
+        self._used_generators, self._is_lazy = set(state["generators"]), state["lazy"]
+        self._changing_numbers = {path: count is not None for path, count in state["numbers"].items()}
+        for path, count in () if self.restore.with_loader_state else state["numbers"].items():
+            if count is not None and path in self._numbers and (write := self._numbers[path].set):
+                write(count)
+
+    @property
+    def _dataset_restores_itself(self) -> bool:
+        return self.restore.with_loader_state and (self._is_stream or has_state(self._dataset))
+
+    def _apply_pending(self, encoded: bytes, indices: Any) -> None:
+        """Load the state just before a fetch, unless `begin_pass` has loaded it and nothing has happened since."""
+        state = decode(encoded)
+        may_warm_up = not (self._is_stream or self._fetches or self._dataset_restores_itself)
+        if warms_up := may_warm_up and state["lazy"] and bool(state["rng"] or state["generators"]):
+            rng = _rng.capture_host({})
+            self._fetch_watched(indices)
+            _rng.restore(rng, {})
+        if warms_up or self.restore.delays.get(self._worker) or self.restore.with_loader_state:
+            self.load_state(encoded)
+        self._pending, self.restore = None, Restore()
+
+    def _fetch_watched(self, indices: Any) -> Any:
+        """Load a batch, and note what that changes. Training may change the same objects between fetches."""
+        self._fetches += 1
+        slots = self._search() if self._fetches == self._next_search else None
+        unused = self._read_generators(self._generators.keys() - self._used_generators)
+        numbers = self._read_numbers()
+        try:
+            return self._fetcher.fetch(indices)
+        finally:
+            self._used_generators.update(path for path, _ in self._read_generators(unused).items() - unused.items())
+            self._compare_numbers(numbers)
+            if slots is not None:
+                self._next_search *= 2 if self._fetches == 1 else SEARCH_GROWTH
+                self._compare_slots(slots)
+
+    def _compare_numbers(self, before: list[Any]) -> None:
+        """A counter grows with every batch or, in a stream, by one per pass."""
+        after, changing = self._read_numbers(), self._changing_numbers
+        if self._is_stream:
+            counts = zip(self._numbers, self._numbers_at_start, after, strict=True)
+            self._changing_numbers = {path: True for path, old, new in counts if type(old) is int and new == old + 1}
+        elif changing or before != after:
+            for path, old, new in zip(self._numbers, before, after, strict=True):
+                grew = type(old) is type(new) is int and new > old
+                if self._fetches == 1:
+                    if grew and old == 0:
+                        changing[path] = True
+                elif self._fetches == 2 and changing.get(path) and not grew:  # it was set once, as a process ID is
+                    del changing[path]
+                    self._is_lazy = True
+                elif path in changing or (old is not new and old != new):
+                    changing[path] = grew and changing.get(path, self._fetches == 2)
+
+    def _compare_slots(self, before: Mapping[str, Slot]) -> None:
+        after = self._search()
+        changed = [path for path in changed_slots(before, after) if not self._changing_numbers.get(path)]
+        self._used_generators.update(path for path in changed if path in self._generators)
+        if self._fetches == 1:
+            self._is_lazy |= bool(changed)
+        else:
+            changed += [path for path, slot in after.items() if is_opaque_iterator(slot.value)]
+            self._unsaved = next((path for path in changed if path not in self._generators), self._unsaved)
+
+    def _search(self) -> dict[str, Slot]:
+        """Return what the dataset and the collator hold, and add any new generators."""
+        slots = find_slots({"dataset": self._dataset, "collate_fn": self.collate_fn}) if self.keeps_state else {}
+        known = set(map(id, [*self._saved_elsewhere, *(slot.get() for slot in self._generators.values())]))
+        for path, slot in slots.items():
+            if is_generator(slot.value) and id(slot.value) not in known:
+                known.add(id(slot.value))
+                self._generators[path] = slot
+                self._initial_generators |= self._read_generators([path])
+        return slots
+
+    def _read_generators(self, paths: Iterable[str]) -> dict[str, bytes]:
+        found = {path: self._generators[path].get() for path in paths if path in self._generators}
+        return {path: _rng.get_generator_state(each) for path, each in found.items() if is_generator(each)}
+
+    def _read_numbers(self) -> list[Any]:
+        return [value if type(value := slot.get()) in NUMBERS else None for slot in self._numbers.values()]
+
+    def _changed_numbers(self) -> dict[str, Any]:
+        found = {path: self._numbers[path].get() for path in self._changing_numbers if path in self._numbers}
+        return {path: value for path, value in found.items() if type(value) in NUMBERS}
+
+
+def patch_fetchers() -> Callable[[], None]:
+    """Make PyTorch use a `RecordingFetcher` that it finds as `collate_fn`. Return a function that undoes this."""
+    original = _DatasetKind.create_fetcher
+
+    def create_fetcher(kind: int, dataset: Any, auto_collation: bool, collate_fn: Any, *args: Any) -> Any:
+        if type(collate_fn) is not RecordingFetcher:
+            return original(kind, dataset, auto_collation, collate_fn, *args)
+        create = partial(original, kind, dataset, auto_collation, collate_fn.collate_fn, *args)
+        return collate_fn.begin_pass(dataset, create)
+
+    return patch_attribute(_DatasetKind, "create_fetcher", create_fetcher)

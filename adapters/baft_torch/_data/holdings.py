@@ -1,0 +1,242 @@
+"""Find what a dataset, sampler, collator or wrapper holds, in order to notice and undo changes to it.
+
+The search is bounded, and follows code only into the script's own modules. Callers therefore compare batches too.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from types import CodeType, FunctionType, GeneratorType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import xxhash
+
+from baft_client.adapter import rng
+from baft_client.adapter._unsaved.graph import _is_user_code, is_user_class
+from baft_torch._state.rng import get_generator_state, set_generator_state
+
+__all__ = ["NUMBERS", "Backup", "Slot", "changed_slots", "find_slots", "is_generator", "is_opaque_iterator"]
+
+MAX_SLOTS = 2000
+MAX_ITEMS, SAMPLED_ITEMS = 64, 4
+"""A container with more than `MAX_ITEMS` items is taken for data, and only its first items are searched."""
+MAX_ARRAY_BYTES = 1 << 20
+NUMBERS = (int, float, bool)
+_CONTAINERS = (dict, list, deque, set)
+_ATOMS = (*NUMBERS, str, bytes, type(None), ModuleType, torch.Tensor, np.ndarray, io.IOBase)
+_UNRELATED_PACKAGES = ("baftd", "baft_client", "baft_torch", "logging", "multiprocessing", "threading")
+_UNRELATED_CLASSES = ("Trainer", "Accelerator", "Optimizer", "_BaseDataLoaderIter")
+
+
+class Slot(NamedTuple):
+    """An attribute, item or variable, with the value that it had when it was found."""
+
+    get: Callable[[], Any]
+    set: Callable[[Any], object] | None
+    value: Any
+    stamp: int
+    """Differs after most changes within the value."""
+
+
+def find_slots(roots: Mapping[str, object], skip: Iterable[object] = ()) -> dict[str, Slot]:
+    """Return what `roots` hold by path, nearest first. The objects in `skip` are not searched."""
+    found: dict[str, Slot] = {}
+    seen, queue = set(map(id, skip)), deque(roots.items())
+    while queue and len(found) < MAX_SLOTS:
+        path, owner = queue.popleft()
+        if id(owner) in seen or not _is_searched(owner):
+            continue
+        seen.add(id(owner))
+        for name, read, write in _members(owner):
+            value = read()
+            found[f"{path}.{name}"] = Slot(read, write, value, _stamp(value))
+            queue.append((f"{path}.{name}", value))
+    return found
+
+
+def changed_slots(before: Mapping[str, Slot], after: Mapping[str, Slot]) -> Iterator[str]:
+    """Yield the paths that are new or have changed."""
+    for path, new in after.items():
+        old = before.get(path)
+        if old is None or old.stamp != new.stamp or not _is_same(old.value, new.value):
+            yield path
+
+
+def is_generator(value: object) -> bool:
+    """Return True for a random number generator other than the global ones."""
+    if not (_is(value, torch.Generator) or rng.is_generator(value)):
+        return False
+    return all(value is not each for each in (torch.default_generator, *rng.global_generators()))
+
+
+def is_opaque_iterator(value: object) -> bool:
+    """Return True for an iterator whose position can be neither seen nor undone."""
+    return hasattr(type(value), "__next__") and not _is(value, io.IOBase) and not _attributes(value)
+
+
+class Backup:
+    """Undoes the effects of a trial read on the objects that were added."""
+
+    def __init__(self) -> None:
+        self._undo: list[Callable[[], object]] = []
+
+    def add(self, roots: Mapping[str, object], skip: Iterable[object] = (), *, large_arrays: bool = False) -> None:
+        """Copy what `roots` hold. Samplers need `large_arrays`, because they may shuffle their indices in place."""
+        skipped = {id(each): each for each in skip}
+        slots = find_slots(roots, skipped.values()).values()
+        self._undo += [partial(_put_back, slot) for slot in slots if slot.set is not None]
+        values: dict[int, Any] = {id(each): each for each in (*roots.values(), *(slot.value for slot in slots))}
+        for key, value in values.items():
+            if key not in skipped:
+                self._copy(value, large_arrays=large_arrays)
+
+    def restore(self) -> None:
+        """Return everything to its copied state. This may be called repeatedly."""
+        for undo in reversed(self._undo):
+            undo()
+
+    def _copy(self, value: Any, *, large_arrays: bool) -> None:
+        if type(value) is torch.Tensor:
+            with suppress(TypeError, RuntimeError):  # not a plain host tensor
+                value = value.numpy()
+        if is_generator(value):
+            self._undo.append(partial(set_generator_state, value, get_generator_state(value)))
+        elif type(value) is np.ndarray:
+            if value.flags.writeable and (large_arrays or value.nbytes <= MAX_ARRAY_BYTES):
+                self._undo.append(partial(np.copyto, value, value.copy()))
+        elif _is(value, io.IOBase):
+            with suppress(OSError, ValueError):  # closed, or not seekable
+                if not value.writable():
+                    self._undo.append(partial(_seek, value, value.tell()))
+        elif _is(value, _CONTAINERS) and type(value).__module__ in ("builtins", "collections"):
+            self._undo.append(partial(_refill, value, value.copy()))
+        elif _is_searched(value) and type(attributes := _attributes(value)) is dict:
+            self._undo.append(partial(_remove_new_keys, attributes, set(attributes)))
+
+
+def _put_back(slot: Slot) -> None:
+    if slot.set is not None and slot.get() is not slot.value:
+        slot.set(slot.value)
+
+
+def _seek(file: Any, offset: int) -> None:
+    if not file.closed:
+        file.seek(offset)
+
+
+def _refill(container: Any, items: Any) -> None:
+    container.clear()
+    (container.extend if _is(container, (list, deque)) else container.update)(items)
+
+
+def _remove_new_keys(attributes: dict[str, Any], known: set[str]) -> None:
+    for name in attributes.keys() - known:
+        del attributes[name]
+
+
+def _is(value: object, kinds: Any) -> bool:
+    return issubclass(type(value), kinds)  # isinstance() would ask a lazy proxy for its class
+
+
+def _stamp(value: Any) -> int:
+    if type(value) is np.ndarray and value.nbytes <= MAX_ARRAY_BYTES:
+        return int(xxhash.xxh3_64_intdigest(value.tobytes()))
+    if type(value) is torch.Tensor and not value.is_inference():
+        return value._version
+    return len(value) if _is(value, _CONTAINERS) else 0
+
+
+def _is_same(old: object, new: object) -> bool:
+    return old is new or (type(old) is type(new) and type(old) in (*NUMBERS, str) and old == new)
+
+
+def _is_searched(value: Any) -> bool:
+    kind = type(value)
+    if issubclass(kind, _ATOMS) or str(kind.__module__).partition(".")[0] in _UNRELATED_PACKAGES:
+        return False
+    if issubclass(kind, torch.nn.Module):  # transforms are modules too
+        return next(value.parameters(), None) is None
+    return not rng.is_generator(value) and all(each.__name__ not in _UNRELATED_CLASSES for each in kind.__mro__)
+
+
+def _attributes(value: object) -> Any:
+    try:
+        return object.__getattribute__(value, "__dict__")
+    except AttributeError:
+        return {}
+
+
+_Member = tuple[object, Callable[[], Any], Callable[[Any], object] | None]
+
+
+def _members(owner: Any) -> Iterator[_Member]:
+    """Yield the name, getter and setter of everything that `owner` refers to directly."""
+    if _is(owner, dict):
+        keys = list(islice(dict.keys(owner), _searched_items(owner)))
+        yield from _entries(owner, [key for key in keys if type(key) in (str, int)])
+    elif _is(owner, (list, tuple, deque)):
+        for index in range(_searched_items(owner)):
+            write = None if _is(owner, tuple) else partial(owner.__setitem__, index)
+            yield index, partial(_item, owner, index), write
+    elif _is(owner, FunctionType):
+        for name, cell in zip(owner.__code__.co_freevars, owner.__closure__ or (), strict=True):
+            yield name, partial(_contents, cell), partial(setattr, cell, "cell_contents")
+        if _is_user_code(owner.__globals__):
+            yield from _entries(owner.__globals__, _names_in(owner.__code__))
+            yield from _constants(owner.__defaults__ or ())
+    elif _is(owner, type):
+        if is_user_class(owner):
+            for name in list(vars(owner)):
+                yield name, partial(vars(owner).get, name), partial(setattr, owner, name)
+            yield from _constants(owner.__bases__)
+    elif _is(owner, (MethodType, partial, staticmethod, classmethod)) or is_opaque_iterator(owner):
+        referents = gc.get_referents(owner)  # for a generator, these include the iterators of its `for` loops
+        if _is(owner, GeneratorType) and any(each is owner.gi_frame for each in referents):  # Python 3.10
+            referents += gc.get_referents(owner.gi_frame)
+        yield from _constants(referents[:MAX_ITEMS])
+    else:
+        attributes = _attributes(owner)
+        if type(attributes) is dict:
+            yield from _entries(attributes, [name for name in list(attributes) if "_hooks" not in str(name)])
+        yield "__class__", partial(type, owner), None
+
+
+def _searched_items(container: Any) -> int:
+    return len(container) if len(container) <= MAX_ITEMS else SAMPLED_ITEMS
+
+
+def _entries(mapping: dict[Any, Any], keys: Iterable[object]) -> Iterator[_Member]:
+    for key in keys:
+        if dict.__contains__(mapping, key):
+            yield key, partial(dict.get, mapping, key), partial(mapping.__setitem__, key)
+
+
+def _constants(values: Any) -> Iterator[_Member]:
+    for index in range(len(values)):
+        yield index, partial(_item, values, index), None
+
+
+def _item(sequence: Any, index: int) -> object:
+    return sequence[index] if index < len(sequence) else None
+
+
+def _contents(cell: Any) -> object:
+    try:
+        return cell.cell_contents
+    except ValueError:  # not assigned yet
+        return None
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)

@@ -1,0 +1,166 @@
+"""Return to a position in a pass by skipping in the sampler, and replay the pass if that cannot be verified.
+
+A *mark* covers the latest batch of each worker, and those that a wrapper had read ahead. It has these keys:
+
+- "index": the number of batches that the loop had received.
+- "first": the first batch that is verified. "digests" has the workers' digests from there on.
+- "workers": each worker's state before its first verified batch.
+- "rngs": the training process's RNG states before its latest fetches, if they matter.
+- "output": the digest of the last batch as the loop received it, if a wrapper may have changed it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from baft_torch._data.digest import quick_digest
+from baft_torch._data.holdings import Backup, find_slots, is_opaque_iterator
+from baft_torch._data.loader import inner_loader, is_persistent, prepared_loader, workers_of
+from baft_torch._data.replay import END, SavedPass
+
+if TYPE_CHECKING:
+    from baft_torch._data.loader_pass import LoaderPass, Position
+
+__all__ = ["STATELESS", "Seeker"]
+
+STATELESS = "make each batch depend only on its indices, the epoch and random generators"
+
+
+class Seeker(ExitStack):
+    """One resume. It may open the saved pass several times, each time from the same state."""
+
+    def __init__(self, owner: LoaderPass, saved: Position, prepare: Callable[[], None]) -> None:
+        super().__init__()
+        self.has_failed = False
+        self._owner, self._saved, self._prepare = owner, saved, prepare
+        self._workers = workers_of(owner.loader) or 1
+        self._backup: Backup | None = None
+        self._failure = "did not reproduce a recent batch"
+
+    def run(self, target: SavedPass, *, exact: bool) -> None:
+        """Leave the owner's iterator at `target`. See `LoaderPass.resume` for `exact`."""
+        owner, saved = self._owner, self._saved
+        mark, start = saved.seek.get("mark"), saved.seek.get("start")
+        may_retry = owner.is_indexed and _can_undo_reads(owner.loader)
+        if mark and exact and may_retry and self._seek(mark, target):
+            return
+        is_replayed = exact and owner.may_replay and owner.is_indexed
+        if self.has_failed and mark and mark["workers"]["count"] != workers_of(owner.loader):
+            owner.replay.inexact("num_workers has changed, so random transforms differ from an uninterrupted run")
+            is_replayed = False
+        # The first fetch runs the sampler, and the second one reads ahead with the saved RNG state.
+        skip = self._round_down(saved.index - 2) if owner.can_skip and (self.has_failed or not is_replayed) else 0
+        if not skip or (may_retry and (is_replayed or saved.first_batch is not None)):
+            self._open(start, back_up=bool(skip))
+            problems = owner.replay.discard(owner.batches(), target, is_indexed="mark" in saved.seek)
+            differs = self._report([next(problems, "")])
+            if not skip or (is_replayed and not differs):  # a replay is pointless if even its first batch differs
+                if self.has_failed:
+                    effect = f"so all {saved.index} are read again. To avoid this, {STATELESS}"
+                    owner.warn("slow_replay", f"skipping the trained batches {self._failure}, {effect}")
+                self._report(problems)
+                return
+            del problems
+        self._open(start, skip=skip)
+        self._report(owner.replay.discard(owner.batches(), target, start=skip))
+
+    def _seek(self, mark: Mapping[str, Any], target: SavedPass) -> bool:
+        """Go to `target` through `mark`. Return False if there is nothing to skip, or if the batches differ."""
+        owner, first, index = self._owner, mark["first"], mark["index"]
+        rngs = dict(enumerate(mark["rngs"], index - len(mark["rngs"])))
+        # The first fetch runs the sampler and fills a wrapper's queue, so it cannot repeat a saved fetch.
+        skip, recorder = self._round_down(min(first, index - 1 - len(rngs))), owner.recorder
+        if not skip or recorder is None:
+            return False
+        self.has_failed, batch = True, END
+        try:
+            self._open(mark["workers"], skip=skip, first_valid=first, back_up=True)
+            for each in range(skip, index):
+                if each in rngs:
+                    owner.set_rng(rngs[each])
+                batch = next(owner.batches(), END)
+        except Exception as error:  # noqa: BLE001  the replay raises it again, unless skipping was its cause
+            self._failure = f"raised {type(error).__name__} ({error})"
+            return False
+        digests = [recorder.digests.get(each, END) for each in range(first, recorder.count)]
+        output = None if mark["output"] is None else quick_digest(batch, may_synchronize=True)
+        if batch is END or (digests, output) != (list(mark["digests"]), mark["output"]):
+            return False
+        self.has_failed = False
+        if states := recorder.restore.states:  # the next marks begin from these
+            recorder.states |= {each: states[each % self._workers] for each in range(first - self._workers, first)}
+        if index < target.batches:
+            self._report(owner.replay.discard(owner.batches(), target, start=index, is_indexed=True))
+        return True
+
+    def _open(self, workers: Any, *, skip: int = 0, first_valid: int = 0, back_up: bool = False) -> None:
+        """Create the iterator. The `workers` states apply from batch `first_valid`. `back_up` allows another call."""
+        owner, count = self._owner, self._workers
+        recorder, prepared = owner.recorder, prepared_loader(owner.loader)
+        owner.expect_iterator(skip)
+        if self._backup is not None:
+            if prepared is not None and any(each is prepared for each in prepared.gradient_state.dataloader_references):
+                prepared.end()
+            self._backup.restore()
+        elif back_up:
+            self._backup = _back_up(owner.loader)
+        if recorder is not None:
+            recorder.stop_workers()
+            recorder.local = None
+            if not recorder.continue_from(workers) and self._saved.workers_running and is_persistent(owner.loader):
+                owner.replay.report_worker_rng()
+            recorder.restore.delays = {each: len(range(skip + each, first_valid, count)) for each in range(count)}
+            if self._saved.workers_running:
+                recorder.start_workers()
+        self._prepare()
+        if self._backup is not None:
+            self._synchronize(prepared)
+        if recorder is not None:
+            recorder.skip, recorder.first_valid = skip, first_valid
+        owner.open()
+        if self._saved.first_fetch_rng:
+            owner.set_rng(self._saved.first_fetch_rng)
+
+    def _synchronize(self, prepared: Any) -> None:
+        """Run the collective with which Accelerate begins a pass only once: other ranks may need fewer attempts."""
+        if rng_types := getattr(prepared, "rng_types", None):
+            from accelerate.utils import synchronize_rng_states
+
+            synchronize_rng_states(rng_types, prepared.synchronized_generator)
+            self._saved = replace(self._saved, first_fetch_rng=self._owner.capture_rng())
+            prepared.rng_types = None
+            self.callback(setattr, prepared, "rng_types", rng_types)
+
+    def _round_down(self, batches: int) -> int:
+        """Return the number of batches that can be skipped while each later batch stays with its worker."""
+        return max(batches, 0) // self._workers * self._workers
+
+    def _report(self, problems: Iterable[str]) -> bool:
+        found = False
+        for problem in filter(None, problems):
+            self._owner.replay.inexact(problem)
+            found = True
+        return found
+
+
+def _can_undo_reads(loader: Any) -> bool:
+    """Return False if a pass may consume an iterator in the training process, which no `Backup` could rewind."""
+    inner = inner_loader(loader)
+    parts = [inner.sampler, inner.batch_sampler, *(() if inner.num_workers else (inner.dataset, inner.collate_fn))]
+    slots = find_slots({"parts": parts}, [inner.dataset] if inner.num_workers else [])
+    return not any(is_opaque_iterator(slot.value) for slot in slots.values())
+
+
+def _back_up(loader: Any) -> Backup:
+    """Copy the state that a pass changes in the training process."""
+    inner, backup = inner_loader(loader), Backup()
+    loading = {"dataset": inner.dataset, "collate_fn": inner.collate_fn}
+    samplers = {"sampler": inner.sampler, "batch_sampler": inner.batch_sampler}
+    backup.add(samplers, [inner, *loading.values()], large_arrays=True)
+    backup.add(loading, [inner])  # even with workers, the sampler may change the dataset
+    if prepared_loader(loader) is None:
+        backup.add({"loader": loader}, [inner, *loading.values(), *samplers.values()])
+    return backup

@@ -1,0 +1,134 @@
+"""Train on a loader from `tests.support.loaders` through one front end, and report every batch."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import random
+import warnings
+from contextlib import closing, suppress
+
+import lightning
+import numpy as np
+import torch
+from accelerate import Accelerator
+from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+import baft_torch
+from baft_torch.integrations import accelerate as baft_accelerate
+from baft_torch.integrations.lightning import BaftCallback
+from baft_torch.integrations.transformers import enable
+from tests.support import loaders
+from tests.support.framework_jobs import options, report
+
+EPOCHS = 3
+STEPS = EPOCHS * loaders.BATCHES
+
+
+class Stopped(BaseException):
+    pass
+
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer, self.seen, self.reads = torch.nn.Linear(3, 1), [], []
+
+    def forward(self, x):
+        self.reads.append(loaders.READS.value // 2)
+        self.seen.append([x.tolist(), loaders.global_noise()])
+        return {"loss": self.layer(x).square().mean()}
+
+    def training_step(self, batch):
+        return self(**batch)["loss"]
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.001)
+
+
+def own_loop(front_end, model, loader, job, stop):
+    optimizer = model.configure_optimizers()
+    if front_end == "accelerate":
+        accelerator = Accelerator(cpu=True)
+        model, optimizer = accelerator.prepare(model, optimizer)
+        loader = accelerator.prepare(loader) if type(loader) is DataLoader else loader
+
+    def train(batch):
+        model(**batch)["loss"].backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    passes = (batch for _ in range(EPOCHS + 1) for batch in loader)
+    if not job:
+        for _, batch in zip(range(stop), passes, strict=False):
+            train(batch)
+        return
+    if front_end == "accelerate":
+        ckpt = baft_accelerate.attach(accelerator, job=job)
+    else:
+        ckpt = baft_torch.attach(model, optimizer, job=job, dataloader=loader if front_end == "attached" else None)
+    with closing(ckpt):
+        ckpt.resume()
+        for batch in passes if front_end == "attached" else ckpt.batches(loader, EPOCHS):
+            train(batch)
+            ckpt.step()
+            if ckpt.steps == stop:
+                ckpt.save(durable=False)
+                return
+
+
+def lightning_loop(_, model, loader, job, stop):
+    callback = BaftCallback(job=job or "unused")
+
+    class Stop(lightning.Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if trainer.global_step == stop:
+                raise Stopped
+            if trainer.global_step == stop - 1:
+                callback.request_save(durable=False)
+
+    quiet = {"enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
+    callbacks = [callback, Stop()] if job else []
+    lightning.Trainer(max_epochs=EPOCHS, logger=False, callbacks=callbacks, **quiet).fit(model, loader)
+
+
+def transformers_loop(_, model, loader, job, stop):
+    class Stop(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == stop:
+                callback.save(durable=False)
+                raise Stopped
+
+    class WithLoader(Trainer):
+        def get_train_dataloader(self):
+            return self.accelerator.prepare(loader) if type(loader) is DataLoader else loader
+
+    quiet = {"save_strategy": "no", "report_to": [], "disable_tqdm": True}
+    trainer = WithLoader(model, TrainingArguments("out", max_steps=STEPS, use_cpu=True, **quiet))
+    if job:
+        callback = enable(trainer, job=job)
+        trainer.add_callback(Stop())
+    trainer.train()
+
+
+def main():
+    config = options()
+    gc.freeze()  # Lightning and Accelerate collect garbage, which would visit every imported module
+    warnings.simplefilter("ignore")
+    logging.getLogger("lightning.pytorch").setLevel(logging.WARNING)
+    torch.manual_seed(0), np.random.seed(0), random.seed(0)
+    loaders.READS.value = 0
+    front_end, model = config["front_end"], Model()
+    name = config["loaders"][int(os.environ.get("RANK", 0))]
+    loader = loaders.LOADERS[name](StatefulDataLoader if front_end == "attached" else DataLoader)
+    loop = {"lightning": lightning_loop, "transformers": transformers_loop}.get(front_end, own_loop)
+    with suppress(Stopped):
+        loop(front_end, model, loader, config.get("job"), config.get("stop", STEPS))
+    report(seen=model.seen, reads=model.reads[0])
+
+
+if __name__ == "__main__":
+    main()
