@@ -144,7 +144,7 @@ def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) ->
     if not trace.attached and name == "run 1":
         hint = run.auto_attach or (
             "The script must call attach() or use an integration, from this version of baftd and on this node. For an "
-            "unmodified Transformers, Lightning or MindSpore script, pass --auto-attach."
+            "unmodified Transformers, Lightning, Megatron-LM or MindSpore script, pass --auto-attach."
         )
         if run.failure and run.output.strip():
             hint = f"If its output above ends with an error, fix that first. {hint}"

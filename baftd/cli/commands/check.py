@@ -76,7 +76,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="seed the global random generators of a script that does not, by default with 1",
     )
     parser.add_argument(
-        "--auto-attach", action="store_true", help="check an unmodified Transformers, Lightning or MindSpore script"
+        "--auto-attach",
+        action="store_true",
+        help="check an unmodified Transformers, Lightning, Megatron-LM or MindSpore script",
     )
     parser.add_argument("--job", type=job_name, help="job to check, if there are several [the first that saves a step]")
     parser.add_argument(

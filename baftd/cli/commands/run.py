@@ -103,7 +103,7 @@ def add_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--auto-attach",
         action="store_true",
-        help="checkpoint an unmodified Transformers, Lightning or MindSpore script; requires --job",
+        help="checkpoint an unmodified Transformers, Lightning, Megatron-LM or MindSpore script; requires --job",
     )
     parser.add_argument(
         "--warm-restart",
