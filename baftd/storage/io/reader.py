@@ -137,7 +137,8 @@ def read_file(ops: FileOps, fd: int, read: ShardRead, threads: int = THREADS) ->
     file = UncachedFile(ops, fd)
 
     def work(runs: Iterator[tuple[int, int]]) -> None:
-        buffer = memoryview(mmap.mmap(-1, max(read.extent(*run)[1] for run in read.runs) + PAGE))
+        # A read is extended to a page boundary at both ends.
+        buffer = memoryview(mmap.mmap(-1, max(read.extent(*run)[1] for run in read.runs) + 2 * PAGE))
         for first, last in runs:
             start, size = read.admit(first, last)
             misalignment = start % PAGE
