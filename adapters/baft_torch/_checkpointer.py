@@ -302,9 +302,22 @@ class Checkpointer(LoopCheckpointer):
         Raises:
             UsageError: `resume()` was not called, or an argument is invalid.
         """
+        return self._iterate(loader, epochs)
+
+    def progress(self, pipeline: Any, loader: Any, epochs: int) -> Iterator[Any]:
+        """Run a TorchRec train pipeline over `batches(loader, epochs)`, and yield the results of its `progress()`.
+
+        `step()` then marks only the batches that the pipeline has trained, and not those that it has fetched ahead.
+        """
+        if not callable(getattr(type(pipeline), "progress", None)):
+            raise UsageError(f"ckpt.progress() needs a TorchRec train pipeline, got {type(pipeline).__name__}.")
+        self._saved_elsewhere(lambda: [pipeline])
+        return self._iterate(loader, epochs, pipeline)
+
+    def _iterate(self, loader: Any, epochs: int, pipeline: Any = None) -> Iterator[Any]:
         if self._step is None:
             raise UsageError("batches() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
-        batches = self._data.batches(loader, epochs, self.waits)
+        batches = self._data.batches(loader, epochs, self.waits, pipeline)
         finished = not self._since_resume and 0 < epochs <= self._data.cursor.epoch
         batches = self._epoch_checks.watch(batches, epochs, already_trained=finished)
         return self._watch_pass(batches, epochs, epoch_was_read=self._epoch_checks.epoch_was_read)

@@ -85,7 +85,7 @@ def test_every_rank_refuses_what_cannot_be_saved(jobs: Jobs) -> None:
         "one-sgd-cached": "compute kernel is 'fused_uvm_caching'",
         "rows-rowwise-ema": "changes weights during the forward pass",
         "one-sgd-processed": "it is a ShardedFeatureProcessedEmbeddingBagCollection",
-        "one-sgd-2d": "2D parallelism",
+        "one-sgd-fully": "FULLY_SHARDED",
         "one-sgd-wrapped": "unknown kind of KeyedOptimizer",
     }
     for errors in jobs.run(mode="resume", cases=list(reasons), world=2).check().reports:

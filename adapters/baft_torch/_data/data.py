@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 from baft_client._counts import to_count
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.epoch_loop import is_epoch_name
+from baft_torch._data._train_pipeline import PipelineRunner
 from baft_torch._data.attached import LoaderState
 from baft_torch._data.batches import BatchCursor
 from baft_torch._data.loader import (
@@ -57,6 +58,7 @@ class DataState:
         self._needs_batches = isinstance(loader, DataLoader) and not hasattr(loader, "state_dict")
         self.attached = None if loader is None or self._needs_batches else LoaderState(loader, warn)
         self.cursor = BatchCursor(warn)
+        self._runner = PipelineRunner(self.cursor, warn)
         self._others = OtherLoaders()
         self._started_early = False
         self._checked = False
@@ -81,7 +83,7 @@ class DataState:
             self._unwatch.popitem()[1]()
         self.attached = self._loader = None  # do not keep the loader's workers alive
 
-    def batches(self, loader: Any, epochs: int, waits: WaitTracker) -> Iterator[Any]:
+    def batches(self, loader: Any, epochs: int, waits: WaitTracker, pipeline: Any = None) -> Iterator[Any]:
         """Validate the arguments of `ckpt.batches()` and return its iterator."""
         self.cursor.validate(loader, epochs)
         saved = None
@@ -93,6 +95,9 @@ class DataState:
         if self._resumed_step and not self.cursor.has_position:
             self.cursor.estimate(loader, self._resumed_step, saved, self._loaded.get("rng", {}))
         self.watch(waits, loader)
+        if pipeline is not None:
+            return self._runner.run(pipeline, self.cursor.iterate(loader, epochs), epochs)
+        self._runner = PipelineRunner(self.cursor, self._warn)  # forgets the queue of an abandoned pipeline
         return self.cursor.iterate(loader, epochs)
 
     def step(self) -> None:
@@ -101,6 +106,7 @@ class DataState:
             self._check()
             self._checked, self._resumed_step, self._loaded = True, 0, {}
         self.cursor.step()
+        self._runner.step()
         self._others.step()
         if self.attached is not None:
             self.attached.step()
@@ -164,7 +170,7 @@ class DataState:
         if others := self._others.state():
             found["other_loaders"] = others
         if self.cursor.has_position:
-            found.update(self.cursor.state())
+            found.update(self._runner.state())
         return found
 
     def matches(self, aux_state: Mapping[str, Any]) -> bool:
@@ -173,7 +179,7 @@ class DataState:
 
     def load(self, aux_state: Mapping[str, Any], restore_rng: Callable[[], None]) -> None:
         """Load the entries of `state()`, and call `restore_rng` at the point where the loader needs it."""
-        self._loaded = aux_state
+        self._loaded = self._runner.loaded = aux_state
         if self.attached is not None and "loader" in aux_state:
             self.attached.load(aux_state["loader"], restore_rng, aux_state.get("loader_workers"))
         else:

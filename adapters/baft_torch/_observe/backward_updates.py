@@ -19,11 +19,11 @@ from baft_torch._observe.tail import BackwardEndHook
 from baft_torch._state.aux_state import walk_values
 from baft_torch._state.models import ModelTree
 from baft_torch._state.state import TrainingState
-from baft_torch._state.torchrec_tables import is_fused_kernel
+from baft_torch._state.torchrec_tables import is_fused_kernel, is_model_parallel
 from baft_torch._state.watch import PLAIN_READS, TensorWatch
 from baft_torch._state.weight_samples import WeightSamples
 from baft_torch._util.classes import is_instance
-from baft_torch._util.patching import patch_attribute
+from baft_torch._util.patching import MethodHooks, patch_attribute
 from baftd.errors import UsageError
 
 __all__ = ["BackwardUpdates", "find_unsavable_optimizer", "in_backward_optimizers"]
@@ -48,6 +48,7 @@ class BackwardUpdates:
         self._state, self._fence = state, fence
         self._steps_left, self._has_probed = 0, False
         self._probe: _Probe | None = None
+        self._syncs = MethodHooks()
 
     def watch(self) -> None:
         """Watch the passes until a step has had both a watched pass and an update."""
@@ -57,6 +58,15 @@ class BackwardUpdates:
             _patch.callback(_wrap_engine())
         if self not in _listeners:
             _listeners.append(self)
+            for module in (each for model in self._state.models.given for each in model.modules()):
+                if is_model_parallel(module) and hasattr(module, "sync"):
+                    self._syncs.wrap(module, "sync", self._sync)
+
+    def _sync(self, sync: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Treat `DMPCollection.sync()`, which overwrites the tables, like a pass."""
+        self._fence()
+        self.has_run = True
+        sync(*args, **kwargs)
 
     def end_step(self, *, updated: bool) -> None:
         """Handle a step boundary. `updated` tells whether an attached optimizer ran in the step."""
@@ -69,6 +79,7 @@ class BackwardUpdates:
 
     def remove(self) -> None:
         """Stop observing passes."""
+        self._syncs.close()
         if self in _listeners:
             _listeners.remove(self)
         if not _listeners:

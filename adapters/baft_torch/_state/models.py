@@ -228,7 +228,7 @@ class ModelTree:
                     spec = spec.as_rank_local(remark="its process group covers only some of the ranks")
                 self._parameters[name] = NamedTensor(name, tensor, origin, spec)
         elif table.spec is not None:
-            is_own = self.layout.declared(name, parameter) == "own"
+            is_own = self.layout.declared(name, parameter) == "own" or table.is_own
             self._parameters[name] = NamedTensor(name, parameter, origin, table.spec.as_own() if is_own else table.spec)
             fused = FUSED_PREFIX + name.removeprefix("model.")
             for key, (tensor, spec) in table.state.items():

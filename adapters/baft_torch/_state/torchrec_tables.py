@@ -35,6 +35,8 @@ class Table:
     collection: Any
     is_fused: bool
     """True if a kernel updates the table during the backward pass, on this rank or another."""
+    is_own: bool = False
+    """True with 2D parallelism, whose replicas differ between synchronizations."""
     spec: ShardSpec | None = None
     """The shard that the `weight` parameter holds, or None if that is a placeholder."""
     state: dict[str, tuple[torch.Tensor, ShardSpec]] = field(default_factory=dict)
@@ -98,11 +100,10 @@ def find_tables(path: str, module: Any, world: int) -> dict[int, Table]:
             "baftd supports are EmbeddingBagCollection and EmbeddingCollection.",
             hint=_USE_OWN_CHECKPOINTS,
         )
-    if module._env.world_size != world:
+    if getattr(getattr(module._env, "sharding_strategy", None), "name", "") == "FULLY_SHARDED":
         raise UnsupportedTensor(
-            f"{path} cannot be saved: its tables are sharded over {module._env.world_size} ranks, but the job has "
-            f"{world}.",
-            hint="Shard the tables over all ranks. 2D parallelism (DMPCollection) is not supported.",
+            f"{path} cannot be saved: ShardingStrategy.FULLY_SHARDED reallocates its tables in every step.",
+            hint="Use ShardingStrategy.DEFAULT.",
         )
     plan = module.module_sharding_plan
     for name in holders:  # every rank has the whole plan, so all of them refuse it
@@ -118,6 +119,7 @@ def find_tables(path: str, module: Any, world: int) -> dict[int, Table]:
     tables = {}
     for name, holder in holders.items():
         table = tables[id(holder.weight)] = Table(module, is_fused=plan[name].compute_kernel == "fused")
+        table.is_own = module._env.world_size != world
         if plan[name].sharding_type == "data_parallel":
             table.spec = unsharded(holder.weight.shape, registered=True)
         elif shards[name]:

@@ -13,7 +13,7 @@ from torch.distributed.optim import _apply_optimizer_in_backward
 from torchrec.distributed import DistributedModelParallel
 from torchrec.distributed import sharding_plan as sharding
 from torchrec.distributed.embeddingbag import EmbeddingBagCollectionSharder
-from torchrec.distributed.types import ShardedTensor, ShardingEnv, ShardingPlan
+from torchrec.distributed.types import ShardedTensor, ShardingEnv, ShardingPlan, ShardingStrategy
 from torchrec.models.dlrm import DLRM
 from torchrec.modules.feature_processor_ import PositionWeightedModule
 from torchrec.modules.fp_embedding_modules import FeatureProcessedEmbeddingBagCollection
@@ -96,11 +96,12 @@ class Training:
             weighted = torchrec.EmbeddingBagCollection(configs, is_weighted=True, device=torch.device("meta"))
             module.processed = FeatureProcessedEmbeddingBagCollection(weighted, {"table": PositionWeightedModule(4)})
             plans["processed"] = placed
-        elif self.variant == "2d":  # DMPCollection itself needs a GPU
+        elif self.variant == "fully":
             plans[path] = sharding.construct_module_sharding_plan(
                 tables, {"table": sharding.table_wise(0)}, local_size=1, world_size=1, device_type="cpu"
             )
             env = ShardingEnv.from_process_group(dist.new_subgroups(1)[0])
+            env.sharding_strategy = ShardingStrategy.FULLY_SHARDED
             for shard in plans[path]["table"].sharding_spec.shards:
                 shard.placement._rank = dist.get_rank()
         self.model = DistributedModelParallel(module, env, plan=ShardingPlan(plans), sharders=sharders)
