@@ -17,6 +17,7 @@ from baft_torch._data.loader import (
     has_initial_iterator,
     has_state,
     inner_loader,
+    is_persistent,
     is_reiterable,
     length_of,
     prepared_loader,
@@ -162,9 +163,8 @@ class BatchCursor:
         seek = current.seek
         if self._rewind is None and not self._restoring and self._pass is not None:
             saved["rng"] = {"generators": _rng.capture_generators(self._pass.generators)}
-            if self._pass.iterator is None:
-                seek = self._pass.between_passes()
-            elif self._pass.loads_position and position.index:
+            seek = self._pass.between_passes() if self._pass.iterator is None else self._pass.saved_seek()
+            if self._pass.loads_position and position.index:
                 saved["loader"] = to_tree(self.loader.state_dict(), "dataloader")
         optional = {"batch_probes": dict(current.probes), "batch_seek": seek}
         entries: dict[str, Any] = {"batches": saved, **{key: value for key, value in optional.items() if value}}
@@ -330,6 +330,8 @@ class BatchCursor:
                 tracker.set_rng(current.iter_rng)
             set_epoch(loader, position.epoch)
 
+        if position.epoch and is_persistent(loader):
+            set_epoch(loader, 0)  # the workers keep the dataset as it was when they started
         if position.index:
             current.iter_rng = current.iter_rng or tracker.capture_rng()
             tracker.resume(current, rng, prepare, exact=self._is_exact)

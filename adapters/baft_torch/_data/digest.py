@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import islice
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -17,7 +19,8 @@ __all__ = ["batch_digest", "quick_digest"]
 
 SAMPLED_RUNS, RUN_LENGTH = 256, 32
 """`quick_digest` reads this many evenly spaced runs of elements from a large tensor."""
-MAX_ITEMS, MAX_DEPTH = 64, 6
+MAX_ITEMS, MAX_DEPTH, MAX_VALUES = 64, 6, 1024
+_NOT_DATA = (type, FunctionType, ModuleType, torch.nn.Module)
 _SCALARS = frozenset((int, float, bool, str, bytes))
 
 
@@ -38,14 +41,15 @@ def quick_digest(batch: object, *, may_synchronize: bool = False) -> int | None:
     Returns None if the batch has nothing to hash, or if it is on a device and `may_synchronize` is False.
     """
     digest, is_empty = xxhash.xxh3_64(), True
-    for leaf in _leaves(batch, MAX_DEPTH):
-        if isinstance(leaf, torch.Tensor) and not (leaf.is_cpu or may_synchronize):
-            return None
-        try:
-            digest.update(leaf if isinstance(leaf, bytes) else _sample(leaf))
-        except (TypeError, RuntimeError):  # a sparse, nested or distributed tensor, for example
-            return None
-        is_empty = False
+    try:
+        for leaf in islice(_leaves(batch, MAX_DEPTH), MAX_VALUES):
+            if isinstance(leaf, torch.Tensor) and not (leaf.is_cpu or may_synchronize):
+                return None
+            if leaf is not None:
+                digest.update(leaf if isinstance(leaf, bytes) else _sample(leaf))
+                is_empty = False
+    except Exception:  # noqa: BLE001  a sparse tensor or any other unusual batch; `slow_replay` reports the effect
+        return None
     return None if is_empty else int(digest.intdigest())
 
 
@@ -62,14 +66,15 @@ def _sample(array: Any) -> bytes:
 
 
 def _leaves(value: Any, depth: int) -> Iterator[Any]:
-    """Yield tensors, arrays, and the bytes of other values."""
+    """Yield tensors, arrays, the bytes of scalars, and None for each container."""
     if isinstance(value, np.ndarray) and value.dtype.hasobject:
         value = value.tolist()
     if isinstance(value, torch.Tensor | np.ndarray | np.generic | bytes):
         yield value
     elif type(value) in _SCALARS:
         yield repr(value).encode()
-    elif depth and not callable(value):
+    elif depth and not isinstance(value, _NOT_DATA):
+        yield None
         if hasattr(type(value), "__array_interface__"):  # an image of Pillow
             value = [np.asarray(value)]
         elif not isinstance(value, list | tuple):

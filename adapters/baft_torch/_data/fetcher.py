@@ -181,15 +181,23 @@ class RecordingFetcher:
             _rng.restore(state["rng"], {})
         if self._dataset_restores_itself:
             return
-        for path, saved in (self._initial_generators | state["generators"]).items():
-            if path in self._generators and is_generator(generator := self._generators[path].get()):
-                with suppress(FormatError, KeyError, TypeError, ValueError, RuntimeError):  # the script was edited
-                    _rng.set_generator_state(generator, saved)
+        self._set_generators(self._initial_generators | state["generators"])
         self._used_generators, self._is_lazy = set(state["generators"]), state["lazy"]
         self._changing_numbers = {path: count is not None for path, count in state["numbers"].items()}
         for path, count in () if self.restore.with_loader_state else state["numbers"].items():
             if count is not None and path in self._numbers and (write := self._numbers[path].set):
                 write(count)
+
+    def load_generators(self, encoded: bytes) -> None:
+        """Restore only the generators in the result of `state()`."""
+        if not self._dataset_restores_itself:
+            self._set_generators(decode(encoded)["generators"])
+
+    def _set_generators(self, states: Mapping[str, bytes]) -> None:
+        for path, saved in states.items():
+            if path in self._generators and is_generator(generator := self._generators[path].get()):
+                with suppress(FormatError, KeyError, TypeError, ValueError, RuntimeError):  # the script was edited
+                    _rng.set_generator_state(generator, saved)
 
     @property
     def _dataset_restores_itself(self) -> bool:
@@ -203,7 +211,7 @@ class RecordingFetcher:
             rng = _rng.capture_host({})
             self._fetch_watched(indices)
             _rng.restore(rng, {})
-        if warms_up or self.restore.delays.get(self._worker) or self.restore.with_loader_state:
+        if warms_up or self.restore.delays.get(self._worker) or (self.restore.with_loader_state and state["rng"]):
             self.load_state(encoded)
         self._pending, self.restore = None, Restore()
 

@@ -22,6 +22,7 @@ import xxhash
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.graph import _is_user_code, is_user_class
 from baft_torch._state.rng import get_generator_state, set_generator_state
+from baftd.telemetry import get_logger
 
 __all__ = ["NUMBERS", "Backup", "Slot", "changed_slots", "find_slots", "is_generator", "is_opaque_iterator"]
 
@@ -52,13 +53,16 @@ def find_slots(roots: Mapping[str, object], skip: Iterable[object] = ()) -> dict
     seen, queue = set(map(id, skip)), deque(roots.items())
     while queue and len(found) < MAX_SLOTS:
         path, owner = queue.popleft()
-        if id(owner) in seen or not _is_searched(owner):
+        if id(owner) in seen:
             continue
         seen.add(id(owner))
-        for name, read, write in _members(owner):
-            value = read()
-            found[f"{path}.{name}"] = Slot(read, write, value, _stamp(value))
-            queue.append((f"{path}.{name}", value))
+        try:
+            for name, read, write in _members(owner) if _is_searched(owner) else ():
+                value = read()
+                found[f"{path}.{name}"] = Slot(read, write, value, _stamp(value))
+                queue.append((f"{path}.{name}", value))
+        except Exception as error:  # noqa: BLE001  another thread may be changing it, which must not stop training
+            get_logger("torch").debug("loader_part_not_searched", path=path, error=repr(error))
     return found
 
 

@@ -101,7 +101,7 @@ class LoaderPass:
         self.is_indexed = is_map_style(loader) and getattr(self._inner, "in_order", True)
         self._is_prepared = prepared_loader(loader) is not None
         self._is_persistent = is_persistent(loader)
-        self._checks_output = not self.wrapper.is_known
+        self._checks_output = self.recorder is not None and not self.wrapper.is_known
         """Whether marks have the digest of the batch that the loop received, besides those from the workers."""
         self._has_yielded = self._seek_failed = False
         self._count, self._seconds = 0, 0.0
@@ -184,6 +184,11 @@ class LoaderPass:
             return None
         return state
 
+    def saved_seek(self) -> Mapping[str, Any]:
+        """Return `position.seek` for a checkpoint that is taken now."""
+        recorder, seek = self.recorder, self.position.seek
+        return {**seek, "latest": recorder.saved_workers()} if seek and recorder and recorder.local else seek
+
     def between_passes(self) -> dict[str, Any]:
         """End the pass, even if it has batches left. Return the `Position.seek` from which the next one begins."""
         recorder = self.recorder
@@ -191,7 +196,7 @@ class LoaderPass:
             return {}
         recorder.finish_pass()
         workers = recorder.saved_workers()
-        return {"version": VERSION, "start": workers, "latest": workers}
+        return {"version": VERSION, "start": workers, "latest": workers, "new": recorder.is_new and recorder.passes < 2}
 
     def expect_iterator(self, count: int) -> None:
         """Drop the iterator, and follow the next one, which omits `count` batches."""
@@ -211,7 +216,8 @@ class LoaderPass:
         """Fetch a batch, and observe the loader while doing so."""
         assert self.iterator is not None
         recorder = self.recorder
-        self.wrapper.begin_call()
+        if self.is_indexed:
+            self.wrapper.begin_call()
         began, loading = perf_counter(), recorder.seconds if recorder else 0.0
         batch = next(self.iterator, END)
         self._seconds = max(perf_counter() - began, recorder.seconds - loading if recorder else 0.0)
@@ -229,8 +235,10 @@ class LoaderPass:
             recorder.continue_from(None)
         if recorder is not None and recorder.digests:
             seek: dict[str, Any] = {"version": VERSION}
-            if self._is_persistent or self.loads_position or not recorder.workers:
-                seek |= {"start": recorder.saved_workers(at_start=True), "latest": recorder.saved_workers()}
+            if self._is_persistent or not recorder.workers:
+                seek["start"] = recorder.saved_workers(at_start=True)
+            if self._is_persistent or (self.loads_position and recorder.workers):
+                seek["latest"] = recorder.saved_workers()
             self._checks_output |= self.is_indexed and None in recorder.digests.values()
             if self._checks_output or not recorder.workers:  # the training process's RNGs shape the batches
                 seek["rngs"] = [*position.seek.get("rngs", ()), rng][-1 - self.wrapper.read_ahead :]
@@ -338,6 +346,8 @@ class LoaderPass:
         self.position = replace(saved, loader=None, probes=dict(saved.probes))
         if self.recorder is not None and "start" in seek:
             self.recorder.start = dict(seek["start"]["states"])
+            if self.recorder.local and (latest := seek.get("latest")) and not latest["count"] and latest["states"][0]:
+                self.recorder.local.load_generators(latest["states"][0])
 
     def resume_between_passes(
         self, seek: Mapping[str, Any], owner: Any = None, state: Any = None, *, exhausted: bool = True
@@ -349,6 +359,8 @@ class LoaderPass:
                 recorder.stop_workers()
                 if not recorder.continue_from(workers, with_loader_state=state is not None):
                     self.replay.report_worker_rng()
+                elif seek.get("new"):
+                    self.replay.inexact(_NEW_LOADER)
                 if state is None:
                     recorder.start_workers()
             if state is not None:
@@ -382,6 +394,10 @@ _STREAM = (
 )
 _PREPARED_STREAM = (
     "a stream that Accelerate has prepared cannot skip batches. Use an indexed dataset, or shorter epochs"
+)
+_NEW_LOADER = (
+    "the next epoch continues with the saved persistent workers. If the script creates a loader for each epoch, its "
+    "random numbers differ. Create the loader once, before resume()"
 )
 _UNRECORDED = (
     "the loader's iterator was created before baftd could follow it. Do not start it before resume(), and turn off "

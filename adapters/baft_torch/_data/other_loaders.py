@@ -96,6 +96,7 @@ class OtherLoaders:
             original(loader, *args, **kwargs)
             if is_persistent(loader):
                 self._usages[id(loader)] = _Usage(weakref.ref(loader), self._steps)
+                recorder_of(loader).is_new = True
 
         return initialize
 

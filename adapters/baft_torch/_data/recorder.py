@@ -42,6 +42,8 @@ class Recorder:
         self._loader: Callable[[], Any] = weakref.ref(loader)
         self.is_claimed = False
         """Whether the loader's position is tracked, as that of a validation loader is not."""
+        self.is_new = False
+        """Whether the script has created the loader after `resume()`, as it may do for each epoch."""
         self.follows_new_iterators = False
         """False in the middle of a pass, when another iterator over the same loader is not part of training."""
         self.hides_start = False
@@ -81,7 +83,10 @@ class Recorder:
 
     def saved_workers(self, *, at_start: bool = False) -> dict[str, Any]:
         """Return what new workers need to continue from here or from the start of the pass, as plain data."""
-        return {"count": self.workers, "seed": self.seed, "states": dict(self.start if at_start else self.latest)}
+        states = dict(self.start if at_start else self.latest)
+        if self.local is not None and not at_start:  # training or validation may have used the same generators since
+            states = {0: self.local.state()}
+        return {"count": self.workers, "seed": self.seed, "states": states}
 
     def continue_from(self, saved: Mapping[str, Any] | None, *, with_loader_state: bool = False) -> bool:
         """Give the result of `saved_workers()` to the next workers. Return False if it does not apply to them."""
@@ -97,11 +102,8 @@ class Recorder:
     def load_local(self, state: bytes) -> None:
         """Restore the dataset and the collator of a loader without workers now, between two passes."""
         fetcher = self.local = RecordingFetcher(self.saved_generators)
-        fetcher.collate_fn, fetcher.restore, fetcher.report = (
-            self._loader().collate_fn,
-            Restore({0: state}),
-            self._accept,
-        )
+        fetcher.collate_fn, fetcher.report = self._loader().collate_fn, self._accept
+        fetcher.restore = Restore({0: state})
         fetcher.begin_pass(self._loader().dataset, lambda: None)
 
     def start_workers(self) -> None:
@@ -153,7 +155,7 @@ class Recorder:
             fetcher = RecordingFetcher()
             fetcher.keeps_state = is_map_style(loader) or is_persistent(loader) or has_state(loader)
             fetcher.reports_end = is_persistent(loader) and not has_state(loader)
-            self.latest = dict(self.restore.states)
+            self.latest, self.local = dict(self.restore.states), None
         else:
             fetcher = self.local = copy(self.local) if self.local else RecordingFetcher(self.saved_generators)
             fetcher.report = lambda record: self._accept(record) if self._iterator is reference else None

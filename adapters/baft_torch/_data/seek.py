@@ -11,7 +11,7 @@ A *mark* covers the latest batch of each worker, and those that a wrapper had re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["STATELESS", "Seeker"]
 
 STATELESS = "make each batch depend only on its indices, the epoch and random generators"
+_SKIPPED_ANYWAY = "the trained batches were skipped, although that did not reproduce a recent one"
 
 
 class Seeker(ExitStack):
@@ -43,32 +44,43 @@ class Seeker(ExitStack):
     def run(self, target: SavedPass, *, exact: bool) -> None:
         """Leave the owner's iterator at `target`. See `LoaderPass.resume` for `exact`."""
         owner, saved = self._owner, self._saved
-        mark, start = saved.seek.get("mark"), saved.seek.get("start")
         may_retry = owner.is_indexed and _can_undo_reads(owner.loader)
-        if mark and exact and may_retry and self._seek(mark, target):
-            return
-        is_replayed = exact and owner.may_replay and owner.is_indexed
-        if self.has_failed and mark and mark["workers"]["count"] != workers_of(owner.loader):
-            owner.replay.inexact("num_workers has changed, so random transforms differ from an uninterrupted run")
-            is_replayed = False
-        # The first fetch runs the sampler, and the second one reads ahead with the saved RNG state.
-        skip = self._round_down(saved.index - 2) if owner.can_skip and (self.has_failed or not is_replayed) else 0
-        if not skip or (may_retry and (is_replayed or saved.first_batch is not None)):
-            self._open(start, back_up=bool(skip))
-            problems = owner.replay.discard(owner.batches(), target, is_indexed="mark" in saved.seek)
-            differs = self._report([next(problems, "")])
-            if not skip or (is_replayed and not differs):  # a replay is pointless if even its first batch differs
-                if self.has_failed:
-                    effect = f"so all {saved.index} are read again. To avoid this, {STATELESS}"
-                    owner.warn("slow_replay", f"skipping the trained batches {self._failure}, {effect}")
-                self._report(problems)
+        may_replay = exact and owner.may_replay and owner.is_indexed
+        mark = saved.seek.get("mark") if exact and may_retry else None
+        if mark and mark["workers"]["count"] != workers_of(owner.loader):
+            if self._seek(mark, target, else_report="num_workers has changed, so random transforms differ"):
                 return
+        elif mark and self._seek(mark, target, else_report="" if may_replay else _SKIPPED_ANYWAY):
+            return
+        # The first fetch runs the sampler, and the second one reads ahead with the saved RNG state.
+        if not may_replay and owner.can_skip and (skip := self._round_down(saved.index - 2)):
+            if may_retry and saved.first_batch is not None:
+                self._report([next(self._replay(target, back_up=True), "")])
+            self._report(self._replay(target, skip=skip))
+            return
+        problems = self._replay(target)
+        differs = self._report([next(problems, "")])
+        if differs and mark and self.has_failed:  # a replay is pointless if even its first batch differs
             del problems
-        self._open(start, skip=skip)
-        self._report(owner.replay.discard(owner.batches(), target, start=skip))
+            if self._seek(mark, target, else_report=_SKIPPED_ANYWAY):
+                return
+            problems = self._replay(target)
+        if self.has_failed:
+            effect = f"so all {saved.index} are read again. To avoid this, {STATELESS}"
+            owner.warn("slow_replay", f"skipping the trained batches {self._failure}, {effect}")
+        self._report(problems)
 
-    def _seek(self, mark: Mapping[str, Any], target: SavedPass) -> bool:
-        """Go to `target` through `mark`. Return False if there is nothing to skip, or if the batches differ."""
+    def _replay(self, target: SavedPass, *, skip: int = 0, back_up: bool = False) -> Iterator[str]:
+        """Open the pass after `skip` batches, with the workers as they began it. See `LoaderReplay.discard`."""
+        owner, seek = self._owner, self._saved.seek
+        self._open(seek.get("start"), skip=skip, back_up=back_up)
+        return owner.replay.discard(owner.batches(), target, start=skip, is_indexed="mark" in seek and not skip)
+
+    def _seek(self, mark: Mapping[str, Any], target: SavedPass, *, else_report: str) -> bool:
+        """Go to `target` through `mark`, and return True if that worked.
+
+        Batches that differ are accepted only with the warning `else_report`.
+        """
         owner, first, index = self._owner, mark["first"], mark["index"]
         rngs = dict(enumerate(mark["rngs"], index - len(mark["rngs"])))
         # The first fetch runs the sampler and fills a wrapper's queue, so it cannot repeat a saved fetch.
@@ -88,7 +100,9 @@ class Seeker(ExitStack):
         digests = [recorder.digests.get(each, END) for each in range(first, recorder.count)]
         output = None if mark["output"] is None else quick_digest(batch, may_synchronize=True)
         if batch is END or (digests, output) != (list(mark["digests"]), mark["output"]):
-            return False
+            if batch is END or not else_report:
+                return False
+            owner.replay.inexact(else_report)
         self.has_failed = False
         if states := recorder.restore.states:  # the next marks begin from these
             recorder.states |= {each: states[each % self._workers] for each in range(first - self._workers, first)}

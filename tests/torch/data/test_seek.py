@@ -6,6 +6,7 @@ import itertools
 import random
 import subprocess
 import sys
+import time
 from collections import OrderedDict
 from contextlib import closing
 from dataclasses import dataclass
@@ -13,8 +14,10 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset, _DatasetKind
+from torch.utils.data import DataLoader, IterableDataset, _DatasetKind, default_collate
+from torch.utils.data._utils.pin_memory import pin_memory
 from torch.utils.data.dataloader import _BaseDataLoaderIter
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 from baft_torch._data import fetcher, loader_pass
 from baft_torch._data.data import DataState
@@ -220,6 +223,35 @@ def test_irreproducible_dataset_keeps_its_order_without_a_useless_replay():
     resumed = train(make, 24, train(make, 20).saved)
     assert indices(resumed.seen) == indices(train(make, 24).seen[20:])
     assert (resumed.reads <= 8, "did not reproduce the first batch" in resumed.warnings) == (True, True)
+
+
+@pytest.mark.slow
+def test_timestamp_in_the_batches_does_not_cost_the_workers_their_rng_state():
+    def make():
+        return indexed(workers=1, collate_fn=lambda rows: {**default_collate(rows), "loaded_at": time.time()})
+
+    resumed = train(make, 24, train(make, 20).saved)
+    assert (resumed.seen, resumed.reads < 15) == (train(make, 24).seen[20:], True)
+
+
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+def test_generator_that_the_step_shares_with_the_dataset_continues_after_both(kind):
+    resumed = resume(lambda: indexed(lambda: 2 * SHARED.random(), kind=kind), before_step=lambda: draw_shared)
+    assert len(resumed.seen) == 40
+
+
+def draw_shared(_):
+    return SHARED.random()
+
+
+def test_pinning_reaches_the_batch_inside_a_workers_result():
+    class Batch:
+        def pin_memory(self):
+            return "pinned"
+
+    record = fetcher.Record(0, b"state", 1, 0.0, "")
+    pinned = pin_memory(fetcher.Loaded({"x": Batch()}, record))
+    assert (type(pinned), *pinned) == (fetcher.Loaded, {"x": "pinned"}, record)
 
 
 def indices(seen):

@@ -77,6 +77,7 @@ class TrackedLoader:
         position = self.tracker.position
         return {key: getattr(position, name) for key, name in _PASS_KEYS.items()} | {
             "probes": dict(position.probes),
+            "seek": self.tracker.saved_seek(),
             "exhausted": self._exhausted,
             "loader": self.tracker.read_state(self.loader if self.tracker.loads_position else None),
             "iter_dataset": self._iter_dataset,

@@ -59,6 +59,7 @@ class DataPosition:
         return {key: getattr(position, name) for key, name in _PASS_KEYS.items()} | {
             "rng": self._pass.capture_rng(),
             "probes": dict(position.probes),
+            "seek": self._pass.saved_seek(),
             "loader": self._pass.read_state(self._loader if self._pass.loads_position else None),
             "eval_loaders": list(getattr(self._trainer, "_eval_dataloaders", ())),
         }
