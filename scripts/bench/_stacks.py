@@ -17,7 +17,7 @@ from _effects import overlap
 from _overhead_run import Job, Record, run_job
 from _report import Report, ratio
 
-from baftd.pipeline.events import EventKind
+from baftd.pipeline.events import Event, EventKind
 
 __all__ = ["Unavailable", "add_overheads", "add_snapshots", "measure"]
 
@@ -61,9 +61,9 @@ def measure(
 def _copied_bytes(record: Record, step: int) -> tuple[float, float]:
     inside = total = 0.0
     for number, rank in enumerate(record.ranks):
-        if (number, step) not in record.events:
+        if str(step) not in rank["events"]:
             raise RuntimeError(f"the daemon's trace lacks step {step} of rank {number}")
-        copies = [event for event in record.events[number, step] if event.kind in _COPIES]
+        copies = [event for event in map(Event._make, rank["events"][str(step)]) if event.kind in _COPIES]
         spans = [(copy.begin, max(copy.end, copy.begin + 1)) for copy in copies]
         for copy, busy in zip(copies, overlap(spans, rank["busy"]), strict=True):
             total += copy.amount

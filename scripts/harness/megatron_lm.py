@@ -1,7 +1,8 @@
 """Run the unmodified `pretrain_gpt.py` of a Megatron-LM checkout on CPUs.
 
 Put the checkout on PYTHONPATH, and run this module with the script's arguments. It redirects more CUDA calls than
-`megatron_cpu_shim`, and skips the compilation of kernels. The dataset helpers come from the megatron-core wheel.
+`megatron_cpu_shim`, and skips the compilation of kernels and the early release of outputs. The dataset
+helpers come from the megatron-core wheel.
 """
 
 from __future__ import annotations
@@ -44,6 +45,9 @@ def import_training() -> Any:
     _replace(module("megatron.core.optimizer.distrib_optimizer"), quantize_param_shard=_nothing)
     _replace(module("megatron.core.datasets.gpt_dataset").MockGPTLowLevelDataset, size=200)
     _replace(torch, **{name: _on_cpu(getattr(torch, name)) for name in ("full", "rand", "randn", "zeros_like")})
+    # Megatron frees an output once it is being sent, which only a device's stream order makes safe.
+    schedules = module("megatron.core.pipeline_parallel.schedules")
+    _replace(schedules, deallocate_output_tensor=_nothing, custom_backward=torch.autograd.backward)
     _replace(
         torch.cuda,
         is_available=_is_called_by_set_up,

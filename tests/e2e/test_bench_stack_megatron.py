@@ -1,0 +1,16 @@
+"""scripts/bench/stacks.py --quick runs Megatron-LM's pipeline and prints a valid report."""
+
+import pytest
+
+from tests.integrations.test_megatron_pretrain import checkout
+from tests.support.bench import quick
+
+pytestmark = pytest.mark.full
+
+
+@pytest.mark.timeout(600)
+def test_quick_compares_both_checkpoints(tmp_path):
+    report = quick("stacks", "--only", "megatron", f"--megatron-lm={checkout()}", f"--disk={tmp_path}", timeout=580)
+    names = {figure["name"] for figure in report["figures"]}
+    assert names >= {"megatron_snapshots_per_step", "megatron_overhead_percent", "megatron_own_overhead_percent"}
+    assert not list(tmp_path.iterdir())
