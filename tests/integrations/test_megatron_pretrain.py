@@ -67,7 +67,7 @@ def assert_continues(run: Run, reference: Run, start: int) -> None:
 
 
 def test_resume_after_a_ramp_a_skipped_iteration_and_an_older_checkpoint(pretrain: Pretrain) -> None:
-    arguments = f"{RAMP} --iterations-to-skip 4"
+    arguments = f"{RAMP} --iterations-to-skip 4 --num-workers 1"
     reference = pretrain(f"{arguments} --save reference --save-interval 4")
     pretrain(f"{arguments} {OWN}", job="gpt", kill=5).check_killed()
     run = pretrain(f"{arguments} {OWN}", job="gpt")

@@ -92,12 +92,12 @@ def train(data: Any, model: Any) -> None:
 
 def pretrain_gpt(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser()
-    for name in ("eval-interval", "save-interval", "exit-interval", "iterations-to-skip"):
+    for name in ("eval-interval", "save-interval", "exit-interval", "iterations-to-skip", "num-workers"):
         parser.add_argument(f"--{name}", type=int)
     for name in ("save", "load", "dataloader-type", "skip-train"):
         parser.add_argument(f"--{name}")
     parser.add_argument("--rampup-batch-size", type=int, nargs=3)
-    parser.set_defaults(train_iters=8)
+    parser.set_defaults(train_iters=8, num_workers=0)
     sys.argv = ["pretrain_gpt.py", *arguments]
     parser.parse_known_args(namespace=args)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -106,4 +106,5 @@ def pretrain_gpt(arguments: list[str]) -> None:
     init_num_microbatches_calculator(0, args.rampup_batch_size, 4, 1, 1)
     model = setup_model_and_optimizer()[0]
     samples: Any = range(args.consumed_train_samples, 100)
-    train(RerunDataIterator(iter(torch.utils.data.DataLoader(samples))), model)
+    workers = {"num_workers": args.num_workers, "persistent_workers": bool(args.num_workers)}
+    train(RerunDataIterator(iter(torch.utils.data.DataLoader(samples, **workers))), model)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import multiprocessing
+import signal
 import sys
 from functools import partial
 from importlib.util import find_spec
@@ -40,7 +41,8 @@ def _use_as_mindspeed_loop() -> None:
 
 
 def _end_children() -> None:
-    """End the helper of Megatron's checkpoint writer, as a launcher would."""
+    """End the data workers and the helper of Megatron's checkpoint writer, as a launcher would."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch's handler would raise
     for child in multiprocessing.active_children():
         child.kill()
         child.join(10)

@@ -173,8 +173,8 @@ class MegatronCheckpointer(Checkpointer):
     def _detach(self) -> None:
         if self._schedule_observer is not None:
             self._schedule_observer.detach()
+        super()._detach()  # first, because resume() has wrapped the data iterators again
         self._patches.close()
-        super()._detach()
 
     # ------------------------------------------------------------ step boundary
 
