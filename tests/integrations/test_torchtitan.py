@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import functools
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -83,6 +86,28 @@ def test_the_newer_of_the_folder_and_baftd_is_loaded(jobs: Jobs, reference: Refe
     run = jobs.run()
     assert outcome(run) == (6, 10, reference(1))
     assert "has only the model" in run.output
+
+
+@pytest.mark.full
+def test_a_custom_trainer_changes_to_background_copies(jobs: Jobs, reference: Reference) -> None:
+    jobs.run(until=3, end="kill").check_killed()
+    assert "resumed from step 2" in jobs.run(background=True, until=7, end="raise").output
+    assert outcome(jobs.run(background=True)) == (7, 10, reference(1))
+
+
+def test_an_incompatible_manager_is_refused(jobs: Jobs) -> None:
+    output = jobs.run(lacks="_should_save").output
+    assert "CheckpointManager lacks _should_save. baftd supports torchtitan 0.3 and 0.4" in output
+    assert "Exception ignored" not in output
+
+
+@pytest.mark.full
+def test_a_release_with_other_modules_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "torchtitan.py").write_text('__version__ = "0.2.0"')
+    command = [sys.executable, "-c", "import baft_torch.integrations.torchtitan"]
+    errors = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False).stderr
+    assert "cannot use torchtitan 0.2.0" in errors
+    assert "baftd supports torchtitan 0.3 and 0.4" in errors
 
 
 def test_a_subclass_that_extends_the_folder_checkpoints_is_named(jobs: Jobs) -> None:

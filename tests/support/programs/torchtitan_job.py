@@ -1,6 +1,6 @@
 """Train with torchtitan's checkpoint manager, optimizer and scheduler containers and data loader.
 
-torchtitan's `Trainer` and models need a GPU, so the loop below makes the calls of `Trainer.train` on a small model.
+The loop is that of a custom trainer. torchtitan_trainer_job.py runs torchtitan's own.
 """
 
 from __future__ import annotations
@@ -41,6 +41,19 @@ class Samples(torch.utils.data.IterableDataset[torch.Tensor]):
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         self.position = state["position"]
+
+
+class ShardedSum:
+    """A further state that holds a DTensor and is not a module."""
+
+    def __init__(self, like: torch.Tensor) -> None:
+        self.value = torch.zeros_like(like)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"value": self.value}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.value = state["value"]
 
 
 class Trainer:
@@ -104,26 +117,33 @@ def train_with_manager(
     until: int = STEPS,
     end: str = "",
     subclass: bool = False,
+    background: bool = False,
+    lacks: str = "",
     **checkpoint: Any,
 ) -> tuple[int, str]:
     """Train up to step `until`, then fail as `end` says. Return the step and the weights after loading."""
     config = SimpleNamespace(checkpoint=CheckpointManager.Config(**checkpoint))
+    if lacks:
+        delattr(CheckpointManager, lacks)
     if baftd:
-        enable(config, job=job, interval=2)
+        enable(config, job=job, interval=None if background else 2)
     if subclass:
         config.checkpoint = TaggingManager.Config(enable=True, job="job")
     manager = config.checkpoint.build(
         dataloader=trainer.loader, model_parts=[trainer.model], optimizers=trainer.optimizers,
         lr_schedulers=trainer.schedulers, states={"train_state": trainer}, sd_adapter=None, base_folder=os.getcwd(),
     )  # fmt: skip
+    total = ShardedSum(trainer.model[0].bias)
     if config.checkpoint.enable:
-        manager.states["average"] = trainer.average
+        manager.states.update(average=trainer.average, total=total)
     try:
         manager.load(step=config.checkpoint.load_step)
         resumed, batches = (trainer.step, trainer.weights()), iter(trainer.loader)
         while trainer.step < until:
             manager.maybe_wait_for_staging()
             trainer.train_step(next(batches))
+            total.value += 1
+            assert total.value.full_tensor().eq(trainer.step).all()
             manager.save(trainer.step, last_step=trainer.step == STEPS)
         if end == "kill":
             manager.maybe_wait_for_saving()

@@ -1,70 +1,34 @@
-"""A torchtitan checkpoint manager that saves to baftd.
-
-Example:
-    def my_config() -> Trainer.Config:
-        return enable(llama3_8b(), job="llama", interval=10)
-"""
+"""A torchtitan checkpoint manager that saves to baftd through DCP, at a fixed interval."""
 
 from __future__ import annotations
 
 import sys
 from contextlib import ExitStack
-from dataclasses import dataclass, fields
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import async_save, save
-from torchtitan.components.checkpointer import CheckpointManager
-from torchtitan.tools import filesystem
 
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_client.explicit import ExplicitSession
 from baft_client.process._pauses import call_paused, pause, pause_calls, pause_while, reading
+from baft_client.session import Session
 from baft_torch.integrations.dcp import CheckpointStore
+from baft_torch.integrations.torchtitan._releases import CheckpointManager, check_manager, filesystem
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import UsageError
 from baftd.supervision.rank_file import Reporting
 from baftd.telemetry import get_logger
 
-__all__ = ["BaftCheckpointManager", "enable"]
+__all__ = ["BaftCheckpointManager"]
 
-_ConfigT = TypeVar("_ConfigT")
-
-_PRIVATE_METHODS = ("_save", "_load", "_close", "_should_save", "_find_load_step", "_create_checkpoint_id")
-"""The methods of `CheckpointManager` that the subclass overrides or calls."""
-_BYPASSED_METHODS = r"^(dcp_save|dcp_load|_flattened_model_states_sd|_states_to_load)$"
+_BYPASSED_METHODS = r"^(dcp_save|dcp_load|_load_checkpoint|_flattened_model_states_sd|_states_to_load)$"
 """Matches the methods of `CheckpointManager` that only checkpoints in the folder go through."""
-
-
-def enable(config: _ConfigT, *, job: str, interval: int | None = None) -> _ConfigT:
-    """Make a trainer configuration checkpoint to baftd. Its other checkpoint options are kept.
-
-    Args:
-        config: A `Trainer.Config`. It is modified in place.
-        job: Name of the training job.
-        interval: Steps between checkpoints. Defaults to `config.checkpoint.interval`.
-
-    Returns:
-        `config`.
-
-    Raises:
-        UsageError: The configuration selects another checkpoint manager than torchtitan's default one.
-    """
-    trainer: Any = config
-    current = trainer.checkpoint
-    if type(current) not in (CheckpointManager.Config, BaftCheckpointManager.Config):
-        raise UsageError(
-            f"baftd extends torchtitan's CheckpointManager, but this configuration uses {type(current).__qualname__}.",
-            hint="Set config.checkpoint to a CheckpointManager.Config first.",
-        )
-    options = {field.name: getattr(current, field.name) for field in fields(current) if field.init}
-    options.update(enable=True, job=job, interval=current.interval if interval is None else interval)
-    trainer.checkpoint = BaftCheckpointManager.Config(**options)
-    return config
 
 
 class _SteppingSession(ExplicitSession):
@@ -92,53 +56,76 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
 
     def __init__(self, config: Config, **kwargs: Any) -> None:
         """Initialize the manager with the arguments of `CheckpointManager`. It connects at the first load or save."""
-        if missing := [name for name in _PRIVATE_METHODS if not hasattr(CheckpointManager, name)]:
-            raise UsageError(
-                f"this version of torchtitan is not supported: CheckpointManager lacks {', '.join(missing)}.",
-                hint="Install torchtitan 0.3.",
-            )
-        if config.enable:
+        check_manager()
+        self._enabled = getattr(config, "enable", True)  # 0.4 builds no manager if checkpoints are off
+        if self._enabled:
             check_job_name(config.job)
         self._job = config.job
         self._log = get_logger("torch").bind(job=config.job)
         self._reported_step = 0
         self._first_step = ExitStack()
         super().__init__(config, **kwargs)
-        if config.enable and (problem := describe_overrides(self, _BYPASSED_METHODS, ("torchtitan",))):
+        if self._enabled and (problem := describe_overrides(self, _BYPASSED_METHODS, ("torchtitan",))):
             self._log.warning(NOT_SAVED, reason=f"{problem}. Add such state to the manager's `states`{NEW_JOB_NAME}")
 
     @property
     def store(self) -> CheckpointStore:
         """The job's checkpoints. The first access connects, on all ranks together."""
+        return self._connect()
+
+    def _connect(self) -> CheckpointStore:
         if self._store is None:
             self._store = _SteppingStore(self._job)
             if not self._store.has_durable_tier:
-                self._log.warning(
-                    "no_durable_tier",
-                    why="periodic checkpoints are kept only in memory",
-                    hint="Set durable_dir in baftd.toml.",
-                )
+                self._warn_not_durable()
         return self._store
 
-    def _load(self, step: int = -1) -> bool:
-        pause_calls(type(getattr(self.states.get("train_state"), "validator", None)), "validate")
+    def _warn_not_durable(self) -> None:
+        self._log.warning(
+            "no_durable_tier", why="periodic checkpoints are kept only in memory", hint="Set durable_dir in baftd.toml."
+        )
+
+    def load(self, step: int = -1) -> bool:
+        """Load `step`, or else the newest checkpoint in baftd or the folder. Return whether there was one."""
+        if not self._enabled:
+            return False
+        pause_calls(self._validator_class(), "validate")
         if loaded := self._load_newest(step):  # the data loader skips to its position during the first step
             self._first_step.enter_context(pause_while(reading, at_once=False))
         return loaded
 
+    def _trainer_option(self, name: str) -> Any:
+        return getattr(getattr(self.states.get("train_state"), "config", None), name, None)
+
+    def _validator_class(self) -> Any:
+        """Return the class of the trainer's validator, or None. In 0.4, only its configuration is reachable."""
+        if (validator := getattr(self.states.get("train_state"), "validator", None)) is not None:
+            return type(validator)
+        config = self._trainer_option("validator")
+        return config._owner if config is not None and getattr(config, "enable", True) else None
+
     def _load_newest(self, step: int) -> bool:
-        if not self._resumes_from_store(step):
-            return bool(super()._load(step))
-        if unknown := set(self.exclude_from_loading) - set(self.states):
-            raise UsageError(f"checkpoint.exclude_from_loading names unknown states: {sorted(unknown)}.")
-        states = {key: value for key, value in self.states.items() if key not in self.exclude_from_loading}
+        store = self._connect()
+        if not self._resumes_from_store(step, store.resume_step):
+            return bool(super().load(step))
+        states = {key: value for key, value in self.states.items() if key not in self._excluded()}
         with torch.no_grad():
-            load(states, storage_reader=self.store.reader())
+            load(states, storage_reader=store.reader())
+        self._restart_excluded_ema()
         return True
 
-    def _resumes_from_store(self, requested: int) -> bool:
-        """Return whether baftd has the checkpoint to load, rather than the folder."""
-        stored = self.store.resume_step
+    def _excluded(self) -> list[str]:
+        if unknown := set(self.exclude_from_loading) - set(self.states):
+            raise UsageError(f"checkpoint.exclude_from_loading names unknown states: {sorted(unknown)}.")
+        return list(self.exclude_from_loading)
+
+    def _restart_excluded_ema(self) -> None:
+        """Start torchtitan's EMA from the loaded weights, as its own manager does."""
+        if "ema" in self.exclude_from_loading and isinstance(self.states["ema"], torch.optim.Optimizer):
+            self.states["ema"].load_state_dict({})
+
+    def _resumes_from_store(self, requested: int, stored: int) -> bool:
+        """Return whether to load baftd's newest step, `stored`, rather than a checkpoint in the folder."""
         if requested != -1:
             if requested < stored and not self.load_only:
                 raise UsageError(
@@ -168,14 +155,17 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
     def _save(self, curr_step: int, last_step: bool = False) -> bool:
         self._first_step.close()
         if self._store is not None and curr_step > 0:
-            # With `load_only`, torchtitan may count from an earlier step than the job's.
-            self._reported_step = max(curr_step, self._reported_step + 1, self._store.resume_step + 1)
-            self._store._connection.session.run_reporter.stepped(self._reported_step)
+            self._report_step(self._store._connection.session, curr_step, self._store.resume_step)
         if not self._should_save(curr_step, last_step):
             return False
         with pause():
             self._write(curr_step, last_step)
         return True
+
+    def _report_step(self, session: Session, step: int, resumed: int) -> None:
+        # With `load_only`, torchtitan may count from an earlier step than the job's.
+        self._reported_step = max(step, self._reported_step + 1, resumed + 1)
+        session.run_reporter.stepped(self._reported_step)
 
     def _write(self, curr_step: int, last_step: bool) -> None:
         self.maybe_wait_for_saving()

@@ -1,0 +1,27 @@
+"""torchtitan's Trainer for stacks.py."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+from _report import Report
+from _stacks import Unavailable, measure
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add no option: the package has the program."""
+
+
+def bench(report: Report, options: argparse.Namespace) -> None:
+    """Measure two 1F1B stages with four micro-batches."""
+    packages = Path(sys.prefix, "frameworks", "torchtitan")
+    if not packages.exists() and find_spec("torchtitan") is None:
+        raise Unavailable("install torchtitan, or run scripts/test.sh --prepare")
+    layers, forward, settle, steps = (2, 0.02, 4, 4) if options.quick else (6, 0.05, 16, 14)
+    measure(
+        report, "torchtitan", options.disk, script="ranks/torchtitan_pipeline.py", ranks=2, settle=settle, steps=steps,
+        own="async_mode=async at every step", packages=str(packages), layers=layers, forward=forward,
+    )  # fmt: skip
