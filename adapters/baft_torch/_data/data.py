@@ -104,7 +104,7 @@ class DataState:
         """Record a step boundary. The first one reports loaders that would not resume."""
         if not self._checked:
             self._check()
-            self._checked, self._resumed_step, self._loaded = True, 0, {}
+            self._checked, self._resumed_step, self._loaded, self._runner.loaded = True, 0, {}, {}
         self.cursor.step()
         self._runner.step()
         self._others.step()

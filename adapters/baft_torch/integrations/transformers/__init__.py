@@ -11,10 +11,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_torch.integrations.transformers._callback import BaftCallback
-from baft_torch.integrations.transformers._run import Options
-from baft_torch.integrations.transformers._support import check_trainer
+from baftd._releases import explain_missing_names
 from baftd.errors import UsageError
+
+with explain_missing_names("transformers"):
+    from baft_torch.integrations.transformers._callback import BaftCallback
+    from baft_torch.integrations.transformers._run import Options
+    from baft_torch.integrations.transformers._support import check_trainer
 
 if TYPE_CHECKING:
     from baft_torch._layout.layout import LayoutSource

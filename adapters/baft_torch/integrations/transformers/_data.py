@@ -53,13 +53,15 @@ class DataPosition:
         """Stop following the loader."""
         self._pass.close()
 
-    def state(self) -> dict[str, Any]:
+    def state(self, *, ends_epoch: bool) -> dict[str, Any]:
         """Return the RNG states and loader details as plain data."""
         position = self._pass.position
+        following = self._pass.between_passes() if ends_epoch else {}
+        following.pop("start", None)  # that of the next pass
         return {key: getattr(position, name) for key, name in _PASS_KEYS.items()} | {
             "rng": self._pass.capture_rng(),
             "probes": dict(position.probes),
-            "seek": self._pass.saved_seek(),
+            "seek": {**self._pass.saved_seek(), **following},
             "loader": self._pass.read_state(self._loader if self._pass.loads_position else None),
             "eval_loaders": list(getattr(self._trainer, "_eval_dataloaders", ())),
         }

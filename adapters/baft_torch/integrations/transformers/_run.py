@@ -118,7 +118,7 @@ class TrainingRun:
                 "models_change_early": self._models.change_early,
             },
             local={
-                "data": self._data.state(),
+                "data": self._data.state(ends_epoch=step - self._epoch_first_step == self._batching["steps_per_epoch"]),
                 "results": {k: float(v) for k, v in self._loop.results().items() if logged and v is not None},
                 "runtime": self._previous_runtime + time.monotonic() - self._started,
             },

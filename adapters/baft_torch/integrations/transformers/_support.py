@@ -7,13 +7,11 @@ from typing import Any
 
 import transformers
 
-from baft_torch.integrations.transformers._loop import VERSION, loop_class
+from baft_torch.integrations.transformers._loop import loop_class
+from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
 
 __all__ = ["check_configuration", "check_loop_attributes", "check_trainer"]
-
-_OLDEST = (4, 57)
-_NEWEST_TESTED = "5.27"
 
 _METHODS = (
     ("_inner_training_loop", "batch_size", "resume_from_checkpoint", "trial"),
@@ -35,12 +33,11 @@ def check_trainer(trainer: Any) -> None:
     """Raise UsageError unless `trainer` is a Trainer of a supported version and configuration."""
     if not isinstance(trainer, transformers.Trainer):
         raise UsageError(f"enable() expects a transformers.Trainer, got {type(trainer).__name__}.")
-    if VERSION < _OLDEST:
-        raise _unsupported_version("it is too old")
+    check_not_too_old("transformers", transformers.__version__)
     for name, *parameters in (*_METHODS, *loop_class().METHODS):
         method = getattr(transformers.Trainer, name, None)
         if method is None or not set(parameters) <= set(inspect.signature(method).parameters):
-            raise _unsupported_version(f"it has no Trainer.{name}({', '.join(parameters)})")
+            raise unsupported_release("transformers", f"it has no Trainer.{name}({', '.join(parameters)})")
     check_configuration(trainer)
 
 
@@ -48,14 +45,7 @@ def check_loop_attributes(trainer: Any) -> None:
     """Raise UsageError if the training loop, which has started, lacks an attribute that is saved."""
     for name in loop_class().ATTRIBUTES:
         if not hasattr(trainer, name):
-            raise _unsupported_version(f"it has no Trainer.{name}")
-
-
-def _unsupported_version(reason: str) -> UsageError:
-    return UsageError(
-        f"transformers {transformers.__version__} is not supported: {reason}.",
-        hint=f"Install a version from {_OLDEST[0]}.{_OLDEST[1]} to {_NEWEST_TESTED}.",
-    )
+            raise unsupported_release("transformers", f"it has no Trainer.{name}")
 
 
 def check_configuration(trainer: Any, trial: Any = None) -> None:
