@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from baft_mindspore.integrations import mindformers as integration
+from scripts.harness.auto_parallel import environment
 from scripts.harness.daemon import ROOT, Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.auto_parallel import GraphJobs, assert_resumes, assert_same_steps, graph_zygote, losses_of, steps_of
@@ -66,6 +67,17 @@ def test_a_pipeline_resumes_and_continues_from_an_import(trainer: GraphJobs) -> 
     assert list(steps_of(restart)) == [10, 12]
     assert "load_checkpoint_superseded" in restart.output
     assert_same_steps(restart, reference)
+
+
+def test_a_pipeline_copies_in_its_bubbles_and_resumes_bit_for_bit(trainer: GraphJobs) -> None:
+    env = {**COMMON["env"], **environment(trainer.dirs.base / "sockets", threads=2), "BAFTD_LAUNCH_CALLBACK": "true"}
+    _, restart = assert_resumes(trainer, world=2, stages=2, micro_batches=2, sink_size=1, epochs=3, kill=9, env=env)
+    for stage in restart.reports:
+        assert stage["torn"] == 0
+        assert len(stage["gaps"]) >= 3
+        for snapshot in stage["gaps"]:
+            assert snapshot["gate"] == "launch_callback"
+            assert snapshot["in_windows"] == snapshot["bytes"] > 0
 
 
 def test_resumes_with_data_and_tensor_parallelism_and_a_sharded_optimizer(trainer: GraphJobs) -> None:

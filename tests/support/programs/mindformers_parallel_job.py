@@ -16,8 +16,10 @@ from mindformers import MindFormerConfig, Trainer, build_context
 from mindformers.tools.hub.hub import HubConstants
 from mindspore.mindrecord import FileWriter
 
+from baft_mindspore._launch.native import install_if_enabled
 from tests.support import framework_jobs
 from tests.support.programs import mindspore_graph_job as graph_job
+from tests.support.programs.mindspore_graph_gaps_job import GapReport
 
 VOCABULARY, WIDTH, LENGTH, BATCH, EPOCH_STEPS = 64, 32, 8, 8, 6
 COLUMNS = ["input_ids", "labels"]
@@ -36,6 +38,12 @@ class Report(graph_job.Report):
     def on_train_begin(self, run_context: Any) -> None:
         callbacks = run_context.original_args().list_callback
         self._baft = next((one for one in callbacks if type(one).__name__ == "BaftCheckpoint"), None)
+
+
+class ReportWithGaps(Report, GapReport):
+    def on_train_begin(self, run_context: Any) -> None:
+        Report.on_train_begin(self, run_context)
+        GapReport.on_train_begin(self, run_context)
 
 
 def write_dataset(path: Path) -> None:
@@ -134,4 +142,5 @@ def main() -> None:
     config = MindFormerConfig(str(directory / "train.yaml"))
     config.merge_from_dict(options.config)
     build_context(config)
-    Trainer(config, callbacks=[Report(options)]).train()
+    has_callback = options.job and install_if_enabled()  # the fork server imported baft_mindspore without the setting
+    Trainer(config, callbacks=[(ReportWithGaps if has_callback else Report)(options)]).train()
