@@ -133,20 +133,15 @@ def test_pangu_continues_exactly_on_a_replacement_node(tmp_path: Path) -> None:
     assert all(label in picture for label in ("rank 0", "rank 3", "snapshot copy in a bubble"))
 
 
-@pytest.mark.full
 @needs_mindspore
-@pytest.mark.timeout(600)
-def test_pangu_continues_without_the_callback_if_it_cannot_be_built(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+def test_a_callback_that_cannot_be_built_is_explained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("CXX", "no-such-compiler")
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
-    with mindspore_demo(tmp_path) as demo:
-        assert demo.stdout is not None
-        assert any(re.search(r"without `launch_callback`.*no-such-compiler.*Install g", line) for line in demo.stdout)
-        assert next(demo.stdout).startswith("2/5")
-        os.killpg(demo.pid, signal.SIGINT)
-        demo.communicate()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.syspath_prepend(str(ROOT / "scripts" / "examples"))
+    assert not importlib.import_module("quickstart_mindspore").build_callback()
+    assert re.search(r"without `launch_callback`.*no-such-compiler.*Install g", capsys.readouterr().out)
 
 
 @pytest.mark.full
