@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from baftd.checkpoint.serialization.shard import BytesLike
 from baftd.convert.consolidate import ConsolidatedTensor
 from baftd.convert.tensor_reader import TensorReader
 from baftd.errors import UsageError
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     import numpy as np
     import numpy.typing as npt
 
-__all__ = ["TORCH_NAMES", "RoundedTensor", "lossy_note", "round_tensors"]
+__all__ = ["TORCH_NAMES", "RoundedTensor", "from_float32", "lossy_note", "round_tensors", "to_floats"]
 
 TORCH_NAMES = {"BF16": "bfloat16", "F16": "float16"}
 """The types that an export can round to, and their names in PyTorch."""
@@ -34,19 +35,29 @@ class RoundedTensor(ConsolidatedTensor):
         import numpy as np
 
         for block in reader.blocks(self.source):
-            values = np.frombuffer(block, _STORED_AS[self.source.dtype])
-            if self.source.dtype == "BF16":
-                values = (values.astype("<u4") << 16).view("<f4")
+            values = to_floats(block, self.source.dtype)
             try:
                 with np.errstate(all="ignore", over="raise"):
-                    single = values.astype("<f4", copy=False)
-                    rounded = _to_bfloat16(single) if self.dtype == "BF16" else single.astype("<f2")
+                    rounded = from_float32(values.astype("<f4", copy=False), self.dtype)
             except FloatingPointError:
                 raise UsageError(
                     f"{self.name} has values that are too large for {TORCH_NAMES[self.dtype]}.",
                     hint="Use --dtype bf16, or omit --dtype." if self.dtype == "F16" else "Omit --dtype.",
                 ) from None
             yield rounded.view(np.uint8).data
+
+
+def to_floats(data: BytesLike, dtype: str) -> npt.NDArray[Any]:
+    """Return the elements in `data` as floats that NumPy can compute with."""
+    import numpy as np
+
+    values = np.frombuffer(data, _STORED_AS[dtype])
+    return (values.astype("<u4") << 16).view("<f4") if dtype == "BF16" else values
+
+
+def from_float32(values: npt.NDArray[np.float32], dtype: str) -> npt.NDArray[Any]:
+    """Return an array with the bytes of `values`, rounded to `dtype`."""
+    return _to_bfloat16(values) if dtype == "BF16" else values.astype(_STORED_AS[dtype], copy=False)
 
 
 def _to_bfloat16(values: npt.NDArray[np.float32]) -> npt.NDArray[np.uint16]:

@@ -11,15 +11,24 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from baftd.checkpoint.commit.events import plan_digest
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntry, digest
 from baftd.errors import BaftError
-from baftd.storage.base.interface import CommitRequest, DurableCheckpoint, FileSink, ShardRecord, ShardWrite, Tier
+from baftd.storage.base.interface import (
+    Cancel,
+    CommitRequest,
+    DurableCheckpoint,
+    FileSink,
+    ShardRecord,
+    ShardWrite,
+    Tier,
+)
 from baftd.storage.base.os_errors import translating_os_errors
+from baftd.storage.base.tags import inexact_tag
 
 __all__ = ["ForeignShard", "ImportPlan", "import_checkpoint"]
 
@@ -31,11 +40,14 @@ class ForeignShard:
     Attributes:
         fill: `fill(index, offset, buffer)` fills `buffer` with the bytes of `entries[index]`, starting at `offset`.
         aux_state: The serialized auxiliary state.
+        plan: With `held`, the deduplication of a shard that baftd saved. See `plan_shard`.
     """
 
     entries: Sequence[TensorEntry]
     fill: Callable[[int, int, memoryview], None]
     aux_state: bytes
+    plan: bytes = b""
+    held: Sequence[TensorEntry] = ()
 
 
 @dataclass(frozen=True)
@@ -46,6 +58,8 @@ class ImportPlan:
     step: int
     updates: int
     notes: list[str]
+    inexact: str = field(default="", kw_only=True)
+    """How the values differ from those that were trained, if they do."""
 
 
 def import_checkpoint(
@@ -59,6 +73,7 @@ def import_checkpoint(
     parent: CheckpointId | None,
     progress: Callable[[int], None],
     updates: int | None = None,
+    inexact: str = "",
 ) -> DurableCheckpoint:
     """Write one shard per rank as `checkpoint` of `job` and commit it. On error, delete what was written.
 
@@ -69,41 +84,24 @@ def import_checkpoint(
         parent: The checkpoint to record as the predecessor.
         progress: Called with the number of bytes written so far.
         updates: Number of optimizer updates. Defaults to the step.
+        inexact: The reason to mark the job as inexact, if there is one.
     """
     directory = os.fspath(root)
     step, world = checkpoint.step, len(shards)
     updates = step if updates is None else updates
     done = 0
     records: list[ShardRecord] = []
+    mark = inexact_tag(inexact)
     try:
         for rank, shard in enumerate(shards):
-            layout = plan_shard(shard.entries, len(shard.aux_state), job=job, rank=rank, world=world)
-            length = layout.total_length(len(shard.aux_state))
-            with translating_os_errors(f"importing rank {rank}", directory):
-                os.makedirs(directory, exist_ok=True)
-                with tempfile.TemporaryFile(dir=directory) as file:
-                    digests = _serialize_shard(file.fileno(), layout, shard, token, step, updates)
-                    request = ShardWrite(
-                        job=job,
-                        checkpoint=checkpoint,
-                        rank=rank,
-                        world=world,
-                        fd=file.fileno(),
-                        offset=0,
-                        length=length,
-                        chunks=layout.chunks(len(shard.aux_state)),
-                        digests=digests,
-                        token=token,
-                        tree_digest=layout.tree_digest,
-                        updates=updates,
-                        parent=parent,
-                    )
-                    record = tier.write_shard(
-                        request,
-                        progress=lambda written, before=done: progress(before + written),  # type: ignore[misc]
-                    )
+            record = write_shard(
+                tier, directory, job, shard, token=token, step=step, updates=updates, rank=rank, world=world,
+                parent=parent, progress=lambda written, before=done: progress(before + written),  # type: ignore[misc]
+            )  # fmt: skip
             records.append(record)
-            done += length
+            done += record.nbytes
+        if inexact:
+            tier.put_tag(job, mark)
         plan = plan_digest([record.tree_digest for record in records])
         return tier.commit(
             CommitRequest(
@@ -113,10 +111,42 @@ def import_checkpoint(
     except BaseException as error:
         try:
             tier.delete(job, checkpoint, token=token)
+            if inexact:
+                tier.delete_tag(job, mark.kind, mark.name)
         except BaftError as cleanup_error:
             if isinstance(error, BaftError):
                 error.message += f" The partial checkpoint could not be removed: {cleanup_error.message}"
         raise
+
+
+def write_shard(
+    tier: Tier, directory: str, job: str, shard: ForeignShard, *, token: FencingToken, step: int, updates: int,
+    rank: int, world: int, progress: Callable[[int], None], parent: CheckpointId | None = None,
+    cancel: Cancel | None = None,
+) -> ShardRecord:  # fmt: skip
+    """Serialize one shard in `directory` and write it to the tier. The caller commits the checkpoint."""
+    aux_length = len(shard.aux_state)
+    layout = plan_shard(shard.entries, aux_length, job=job, rank=rank, world=world, plan=shard.plan, held=shard.held)
+    with translating_os_errors(f"importing rank {rank}", directory):
+        os.makedirs(directory, exist_ok=True)
+        with tempfile.TemporaryFile(dir=directory) as file:
+            request = ShardWrite(
+                job=job,
+                checkpoint=CheckpointId(token.epoch, step),
+                rank=rank,
+                world=world,
+                fd=file.fileno(),
+                offset=0,
+                length=layout.total_length(aux_length),
+                chunks=layout.chunks(aux_length),
+                digests=_serialize_shard(file.fileno(), layout, shard, token, step, updates),
+                token=token,
+                tree_digest=layout.tree_digest,
+                updates=updates,
+                plan=shard.plan,
+                parent=parent,
+            )
+            return tier.write_shard(request, cancel=cancel, progress=progress)
 
 
 def _serialize_shard(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -43,6 +43,8 @@ class ExportResult:
     """Total size of the tensors."""
     notes: tuple[str, ...]
     """Remarks for the user, one sentence each."""
+    ratios: dict[str, float] = field(default_factory=dict)
+    """How many times smaller an archive and its tables are than in the checkpoint."""
 
 
 def export_shards(

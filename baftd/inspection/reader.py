@@ -16,7 +16,7 @@ from baftd.display import join_limited
 from baftd.errors import Degraded, NothingRestorable, TryAgain, UsageError
 from baftd.inspection.history import plan_from_tier, reconstruct_history
 from baftd.inspection.locations import CheckpointLocations
-from baftd.inspection.rows import checkpoint_row, matches, pin_names
+from baftd.inspection.rows import checkpoint_row, inexact_reason, matches, pin_names
 from baftd.inspection.verify import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
@@ -208,6 +208,7 @@ class DurableReader:
             known = history if found.state == "complete" else History()
             row = checkpoint_row(job, found.checkpoint, CheckpointLocations(durable=found), known, None)
             row.pins = pin_names(stored.tags, found.checkpoint)
+            row.inexact = inexact_reason(stored.tags)
             if found.elsewhere and not row.reason:
                 nodes = join_limited(sorted({node for _, node in found.elsewhere}))
                 row.reason = f"not in this directory: {format_ranks(rank for rank, _ in found.elsewhere)}, on {nodes}"

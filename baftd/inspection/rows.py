@@ -8,7 +8,7 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.view import JobView
 from baftd.inspection.locations import CheckpointLocations
-from baftd.storage.base.tags import PIN, Tag
+from baftd.storage.base.tags import INEXACT, PIN, Tag
 from baftd.wire.messages import CheckpointRow
 
 __all__ = ["UNREADABLE", "checkpoint_row", "matches", "pin_names"]
@@ -27,6 +27,11 @@ def pin_names(tags: Iterable[Tag], checkpoint: CheckpointId) -> list[str]:
     """Return the names of a checkpoint's pins, for `CheckpointRow.pins`."""
     pins = (tag for tag in tags if tag.kind == PIN and tag.checkpoint == checkpoint)
     return [pin.name + (UNREADABLE if pin.error else "") for pin in pins]
+
+
+def inexact_reason(tags: Iterable[Tag]) -> str:
+    """Return `CheckpointRow.inexact` for the checkpoints of a job with these tags."""
+    return next(((tag.error or tag.detail)[:4000] for tag in tags if tag.kind == INEXACT), "")
 
 
 def checkpoint_row(

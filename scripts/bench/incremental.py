@@ -13,7 +13,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 from statistics import mean
-from typing import Any
+from typing import Any, Literal
 
 sys.path.append(str(Path(sys.prefix, "frameworks", "torchrec")))
 
@@ -32,6 +32,8 @@ from torchrec.optim.optimizers import in_backward_optimizer_filter
 
 import baft_torch
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.convert._archive import export_archive
+from baftd.convert.shard_files import durable_shards
 from baftd.settings import load_settings
 from baftd.storage.base.forking import copy_shard
 from baftd.storage.base.interface import CommitRequest, FileSink
@@ -44,6 +46,7 @@ DIM = 64
 FUSED = {"rowwise": RowWiseAdagrad, "adagrad": torch.optim.Adagrad}
 CASES = (("rowwise", 1), ("rowwise", 0.1), ("rowwise", 10), ("adagrad", 1))
 """The fused optimizer, and the percentage of the rows that are looked up between two checkpoints."""
+ARCHIVE_GOALS: dict[Literal[4, 8], float] = {8: 3.4, 4: 6}
 CYCLE = MAX_PATCHES + 1
 """Writes from one full copy of a chunk to the next."""
 
@@ -114,11 +117,26 @@ def restore_times(root: Path, checkpoint: CheckpointId, rounds: int) -> dict[str
         )
 
 
+def bench_archives(report: Report, root: Path, step: int) -> None:
+    """Add the sizes of quantized archives of the fork that `restore_times` has made."""
+    shards = durable_shards(DirectoryTier(root, node="reader"), FULL_JOB, CheckpointId(1, step))
+    add = partial(report.add, unit="", better="higher")
+    for bits, goal in ARCHIVE_GOALS.items():
+        with tempfile.TemporaryDirectory(dir=root.parent) as directory:
+            ratios = export_archive(shards, Path(directory, "archive"), bits=bits).ratios
+        how = "the table's weights, relative to their codes, minima and scales"
+        add(f"archive_{bits}bit_ratio", (ratios["table_ratio"], 0.0), goal=goal, how=how)
+        how = "the checkpoint with row-wise Adagrad's state, relative to the whole archive"
+        add(f"archive_{bits}bit_total_ratio", (ratios["archive_ratio"], 0.0), goal=None, how=how)
+
+
 def bench_table(report: Report, *, rows: int, fused: str, percent: float, rounds: int, directory: Path) -> None:
     """Add the results for a table of which `percent` of the rows are looked up between checkpoints."""
     with Service(durable=directory, settings={"durable_incremental": "true", "durable_keep": "2"}) as service:
         (full, *written), (_, *changed), resident = train(service, rows, fused, percent / 100)
         times = restore_times(service.durable, CheckpointId(1, CYCLE), rounds)
+        if (fused, percent) == CASES[0]:
+            bench_archives(report, service.durable, CYCLE)
     case, row_bytes = f"{fused}_{percent:g}", 4 * (DIM + (1 if fused == "rowwise" else DIM))
     add = partial(report.add, better="lower")
     add(

@@ -5,6 +5,7 @@
     baftd export --job J --to DIR --format huggingface   a model or PEFT adapter for from_pretrained
     baftd export --job J --to DIR --format dcp           for torch.distributed.checkpoint.load
     baftd export --job J --to DIR --format mindspore     one file per rank for load_checkpoint
+    baftd export --job J --to DIR --format archive       quantized tables, for baftd import
 
 The job is not changed. Without a daemon, pass --durable-dir or --durable-url.
 """
@@ -59,9 +60,11 @@ _FORMAT_OPTIONS = {
     "module": ("huggingface",),
     "model_key": ("safetensors", "huggingface", "dcp"),
     "optimizer_key": ("dcp",),
+    "bits": ("archive",),
+    "tables": ("archive",),
 }
 """The export formats that accept each option."""
-_ADVANCED = ("--max-shard-size", "--module", "--model-key", "--optimizer-key", "--files", "--onto")
+_ADVANCED = ("--max-shard-size", "--module", "--model-key", "--optimizer-key", "--files", "--onto", "--tables")
 _file_size = partial(size_argument, minimum=1)
 _DTYPES = {"bf16": "BF16", "bfloat16": "BF16", "fp16": "F16", "float16": "F16"}
 
@@ -101,7 +104,7 @@ def add_format_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--format",
         type=str.lower,
-        choices=["safetensors", "huggingface", "dcp", "mindspore"],
+        choices=["safetensors", "huggingface", "dcp", "mindspore", "archive"],
         help="export format [safetensors]",
     )
     parser.add_argument("--weights-only", action="store_true", default=None, help="export only the model's tensors")
@@ -113,6 +116,13 @@ def add_format_options(parser: argparse._ActionsContainer) -> None:
     )
     parser.add_argument(
         "--max-shard-size", type=_file_size, metavar="SIZE", help="maximum tensor bytes per exported file [5 GB]"
+    )
+    parser.add_argument("--bits", type=int, choices=[8, 4], help="with --format archive: bits per table value [8]")
+    parser.add_argument(
+        "--tables",
+        action="append",
+        metavar="PATTERN",
+        help="with --format archive: the weights to quantize; repeatable [TorchRec's fused tables]",
     )
     parser.add_argument("--module", metavar="PATH", help="with --format huggingface: the submodule to export")
     parser.add_argument("--model-key", metavar="KEY", help="the model's key in a DCP state dict [model]")
@@ -169,7 +179,8 @@ def run(arguments: argparse.Namespace) -> int:
                 "epoch": checkpoint.epoch,
                 "step": checkpoint.step,
                 "format": arguments.format or "safetensors",
-                "lossy": arguments.dtype is not None,
+                "lossy": arguments.dtype is not None or arguments.format == "archive",
+                **result.ratios,
                 "files": [str(path) for path in result.files],
                 "tensors": result.tensors,
                 "bytes": result.nbytes,
@@ -216,6 +227,11 @@ def _write(
         else:
             line.show("writing", done - verified, total - verified, unit="bytes")
 
+    if arguments.format == "archive":
+        from baftd.convert._archive import export_archive
+
+        patterns = arguments.tables or ()
+        return export_archive(images, arguments.to, bits=arguments.bits or 8, patterns=patterns, progress=progress)
     if arguments.format == "mindspore":
         from baftd.convert.mindspore.exporter import export_mindspore
 

@@ -5,6 +5,7 @@
     baftd import OUTPUT_DIR --job J              a MindFormers output directory, in either format
     baftd import DIR --job J [--extra NAME=KEY]  a DCP directory, for baft_torch.attach()
     baftd import DIR --job J --for dcp           a DCP directory, for baftd's DCP storage reader
+    baftd import DIR --job NEW                   the result of baftd export --format archive
 
 DCP: the model and optimizer must be results of get_state_dict(), and the job loads them with
 resume(reshard=True). Pickles are parsed with an allow-list, and nothing in them is executed.
@@ -96,6 +97,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @within_memory("import this checkpoint")
 def run(arguments: argparse.Namespace) -> int:
     """Validate the files, check the job's existing progress and write the step to the durable tier."""
+    from baftd.convert._archive import is_archive
     from baftd.convert.dcp.reader import is_dcp_directory
     from baftd.convert.importer import import_checkpoint
     from baftd.storage.factory import open_tier
@@ -110,6 +112,10 @@ def run(arguments: argparse.Namespace) -> int:
     job_progress = _JobProgress.of(arguments.job, settings, status, tier)
     is_dcp = is_dcp_directory(arguments.dir)
     open_source = _open_dcp if is_dcp else _open_mindspore
+    if is_archive(arguments.dir):
+        open_source = _open_archive
+        if job_progress.highest is not None:
+            raise UsageError(f"job {arguments.job} already exists.", hint="Import the archive under a new job name.")
     with closing(line), open_source(arguments, lambda step: job_progress.check(arguments.job, step), line) as source:
         total = sum(entry.nbytes for shard in source.shards for entry in shard.entries)
         checkpoint = CheckpointId(job_progress.epoch + 1, source.step)
@@ -122,12 +128,15 @@ def run(arguments: argparse.Namespace) -> int:
             token=FencingToken(checkpoint.epoch, secrets.token_hex(16)),
             parent=job_progress.parent,
             updates=source.updates,
+            inexact=source.inexact,
             progress=lambda done: line.show("writing", min(done, total), total, unit="bytes"),
         )
     _print_result(arguments, imported, total, source.notes, time.monotonic() - begin)
     if arguments.json:
         return 0
-    if not is_dcp:
+    if source.inexact:
+        print_line(f'Train with job="{arguments.job}" to resume from it.')
+    elif not is_dcp:
         print_line(
             "The job's next resume() loads this step, with baft_mindspore. With a different number of ranks, call "
             "resume(reshard=True)."
@@ -138,6 +147,18 @@ def run(arguments: argparse.Namespace) -> int:
         print_line("The job's next resume(reshard=True) loads this step, with any number of ranks.")
         print_line("The job must use baft_torch.attach() itself, not a trainer's integration.")
     return 0
+
+
+@contextmanager
+def _open_archive(
+    arguments: argparse.Namespace, check_step: Callable[[int], None], line: ProgressLine
+) -> Iterator[ImportPlan]:
+    from baftd.convert._archive import plan_import
+
+    _refuse_options(arguments, ("step", "strategy", "name", "for", *_ATTACH_OPTIONS), "an archive")
+    source = plan_import(arguments.dir, lambda done, files: line.show("checking", done, files))
+    check_step(source.step)
+    yield source
 
 
 @contextmanager

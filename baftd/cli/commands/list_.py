@@ -82,10 +82,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 def describe_state(row: CheckpointRow) -> str:
     """Return a checkpoint's state with its pins. "in use" marks one that baftd keeps only until a newer one exists."""
+    state = row.state + (", inexact" if row.inexact else "")
     if not row.pins:
-        return row.state + (" (in use)" if row.pinned else "")
+        return state + (" (in use)" if row.pinned else "")
     labels = ", ".join(name for name in row.pins if name not in ("", f"step-{row.step}.e{row.epoch}"))
-    return f"{row.state} (pinned: {labels})" if labels else f"{row.state} (pinned)"
+    return f"{state} (pinned: {labels})" if labels else f"{state} (pinned)"
 
 
 def warn_unreachable_nodes(nodes: str) -> None:

@@ -117,6 +117,8 @@ def _print(row: CheckpointRow) -> None:
         print_line(f"  memory   {_format_location(place)}")
     if row.path:
         print_line(f"  path     {row.path}")
+    if row.inexact:
+        print_line(f"  inexact  {row.inexact}")
     if row.reason:
         print_line(f"  reason   {row.reason}")
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 
 import msgpack
 
@@ -17,6 +18,7 @@ from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, UsageError, VerificationFailed
 from baftd.storage.base.interface import ShardRecord
+from baftd.storage.base.tags import INEXACT
 from baftd.wire.messages import ForkReply, ForkRequest, WireToken
 from baftd.wire.messages.nodes import (
     CommitFork,
@@ -50,19 +52,35 @@ async def fork(context: DaemonContext, request: ForkRequest) -> ForkReply:
             f"step {checkpoint.step} of job {job} is quarantined: {reason}.", hint="Fork another step."
         )
     token = WireToken(1, secrets.token_hex(16))
-    async with hold_durable(context, catalog, checkpoint) as catalog:
-        try:
-            records = await _copy(context, catalog, checkpoint, new_job, token)
-        except BaftError as error:
-            try:
-                await broadcast(context, catalog.stores, DeleteDurable(node=context.node, job=new_job, owner=token))
-            except BaftError as cleanup_error:
-                error.message += f" A partial copy may remain as job {new_job}: {cleanup_error.message}"
-            raise
+    async with (
+        hold_durable(context, catalog, checkpoint) as catalog,
+        removing_on_error(context, catalog.stores, new_job, token),
+    ):
+        records = await _copy(context, catalog, checkpoint, new_job, token)
     context.log.info("forked", job=job, step=checkpoint.step, epoch=checkpoint.epoch, new_job=new_job)
     nbytes = sum(record.nbytes for record in records)
     diverged = bool(_divergence_tags(catalog, checkpoint))
     return ForkReply(job, checkpoint.step, checkpoint.epoch, new_job, len(records), nbytes, diverged)
+
+
+def scratch_dir(context: DaemonContext) -> str:
+    """Return the directory for temporary copies of shards."""
+    return str(context.settings.state_dir if context.settings.durable_url else context.settings.durable_place)
+
+
+@asynccontextmanager
+async def removing_on_error(
+    context: DaemonContext, stores: Sequence[str], new_job: str, token: WireToken
+) -> AsyncIterator[None]:
+    """Remove the new job from `stores` if the block fails."""
+    try:
+        yield
+    except BaftError as error:
+        try:
+            await broadcast(context, stores, DeleteDurable(node=context.node, job=new_job, owner=token))
+        except BaftError as cleanup_error:
+            error.message += f" A partial copy may remain as job {new_job}: {cleanup_error.message}"
+        raise
 
 
 def _divergence_tags(catalog: Catalog, checkpoint: CheckpointId) -> list[WireTag]:
@@ -89,22 +107,32 @@ async def _copy(
     # This node's own copies report their bytes as they go. Other nodes' shards count when they are finished.
     with context.workers.write_progress.track(new_job, sum(entries[node].bytes for node in nodes)) as progress:
         await gather_all(copy_on(node, progress) for node in nodes)
+    marks = [
+        WireTag(DIVERGED, str(CheckpointId(token.epoch, checkpoint.step)), (token.epoch, checkpoint.step), tag.detail)
+        for tag in _divergence_tags(catalog, checkpoint)
+    ]
+    marks += [tag for tag in catalog.tags if tag.kind == INEXACT]
+    updates = entries[nodes[0]].updates
+    await commit_fork(context, nodes, new_job, token, records, marks, step=checkpoint.step, updates=updates)
+    return records
+
+
+async def commit_fork(
+    context: DaemonContext, nodes: Sequence[str], new_job: str, token: WireToken, records: list[ShardRecord],
+    marks: list[WireTag], *, step: int, updates: int,
+) -> None:  # fmt: skip
+    """Write `marks` and then the manifest to the stores of `nodes`."""
     records.sort(key=lambda record: record.rank)
     manifest = FinalizeRequest(
         node=context.node,
         job=new_job,
         token=token,
         origin=token,
-        step=checkpoint.step,
+        step=step,
         world=len(records),
-        updates=entries[nodes[0]].updates,
+        updates=updates,
         digest=plan_digest([record.tree_digest for record in records]),
         parts=msgpack.packb([record.to_fields() for record in records]),
     )
-    marks = [
-        WireTag(DIVERGED, str(CheckpointId(token.epoch, checkpoint.step)), (token.epoch, checkpoint.step), tag.detail)
-        for tag in _divergence_tags(catalog, checkpoint)
-    ]
     await broadcast(context, nodes, UpdateTags(node=context.node, job=new_job, put=marks))
     await broadcast(context, nodes, CommitFork(node=context.node, job=new_job, manifest=manifest))
-    return records

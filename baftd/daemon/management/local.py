@@ -14,6 +14,7 @@ from baftd.checkpoint.model.metadata import StoredShard
 from baftd.daemon.durable.persist import newest_persistable, persist_newest
 from baftd.daemon.job.finalize import CheckpointFinalizer
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.management.fork import scratch_dir
 from baftd.daemon.recovery.reclaim import has_trainers
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
@@ -70,6 +71,11 @@ class LocalOperations:
         workers = self._context.workers
         if isinstance(request, CatalogRequest):
             return await self._catalog(request)
+        if isinstance(request, CopyShard) and request.from_slot and request.job in self._jobs:
+            from baftd.daemon.management._partial_fork import copy_slot  # imports NumPy
+
+            record = await copy_slot(self._jobs[request.job], request)
+            return ShardCopied(msgpack.packb([record.to_fields()]))
         if isinstance(request, CopyShard):
             return await workers.urgent(self._copy_shard, request)
         if isinstance(request, UpdateTags):
@@ -170,7 +176,6 @@ class LocalOperations:
             await persist_newest(self._context, job)
 
     def _copy_shard(self, request: CopyShard) -> ShardCopied:
-        settings = self._context.settings
         with self._context.workers.write_progress.track(request.new_job, 0) as progress:
             record = copy_shard(
                 self._tier,
@@ -179,7 +184,7 @@ class LocalOperations:
                 request.rank,
                 new_job=request.new_job,
                 token=read_token(request.token),
-                scratch_dir=settings.state_dir if settings.durable_url else settings.durable_place,
+                scratch_dir=scratch_dir(self._context),
                 saved_as=request.saved_as,
                 cancel=self._context.workers.cancel,
                 progress=progress,

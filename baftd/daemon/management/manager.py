@@ -27,6 +27,7 @@ from baftd.errors import Fenced, Unreachable, UsageError
 from baftd.wire.messages import (
     ForkRequest,
     ManagementRequest,
+    PartialForkRequest,
     PinReply,
     PinRequest,
     Progress,
@@ -42,6 +43,7 @@ __all__ = ["CheckpointManager"]
 
 KEEPALIVE_INTERVAL = 2.0
 PROGRESS_INTERVAL = 0.25
+_Fork = ForkRequest | PartialForkRequest
 
 
 class CheckpointManager:
@@ -91,8 +93,8 @@ class CheckpointManager:
 
     def _progress(self, request: ManagementRequest) -> Progress:
         """Report the bytes that a fork has copied or that this node has written for a save, if there are any."""
-        if isinstance(request, ForkRequest | SaveRequest | PinRequest):
-            what, job = ("copying", request.new_job) if isinstance(request, ForkRequest) else ("writing", request.job)
+        if isinstance(request, _Fork | SaveRequest | PinRequest):
+            what, job = ("copying", request.new_job) if isinstance(request, _Fork) else ("writing", request.job)
             done, total = self._context.workers.write_progress.totals(job)
             if total:
                 return Progress(id=request.id, what=what, done=min(done, total), total=total, unit="bytes")
@@ -121,8 +123,10 @@ class CheckpointManager:
         if isinstance(request, UnpinRequest):
             async with self._lock(request.job):
                 return await unpin(context, request)
-        if isinstance(request, ForkRequest):
+        if isinstance(request, _Fork):
             await check_name_unused(context, check_job_name(request.new_job))
+            if isinstance(request, PartialForkRequest):
+                return await self._fork_partial(peer, request)
             async with self._exclusive(request.new_job, "fork", peer):
                 reply = await fork(context, request)
                 # Record the new job's history, so that a run that cannot read the copy does not begin at step 0.
@@ -131,6 +135,18 @@ class CheckpointManager:
         (await read_catalog(context, request.job)).check_exists()
         async with self._exclusive(request.job, "rm", peer) as job:
             return await Remover(context, self._restorer, job, request).run()
+
+    async def _fork_partial(self, peer: Peer, request: PartialForkRequest) -> Reply:
+        from baftd.daemon.management._partial_fork import fork_partial  # imports NumPy
+
+        (await read_catalog(self._context, request.job)).check_exists()
+        # A start of the source job would overwrite the survivors' slots.
+        async with self._exclusive(request.job, "fork", peer) as job, self._exclusive(request.new_job, "fork", peer):
+            await check_name_unused(self._context, request.new_job)
+            reply = await fork_partial(job, await self._restorer.survey(job.name, hold=False), request)
+            if not request.dry_run:
+                await self._restorer.survey(request.new_job, hold=False)
+            return reply
 
     async def _save(self, request: SaveRequest) -> SaveReply:
         if request.pin:

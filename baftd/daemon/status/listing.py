@@ -16,7 +16,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable
 from baftd.inspection.locations import CheckpointLocations
-from baftd.inspection.rows import checkpoint_row, pin_names
+from baftd.inspection.rows import checkpoint_row, inexact_reason, pin_names
 from baftd.storage.base.interface import Tier
 from baftd.wire.messages import CheckpointRow, ListReply, ListRequest
 
@@ -109,6 +109,7 @@ class CheckpointLister:
         tags = await self._read_tier(lambda tier: tier.tags(name), durable_errors)
         for checkpoint, row in zip(found, rows, strict=True):
             row.pins = pin_names(tags, checkpoint)
+            row.inexact = inexact_reason(tags)
         return sorted(rows, key=lambda row: (row.epoch, row.step), reverse=True)
 
 

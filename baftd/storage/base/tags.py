@@ -18,6 +18,8 @@ __all__ = ["MAX_TAG_BYTES", "PIN", "Tag", "check_not_pinned", "collect_tags", "i
 
 PIN = "pin"
 """Kind of the tags that exempt a checkpoint from retention."""
+INEXACT = "inexact"
+"""Kind of the tag of a job that began with a conversion that changed values."""
 MAX_TAG_BYTES = 1 << 16
 
 _FILE_NAME = re.compile(r"TAG-([a-z][a-z0-9_]{0,15})-([A-Za-z0-9][A-Za-z0-9._=-]{0,127})")
@@ -38,6 +40,11 @@ class Tag:
     """Free text; the first 4,096 characters are stored."""
     error: str = ""
     """Why the stored record cannot be decoded (see `Tier.tags`). Never stored."""
+
+
+def inexact_tag(reason: str) -> Tag:
+    """Return the tag that marks a whole job as inexact. It refers to step 0, so that it outlives every checkpoint."""
+    return Tag(INEXACT, "job", CheckpointId(1, 0), time.time(), reason)
 
 
 def tag_file_name(kind: str, name: str) -> str:

@@ -48,6 +48,8 @@ from baftd.wire.messages.common import (
 from baftd.wire.messages.management import (
     ForkReply,
     ForkRequest,
+    PartialForkReply,
+    PartialForkRequest,
     PinReply,
     PinRequest,
     RemovedCheckpoint,
@@ -174,6 +176,8 @@ __all__ = [
     "NodeLossStatus",
     "NodeStatus",
     "PacingStatus",
+    "PartialForkReply",
+    "PartialForkRequest",
     "PinReply",
     "PinRequest",
     "Ping",
@@ -236,7 +240,9 @@ __all__ = [
     "WireToken",
 ]
 
-ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest | SaveRequest
+ManagementRequest: TypeAlias = (
+    PinRequest | UnpinRequest | ForkRequest | PartialForkRequest | RemoveRequest | SaveRequest
+)
 SupervisorRequest: TypeAlias = HangReport | AttemptEnded | RestartNotice | FailuresRequest | HeadRequest | IncidentSync
 
 Request: TypeAlias = (
@@ -253,7 +259,7 @@ Reply: TypeAlias = (
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
     | SnapshotRequest | SaveReply | FailuresReply | HeadReply | RosterSyncReply | RosterReply | WarmImports
-    | RunsReply
+    | RunsReply | PartialForkReply
     | Comparison | PerRankState | IncidentSyncReply
 )  # fmt: skip
 """Messages that a daemon sends to clients."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from baftd.wire.messages.common import Count, Epoch, Job, Message, Name, Text, Tier
+from baftd.wire.messages.common import Count, Epoch, Job, Message, Name, Rank, Text, Tier
 
 __all__ = [
     "ForkReply",
     "ForkRequest",
+    "PartialForkReply",
+    "PartialForkRequest",
     "PinReply",
     "PinRequest",
     "RemoveReply",
@@ -89,6 +91,30 @@ class ForkReply(Message, tag="fork_reply"):
     bytes: Count
     diverged: bool = False
     """The checkpoint has non-finite values, so the new job does not resume from it automatically."""
+
+
+class PartialForkRequest(Message, tag="partial_fork_request"):
+    """Create a job from the survivors' newest step and older table rows. Reply: `Progress`, then `PartialForkReply`."""
+
+    job: Job
+    new_job: Job
+    dry_run: bool = False
+
+
+class PartialForkReply(Message, tag="partial_fork_reply"):
+    """The new job has the checkpoint (`job`, `step`, `epoch`), except for the table rows of `lost_ranks`."""
+
+    job: Job
+    step: Count
+    epoch: Epoch
+    new_job: Job
+    world: Count
+    lost_ranks: list[Rank]
+    rows: Count
+    stale_rows: Count
+    stale_steps: Count
+    notes: list[Text]
+    dry_run: bool
 
 
 class RemoveRequest(Message, tag="remove_request"):

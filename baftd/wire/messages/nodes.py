@@ -604,6 +604,8 @@ class CopyShard(NodeMessage, tag="copy_shard"):
     new_job: Job
     token: WireToken
     saved_as: Text = ""
+    from_slot: bool = False
+    """Copy the shard in the node's memory instead."""
 
 
 class ShardCopied(Message, tag="shard_copied"):

@@ -369,6 +369,8 @@ class CheckpointRow(Struct):
     """In-memory locations, with one entry per group of ranks on the same nodes."""
     pins: list[Text] = []
     """Labels of the user's pins on this checkpoint. An unlabeled pin is named `step-<step>.e<epoch>`."""
+    inexact: Text = ""
+    """How the conversion with which the job began has changed its values, if it has."""
 
 
 class ListReply(Message, tag="list_reply"):
