@@ -93,7 +93,7 @@ def test_newer_checkpoint_of_megatron_is_kept(pretrain: Pretrain) -> None:
 
 
 def test_incompatible_release_names_the_supported_ones(pretrain: Pretrain) -> None:
-    message = "has no save_checkpoint_and_time. Use release 0.12"
+    message = "has no save_checkpoint_and_time. Install a version from 0.12"
     refused = pretrain(PLAIN, job="gpt", remove="save_checkpoint_and_time")
     assert message in " ".join(refused.output.split())
     assert not refused.reports[0]["iterations"]

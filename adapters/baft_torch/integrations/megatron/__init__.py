@@ -16,17 +16,15 @@ from typing import TYPE_CHECKING, Any
 
 from baft_torch._dist.group import new_session
 from baft_torch._util.patching import patch_with_imports
-from baft_torch.integrations.megatron._support import incompatible_release, require
+from baft_torch.integrations.megatron._support import require
+from baftd._releases import explain_missing_names
 from baftd.errors import UsageError
 
-import_module("megatron.core")  # a missing or broken installation keeps its own error
-try:
+with explain_missing_names("megatron.core"):
     from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer
     from baft_torch.integrations.megatron._optimizer import OptimizerParts
     from baft_torch.integrations.megatron._pretrain import TRAINING_MODULE, PretrainRun
     from baft_torch.integrations.megatron._state import MegatronState, unwrap_chunks, unwrap_modules
-except ImportError as error:
-    raise incompatible_release(error) from error
 
 if TYPE_CHECKING:
     from baftd.settings import Settings

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from baftd._releases import unsupported_release
 from baftd.errors import UsageError
 
-__all__ = ["check_options", "incompatible_release", "require"]
+__all__ = ["check_options", "require"]
 
 _NOT_PLAIN = "the parameters are not plain tensors that stay in place"
 _UNSUPPORTED_OPTIONS = {
@@ -23,17 +24,11 @@ _UNSUPPORTED_OPTIONS = {
 }
 
 
-def incompatible_release(cause: object) -> UsageError:
-    """Return the error for a release of Megatron that lacks something that the integration uses."""
-    return UsageError(
-        f"unsupported version of Megatron: {cause}.", hint="Use release 0.12 or 0.16 of Megatron-Core and Megatron-LM."
-    )
-
-
 def require(owner: object, *names: str) -> None:
     """Raise UsageError unless one of Megatron's modules, classes or objects has these attributes."""
-    if missing := [name for name in names if not hasattr(owner, name)]:
-        raise incompatible_release(f"{getattr(owner, '__name__', type(owner).__name__)} has no {', '.join(missing)}")
+    if missing := [each for each in names if not hasattr(owner, each)]:
+        name = getattr(owner, "__name__", type(owner).__name__)
+        raise unsupported_release("megatron.core", f"{name} has no {', '.join(missing)}")
 
 
 def check_options(config: object) -> None:
