@@ -8,8 +8,11 @@ Example:
             ckpt.step(state)
 """
 
-from baft_jax._checkpointer import Checkpointer, attach
-from baft_jax._cluster import register_cluster as _register_cluster
+from baftd._releases import explain_missing_names
+
+with explain_missing_names("jax"):
+    from baft_jax._checkpointer import Checkpointer, attach
+    from baft_jax._cluster import register_cluster as _register_cluster
 
 __all__ = ["Checkpointer", "attach"]
 

@@ -287,7 +287,7 @@ def test_launcher_that_starts_the_ranks_from_the_trainer(jobs: Jobs) -> None:
         ("custom_strategy", "does not support OtherStrategy"),
         ("unsavable", "cannot save the Trainer"),
         ("old_version", "_batches_that_stepped is missing"),
-        ("version_2_3", "does not support Lightning 2.3.3. baftd is tested with Lightning 2.4 to 2.6"),
+        ("version_2_3", "2.3.3 is not supported: it is older than 2.4. Install a version from 2.4 to"),
     ],
 )
 def test_refused_before_the_first_step(jobs: Jobs, feature: str, message: str) -> None:

@@ -17,6 +17,7 @@ from torch import nn
 from baft_torch._layout.layout import ShardSpec, unsharded
 from baft_torch._layout.local_shards import join_shards
 from baft_torch._util.classes import is_instance
+from baftd._releases import explain_missing_names
 from baftd.errors import UnsupportedTensor
 
 __all__ = ["FUSED_PREFIX", "Table", "find_tables", "is_fused_kernel", "is_model_parallel"]
@@ -80,6 +81,7 @@ def is_fused_kernel(module: nn.Module) -> bool:
     return is_instance(module, package, "SplitTableBatchedEmbeddingBagsCodegen")
 
 
+@explain_missing_names("torchrec")
 def find_tables(path: str, module: Any, world: int) -> dict[int, Table]:
     """Return the tables of a sharded collection by the `id()` of their parameters, and none for other modules.
 

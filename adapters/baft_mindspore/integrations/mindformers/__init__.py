@@ -29,8 +29,10 @@ def __getattr__(name: str) -> object:
     from importlib import import_module
 
     from baft_mindspore._versions import check_mindformers, check_versions
+    from baftd._releases import explain_missing_names
 
     check_versions()
     # A release that is too old lacks names that the callback imports. A checkout has no package metadata.
     check_mindformers(import_module("mindformers").__version__, import_module("mindspore").__version__)
-    return getattr(import_module(f"{__name__}._callback"), name)
+    with explain_missing_names("mindformers"):
+        return getattr(import_module(f"{__name__}._callback"), name)

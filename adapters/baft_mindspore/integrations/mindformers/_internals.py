@@ -15,6 +15,7 @@ from mindformers.trainer import base_trainer
 from mindspore import Model, Parameter
 from mindspore.train import ModelCheckpoint
 
+from baftd._releases import SUPPORTED
 from baftd.errors import UsageError
 
 __all__ = [
@@ -121,5 +122,5 @@ def _check_config(config: Any) -> Any:
 def _unsupported(reason: str) -> UsageError:
     return UsageError(
         f"BaftCheckpoint cannot attach to MindFormers {mindformers.__version__}: {reason}.",
-        hint="Use a MindFormers release from 1.8 to 2.1, with its stock trainer.",
+        hint=f"Use a MindFormers release from {' to '.join(SUPPORTED['mindformers'])}, with its stock trainer.",
     )

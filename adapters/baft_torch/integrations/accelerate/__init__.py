@@ -20,8 +20,11 @@ from typing import TYPE_CHECKING, Any
 
 from baft_torch._checkpointer import Checkpointer
 from baft_torch._dist.group import new_session
-from baft_torch.integrations.accelerate._checkpointer import AccelerateCheckpointer, AccelerateDeepSpeedCheckpointer
-from baft_torch.integrations.accelerate._prepared import Prepared
+from baftd._releases import explain_missing_names
+
+with explain_missing_names("accelerate"):
+    from baft_torch.integrations.accelerate._checkpointer import AccelerateCheckpointer, AccelerateDeepSpeedCheckpointer
+    from baft_torch.integrations.accelerate._prepared import Prepared
 
 if TYPE_CHECKING:
     from baft_torch._layout.layout import LayoutSource

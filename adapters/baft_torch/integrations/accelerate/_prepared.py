@@ -29,6 +29,7 @@ from baft_torch._data.loader import (
     is_persistent,
 )
 from baft_torch._util.patching import patch_attribute
+from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
 
 __all__ = ["Prepared"]
@@ -239,11 +240,9 @@ class Prepared:
 def _check_supported(accelerator: Any) -> None:
     if not isinstance(accelerator, Accelerator):
         raise UsageError(f"invalid accelerator: expected an Accelerator, got {type(accelerator).__name__}.")
-    if problem := _version_problem(accelerator):
-        raise UsageError(
-            f"Accelerate {accelerate.__version__} is not supported: {problem}.",
-            hint="Install a version from 1.0 to 1.16.",
-        )
+    check_not_too_old("accelerate", accelerate.__version__)
+    if missing := [name for name in _REQUIRED if not hasattr(accelerator, name)]:
+        raise unsupported_release("accelerate", f"Accelerator has no {', '.join(missing)}")
     if problem := _unsupported_feature(accelerator):
         raise UsageError(f"{problem}.", hint="Turn the feature off, or use accelerator.save_state() for this job.")
     for kind, found in (("model", accelerator._models), ("optimizer", accelerator._optimizers)):
@@ -251,13 +250,6 @@ def _check_supported(accelerator: Any) -> None:
             raise UsageError(
                 f"the accelerator has no prepared {kind}.", hint="Call attach() after accelerator.prepare()."
             )
-
-
-def _version_problem(accelerator: Any) -> str:
-    if accelerate.__version__.startswith("0."):
-        return "it is older than 1.0"
-    missing = [name for name in _REQUIRED if not hasattr(accelerator, name)]
-    return f"Accelerator has no {', '.join(missing)}" if missing else ""
 
 
 def _unsupported_feature(accelerator: Any) -> str:

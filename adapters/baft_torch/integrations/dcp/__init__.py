@@ -10,8 +10,11 @@ Example:
                 dcp.save(state, storage_writer=store.writer(step))
 """
 
-from baft_torch.integrations.dcp._reader import BaftStorageReader
-from baft_torch.integrations.dcp._store import CheckpointStore
-from baft_torch.integrations.dcp._writer import BaftStorageWriter
+from baftd._releases import explain_missing_names
+
+with explain_missing_names("torch"):
+    from baft_torch.integrations.dcp._reader import BaftStorageReader
+    from baft_torch.integrations.dcp._store import CheckpointStore
+    from baft_torch.integrations.dcp._writer import BaftStorageWriter
 
 __all__ = ["BaftStorageReader", "BaftStorageWriter", "CheckpointStore"]

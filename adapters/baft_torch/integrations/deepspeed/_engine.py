@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from baftd._releases import explain_missing_names, unsupported_release
 from baftd.errors import UsageError
 
 __all__ = [
@@ -53,12 +54,10 @@ def stream_timer(engine: Any) -> Iterator[None]:
 def require(owner: object, *names: str) -> None:
     """Raise UsageError if this version of DeepSpeed lacks an attribute that the integration depends on."""
     if missing := [name for name in names if not hasattr(owner, name)]:
-        raise UsageError(
-            f"unsupported DeepSpeed version: {type(owner).__name__} has no {', '.join(missing)}.",
-            hint="Install DeepSpeed 0.20.",
-        )
+        raise unsupported_release("deepspeed", f"{type(owner).__name__} has no {', '.join(missing)}")
 
 
+@explain_missing_names("deepspeed")
 def check_supported(engine: Any) -> None:
     """Raise UsageError unless all of the engine's training state can be saved."""
     if not is_instance(engine, "DeepSpeedEngine"):

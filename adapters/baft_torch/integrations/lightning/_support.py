@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Callable
 from importlib import import_module
 from operator import attrgetter
 from typing import Any, TypeAlias
 
+from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
 
 __all__ = [
@@ -21,9 +21,6 @@ Warn: TypeAlias = Callable[[str, str], None]
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _OWN_MODULES = ("lightning.", "pytorch_lightning.", "lightning_fabric.")
-
-MIN_VERSION = (2, 4)
-_VERSION_HINT = "baftd is tested with Lightning 2.4 to 2.6: pip install 'lightning>=2.4,<2.7'."
 
 TRACKERS = (
     "epoch_progress",
@@ -90,9 +87,7 @@ def overrides(trainer: Any, *hooks: str) -> bool:
 
 def check_version(trainer: Any) -> None:
     """Raise UsageError if Lightning is too old. A newer version is accepted if it has the attributes in use."""
-    version = lightning_of(trainer).__version__
-    if tuple(map(int, re.findall(r"\d+", version)[:2])) < MIN_VERSION:
-        raise UsageError(f"BaftCallback does not support Lightning {version}.", hint=_VERSION_HINT)
+    check_not_too_old("lightning", lightning_of(trainer).__version__)
 
 
 def check_trainer(trainer: Any, *, has_layout: bool = False) -> None:
@@ -103,10 +98,7 @@ def check_trainer(trainer: Any, *, has_layout: bool = False) -> None:
         try:
             attrgetter(path)(trainer)
         except AttributeError:
-            raise UsageError(
-                f"BaftCallback does not support Lightning {lightning.__version__}: Trainer.{path} is missing.",
-                hint=_VERSION_HINT,
-            ) from None
+            raise unsupported_release("lightning", f"Trainer.{path} is missing", lightning.__version__) from None
     _check_strategy(trainer.strategy, lightning.strategies)
     if getattr(trainer.strategy, "_model_averaging_period", None) is not None and not has_layout:
         raise UsageError(
