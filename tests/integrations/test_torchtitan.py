@@ -97,7 +97,7 @@ def test_a_custom_trainer_changes_to_background_copies(jobs: Jobs, reference: Re
 
 def test_an_incompatible_manager_is_refused(jobs: Jobs) -> None:
     output = jobs.run(lacks="_should_save").output
-    assert "CheckpointManager lacks _should_save. baftd supports torchtitan 0.3 and 0.4" in output
+    assert "CheckpointManager lacks _should_save. Install a version from 0.3 to 0.4" in output
     assert "Exception ignored" not in output
 
 
@@ -106,8 +106,8 @@ def test_a_release_with_other_modules_is_refused(tmp_path: Path) -> None:
     (tmp_path / "torchtitan.py").write_text('__version__ = "0.2.0"')
     command = [sys.executable, "-c", "import baft_torch.integrations.torchtitan"]
     errors = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False).stderr
-    assert "cannot use torchtitan 0.2.0" in errors
-    assert "baftd supports torchtitan 0.3 and 0.4" in errors
+    assert "torchtitan 0.2.0 is not supported" in errors
+    assert "Install a version from 0.3 to 0.4" in errors
 
 
 def test_a_subclass_that_extends_the_folder_checkpoints_is_named(jobs: Jobs) -> None:

@@ -68,7 +68,7 @@ class TitanCheckpointer(Checkpointer):
         return plan is not None and plan.durable
 
     def _load(self, resumed: Resumed) -> None:
-        image = resumed.image if resumed.shards is None else resumed.shards.image(0)
+        image: Any = resumed.image if resumed.shards is None else resumed.shards.image(0)
         if image is not None and "dcp" in image.small:
             self.outcome = "saved_by_dcp"
         elif self._should_load(resumed.step):
