@@ -28,6 +28,7 @@ from baft_torch._data.loader import (
 )
 from baft_torch._data.loader_pass import LoaderPass, Position
 from baft_torch._data.replay import END, Probes, carry_over
+from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baftd.errors import FormatError, UsageError
@@ -145,7 +146,8 @@ class BatchCursor:
                 "batches_read_ahead",
                 f"the first step took {first} batches from ckpt.batches(), and the next steps {later[0]} each. If the "
                 "loop reads ahead, a restart skips the batches that it has not trained yet. Wrap the loader in the "
-                "prefetcher and pass that to ckpt.batches(), or start the data at the step that resume() returns",
+                "prefetcher and pass that to ckpt.batches(), or start the data at the step that resume() returns. "
+                "For a TorchRec pipeline, use ckpt.progress()",
             )
 
     def close(self) -> None:
@@ -334,14 +336,14 @@ class BatchCursor:
             set_epoch(loader, 0)  # the workers keep the dataset as it was when they started
         if position.index:
             current.iter_rng = current.iter_rng or tracker.capture_rng()
-            tracker.resume(current, rng, prepare, exact=self._is_exact)
+            resume_pass(tracker, current, rng, prepare, exact=self._is_exact)
             position.current = tracker.position
         elif position.epoch:
             if previous is not None:
                 set_epoch(loader, position.epoch - 1)
             # Without workers, the script may already have reseeded the dataset for the next epoch.
             seek = current.seek if workers_of(loader) else {}
-            tracker.resume_between_passes(seek, stateful, from_tree(previous), exhausted=exhausted)
+            resume_between_passes(tracker, seek, stateful, from_tree(previous), exhausted=exhausted)
         tracker.set_rng(rng)
         position.rng = None
         self._restoring = False

@@ -10,7 +10,6 @@ from torch.utils.data import DataLoader
 from baft_client._counts import to_count
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.epoch_loop import is_epoch_name
-from baft_torch._data._train_pipeline import PipelineRunner
 from baft_torch._data.attached import LoaderState
 from baft_torch._data.batches import BatchCursor
 from baft_torch._data.loader import (
@@ -21,6 +20,7 @@ from baft_torch._data.loader import (
     watch_loader,
 )
 from baft_torch._data.other_loaders import OtherLoaders
+from baft_torch._data.train_pipeline import PipelineRunner
 from baft_torch._state.aux_state import walk_values
 from baft_torch._util.resume_step import ResumeStep
 from baftd.errors import UsageError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from types import FunctionType, ModuleType
@@ -20,6 +21,7 @@ __all__ = ["batch_digest", "quick_digest"]
 SAMPLED_RUNS, RUN_LENGTH = 256, 32
 """`quick_digest` reads this many evenly spaced runs of elements from a large tensor."""
 MAX_ITEMS, MAX_DEPTH, MAX_VALUES = 64, 6, 1024
+_ARRAYS, _SEQUENCES = (torch.Tensor, np.ndarray, np.generic, bytes), (list, tuple)
 _NOT_DATA = (type, FunctionType, ModuleType, torch.nn.Module)
 _SCALARS = frozenset((int, float, bool, str, bytes))
 
@@ -54,6 +56,9 @@ def quick_digest(batch: object, *, may_synchronize: bool = False) -> int | None:
 
 
 def _sample(array: Any) -> bytes:
+    is_plain = type(array) is torch.Tensor and array.is_cpu and array.is_contiguous()
+    if is_plain and array.numel() <= SAMPLED_RUNS * RUN_LENGTH and (address := array.data_ptr()):
+        return ctypes.string_at(address, array.nbytes)  # faster than `numpy()` with cold caches
     if isinstance(array, torch.Tensor) and array.is_cpu and array.dtype is not torch.bfloat16:
         array = array.numpy(force=True)
     flat = array.reshape(-1)
@@ -65,20 +70,26 @@ def _sample(array: Any) -> bytes:
     return bytes(flat.tobytes())
 
 
+def _parts(value: object) -> list[Any]:
+    if hasattr(type(value), "__array_interface__"):  # an image of Pillow
+        return [np.asarray(value)]
+    return list((value if isinstance(value, Mapping) else getattr(value, "__dict__", {})).values())
+
+
 def _leaves(value: Any, depth: int) -> Iterator[Any]:
     """Yield tensors, arrays, the bytes of scalars, and None for each container."""
     if isinstance(value, np.ndarray) and value.dtype.hasobject:
         value = value.tolist()
-    if isinstance(value, torch.Tensor | np.ndarray | np.generic | bytes):
+    if isinstance(value, _ARRAYS):
         yield value
     elif type(value) in _SCALARS:
         yield repr(value).encode()
     elif depth and not isinstance(value, _NOT_DATA):
         yield None
-        if hasattr(type(value), "__array_interface__"):  # an image of Pillow
-            value = [np.asarray(value)]
-        elif not isinstance(value, list | tuple):
-            value = list((value if isinstance(value, Mapping) else getattr(value, "__dict__", {})).values())
+        if type(value) is dict:
+            value = list(value.values())
+        elif not isinstance(value, _SEQUENCES):
+            value = _parts(value)
         items = value[:: len(value) // MAX_ITEMS + 1]
         if items and {int, float}.issuperset(map(type, items)):
             items = [repr(items)]

@@ -219,12 +219,13 @@ class RecordingFetcher:
         """Load a batch, and note what that changes. Training may change the same objects between fetches."""
         self._fetches += 1
         slots = self._search() if self._fetches == self._next_search else None
-        unused = self._read_generators(self._generators.keys() - self._used_generators)
+        unused = self._read_generators(self._generators.keys() - self._used_generators) if self._generators else {}
         numbers = self._read_numbers()
         try:
             return self._fetcher.fetch(indices)
         finally:
-            self._used_generators.update(path for path, _ in self._read_generators(unused).items() - unused.items())
+            if unused:
+                self._used_generators.update(dict(self._read_generators(unused).items() - unused.items()))
             self._compare_numbers(numbers)
             if slots is not None:
                 self._next_search *= 2 if self._fetches == 1 else SEARCH_GROWTH
@@ -283,7 +284,7 @@ class RecordingFetcher:
 
 def patch_fetchers() -> Callable[[], None]:
     """Make PyTorch use a `RecordingFetcher` that it finds as `collate_fn`. Return a function that undoes this."""
-    original = _DatasetKind.create_fetcher
+    original: Any = _DatasetKind.create_fetcher
 
     def create_fetcher(kind: int, dataset: Any, auto_collation: bool, collate_fn: Any, *args: Any) -> Any:
         if type(collate_fn) is not RecordingFetcher:

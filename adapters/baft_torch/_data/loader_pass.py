@@ -1,10 +1,4 @@
-"""Track a pass over a loader, and return to a position in it. Every front end does this through `LoaderPass`.
-
-A resume takes the first of these ways that applies:
-
-1. A loader that can restore its own position loads it, as described in `replay`.
-2. An indexed dataset *seeks*. Its sampler skips to the latest *mark*, as described in `seek`.
-3. Any other loader is *replayed*: the pass restarts from the RNG state that it began with.
+"""Track a pass over a loader, so that `resume` can return to it. Every front end does this through `LoaderPass`.
 
 Tracking draws no random numbers, so a run yields the same batches as it would without baftd.
 """
@@ -13,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter
 from typing import Any
 
-from baft_client.process._data_restore import ReplayEstimate, restoring_data
+from baft_client.process._data_restore import ReplayEstimate
 from baft_torch._data.digest import batch_digest, quick_digest
 from baft_torch._data.loader import (
     can_load_position,
@@ -34,18 +28,30 @@ from baft_torch._data.loader import (
     stream_is_stateless,
 )
 from baft_torch._data.recorder import recorder_of, recording
-from baft_torch._data.replay import END, PROBE_INTERVAL, LoaderReplay, Probes, RngState, SavedPass, carry_over
-from baft_torch._data.seek import STATELESS, Seeker
+from baft_torch._data.replay import END, PROBE_INTERVAL, LoaderReplay, Probes, RngState
 from baft_torch._data.wrappers import WrapperCheck
 from baft_torch._state import rng as _rng
-from baft_torch._state.aux_state import from_tree, to_tree
+from baft_torch._state.aux_state import to_tree
 from baftd.checkpoint.serialization.state_tree import validate
-from baftd.errors import FormatError, UsageError
+from baftd.errors import UsageError
 
-__all__ = ["LoaderPass", "Position"]
+__all__ = ["STATELESS", "VERSION", "LoaderPass", "Position"]
 
 VERSION = 1
 """Version of `Position.seek`."""
+
+STATELESS = "make each batch depend only on its indices, the epoch and random generators"
+_STREAM = (
+    "the loader has neither an indexed dataset nor a saved position. Give it state_dict() and load_state_dict(), or "
+    "give them to its stream and use torchdata's StatefulDataLoader"
+)
+_PREPARED_STREAM = (
+    "a stream that Accelerate has prepared cannot skip batches. Use an indexed dataset, or shorter epochs"
+)
+_UNRECORDED = (
+    "the loader's iterator was created before baftd could follow it. Do not start it before resume(), and turn off "
+    "Accelerate's use_stateful_dataloader"
+)
 
 
 @dataclass
@@ -98,12 +104,13 @@ class LoaderPass:
         self.replay = LoaderReplay(loader, warn, self.set_rng, self.recorder)
         self.wrapper = WrapperCheck(loader)
         self._estimate = ReplayEstimate(warn)
-        self.is_indexed = is_map_style(loader) and getattr(self._inner, "in_order", True)
+        self._is_map_style = is_map_style(loader)
+        self.is_indexed = self._is_map_style and getattr(self._inner, "in_order", True)
         self._is_prepared = prepared_loader(loader) is not None
         self._is_persistent = is_persistent(loader)
         self._checks_output = self.recorder is not None and not self.wrapper.is_known
         """Whether marks have the digest of the batch that the loop received, besides those from the workers."""
-        self._has_yielded = self._seek_failed = False
+        self._has_yielded = self.seek_failed = False
         self._count, self._seconds = 0, 0.0
         self._length: int | None = None
 
@@ -276,18 +283,18 @@ class LoaderPass:
         recorder, position = self.recorder, self.position
         if self.loads_position and not self.replay.is_stateless:
             return ""
-        if recorder is None or not is_map_style(self.loader):
+        if recorder is None or not self._is_map_style:
             return _PREPARED_STREAM if self._is_prepared else _STREAM
         if self.wrapper.is_known and not (self.may_replay and self.is_indexed):
             return ""
-        if self.wrapper.problem or type(prepared_loader(self.loader)).__name__ == "DataLoaderDispatcher":
+        if self.wrapper.problem or self.wrapper.name == "DataLoaderDispatcher":
             problem = self.wrapper.problem or "gets its batches from another rank"
             return f"{self.wrapper.name} {problem}. Use the DataLoader without it, or give it a state_dict()"
         if not recorder.digests:
             return _UNRECORDED if position.first_fetch_rng else ""
         if recorder.unsaved:
             return f"loading changes {recorder.unsaved}. Unless that is only a cache, {STATELESS}"
-        if self._seek_failed:
+        if self.seek_failed:
             return f"the last resume could not skip them. {STATELESS.capitalize()}"
         if position.index > 2 * (PROBE_INTERVAL + recorder.workers) and not position.seek.get("mark"):
             return "the batches cannot be compared. Return dense tensors, arrays, numbers or strings from collate_fn"
@@ -309,66 +316,7 @@ class LoaderPass:
     @property
     def can_skip(self) -> bool:
         """Return True if batches can be skipped in the sampler without knowing anything about the saved run."""
-        return is_map_style(self.loader) and self.wrapper.is_known
-
-    def resume(
-        self,
-        saved: Position,
-        final_rng: RngState,
-        prepare: Callable[[], None],
-        *,
-        exact: bool = True,
-        may_end_early: bool = False,
-    ) -> None:
-        """Continue a saved pass. The caller restores `final_rng`, the RNG state at that position, afterwards.
-
-        Args:
-            saved: The position.
-            final_rng: Reveals a stream that shares an RNG with training.
-            prepare: Sets `iter_rng`, the epoch and whatever else the pass begins from. It precedes each attempt.
-            exact: False if a replay would be no closer to the saved run than skipping, as after resharding.
-            may_end_early: Whether the pass may have fewer batches than the position says.
-        """
-        seek = _checked(saved.seek)
-        rngs = seek.get("rngs") or ([saved.last_fetch_rng] if saved.last_fetch_rng else [])
-        fetch_rngs = dict(enumerate(rngs, saved.index - len(rngs)))
-        target = SavedPass(saved.index, saved.first_batch, final_rng, saved.iter_rng, fetch_rngs, seek.get("latest"))
-        self.replay.check_order()
-        with restoring_data():
-            if self.can_load(saved.loader):
-                self.expect_iterator(saved.index)
-                prepare()
-                self.iterator = self.replay.seek(from_tree(saved.loader), target, saved.probes)
-            else:
-                with Seeker(self, saved, prepare) as seeker:
-                    seeker.run(replace(target, may_end_early=may_end_early), exact=exact)
-                self._seek_failed = seeker.has_failed
-        self.position = replace(saved, loader=None, probes=dict(saved.probes))
-        if self.recorder is not None and "start" in seek:
-            self.recorder.start = dict(seek["start"]["states"])
-            if self.recorder.local and (latest := seek.get("latest")) and not latest["count"] and latest["states"][0]:
-                self.recorder.local.load_generators(latest["states"][0])
-
-    def resume_between_passes(
-        self, seek: Mapping[str, Any], owner: Any = None, state: Any = None, *, exhausted: bool = True
-    ) -> None:
-        """Restore what the saved pass carries into the next: the workers, and the `state` of the stateful `owner`."""
-        recorder, workers = self.recorder, _checked(seek).get("latest")
-        with restoring_data():
-            if recorder is not None and self._is_persistent:
-                recorder.stop_workers()
-                if not recorder.continue_from(workers, with_loader_state=state is not None):
-                    self.replay.report_worker_rng()
-                elif seek.get("new"):
-                    self.replay.inexact(_NEW_LOADER)
-                if state is None:
-                    recorder.start_workers()
-            if state is not None:
-                carry_over(owner, state, exhausted=exhausted)
-            if recorder is not None:
-                recorder.continue_from(None)
-                if workers and not (workers["count"] or recorder.workers) and workers["states"].get(0):
-                    recorder.load_local(workers["states"][0])
+        return self._is_map_style and self.wrapper.is_known
 
 
 def _set_rng(loader: Any, generators: dict[str, Any], warn: Callable[[str, str], None], state: RngState) -> None:
@@ -377,29 +325,3 @@ def _set_rng(loader: Any, generators: dict[str, Any], warn: Callable[[str, str],
         reseed_collator(loader)
     for message in _rng.restore({**state, "generators": saved}, generators):
         warn("random_numbers", message)
-
-
-def _checked(seek: Mapping[str, Any]) -> Mapping[str, Any]:
-    if seek and seek["version"] != VERSION:
-        raise FormatError(
-            f"unsupported loader state in the checkpoint: expected version {VERSION}, got {seek['version']!r}.",
-            hint="Resume with the baftd version that wrote the checkpoint.",
-        )
-    return seek
-
-
-_STREAM = (
-    "the loader has neither an indexed dataset nor a saved position. Give it state_dict() and load_state_dict(), or "
-    "give them to its stream and use torchdata's StatefulDataLoader"
-)
-_PREPARED_STREAM = (
-    "a stream that Accelerate has prepared cannot skip batches. Use an indexed dataset, or shorter epochs"
-)
-_NEW_LOADER = (
-    "the next epoch continues with the saved persistent workers. If the script creates a loader for each epoch, its "
-    "random numbers differ. Create the loader once, before resume()"
-)
-_UNRECORDED = (
-    "the loader's iterator was created before baftd could follow it. Do not start it before resume(), and turn off "
-    "Accelerate's use_stateful_dataloader"
-)

@@ -69,11 +69,14 @@ class Recorder:
         """The latest fetcher in the training process, which knows what earlier passes have changed."""
         self._iterator: Callable[[], Any] = lambda: None
         self._is_idle = False
+        self._workers = 0
 
     @property
     def workers(self) -> int:
         """Return the number of worker processes."""
-        return int(self._loader().num_workers)
+        if (loader := self._loader()) is not None:  # a script may keep only the iterator
+            self._workers = int(loader.num_workers)
+        return self._workers
 
     @property
     def has_finished(self) -> bool:

@@ -14,19 +14,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from baft_torch._data.digest import quick_digest
 from baft_torch._data.holdings import Backup, find_slots, is_opaque_iterator
 from baft_torch._data.loader import inner_loader, is_persistent, prepared_loader, workers_of
+from baft_torch._data.loader_pass import STATELESS, LoaderPass, Position
 from baft_torch._data.replay import END, SavedPass
 
-if TYPE_CHECKING:
-    from baft_torch._data.loader_pass import LoaderPass, Position
+__all__ = ["Seeker"]
 
-__all__ = ["STATELESS", "Seeker"]
-
-STATELESS = "make each batch depend only on its indices, the epoch and random generators"
 _SKIPPED_ANYWAY = "the trained batches were skipped, although that did not reproduce a recent one"
 
 
@@ -42,7 +39,7 @@ class Seeker(ExitStack):
         self._failure = "did not reproduce a recent batch"
 
     def run(self, target: SavedPass, *, exact: bool) -> None:
-        """Leave the owner's iterator at `target`. See `LoaderPass.resume` for `exact`."""
+        """Leave the owner's iterator at `target`. See `resume_pass` for `exact`."""
         owner, saved = self._owner, self._saved
         may_retry = owner.is_indexed and _can_undo_reads(owner.loader)
         may_replay = exact and owner.may_replay and owner.is_indexed

@@ -321,6 +321,15 @@ def test_persistent_validation_workers_draw_their_seed_as_often_as_without_a_res
     assert resume(indexed, stop, 32, before_step=lambda: validation(**options)).warnings == ""
 
 
+@pytest.mark.slow
+def test_iterator_may_outlive_its_loader():
+    with closing(DataState(None, pytest.fail)) as data:
+        data.resumed(0)
+        iterator = iter(DataLoader(range(4), num_workers=1, persistent_workers=True))
+        assert [int(batch) for batch in iterator] == [0, 1, 2, 3]
+        assert data.state() == {}
+
+
 def golden_loader():
     return loaders.Erasing(indexed(loaders.OwnGenerators(), 1, persistent=True))
 

@@ -21,6 +21,7 @@ from baft_torch._data.loader import (
 )
 from baft_torch._data.loader_pass import LoaderPass, Position
 from baft_torch._data.replay import END
+from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._observe.waits import WaitTracker
 from baft_torch._state import rng as _rng
 from baft_torch._util.patching import MethodHooks
@@ -94,7 +95,7 @@ class TrackedLoader:
             self.tracker.set_rng(saved["iter_rng"])
 
         position = Position(**{name: saved[key] for key, name in _PASS_KEYS.items() if key in saved})
-        self.tracker.resume(position, final_rng, prepare)
+        resume_pass(self.tracker, position, final_rng, prepare)
         self._keep_iterator = True
 
     def restore_between_passes(self, saved: Mapping[str, Any]) -> None:
@@ -102,7 +103,7 @@ class TrackedLoader:
         self._drop_loaded_state()
         state = saved["loader"] if self.tracker.can_load(saved["loader"]) else None
         exhausted = saved["exhausted"] or saved["index"] == length_of(self.loader)
-        self.tracker.resume_between_passes(saved.get("seek", {}), self.loader, state, exhausted=exhausted)
+        resume_between_passes(self.tracker, saved.get("seek", {}), self.loader, state, exhausted=exhausted)
         self._load_dataset(saved.get("dataset"))
 
     def _load_dataset(self, state: object) -> None:

@@ -11,6 +11,7 @@ from transformers import Trainer
 from baft_torch._data.loader import is_map_style, is_persistent, start_workers, workers_of
 from baft_torch._data.loader_pass import LoaderPass, Position
 from baft_torch._data.replay import END
+from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._state import rng as _rng
 from baft_torch._state.extra import generators_in
 
@@ -96,7 +97,7 @@ class DataPosition:
         `same_batches` is False if the samples are now divided differently among batches or ranks.
         """
         self.epoch, self._same_batches = epoch, same_batches and saved is not None
-        fields = {"iter_rng": self._pass.capture_rng() if saved is None else saved["epoch_rng"]}
+        fields: dict[str, Any] = {"iter_rng": self._pass.capture_rng() if saved is None else saved["epoch_rng"]}
         if saved is not None:
             for key in saved["eval_loaders"]:
                 start_workers(self._trainer.get_eval_dataloader(None if key == "eval" else key))
@@ -109,7 +110,7 @@ class DataPosition:
         position = self._pass.position
         state = position.loader if self._pass.can_load(position.loader) else None
         with _rng.preserved(self._pass.generators):
-            self._pass.resume_between_passes(position.seek, self._loader, state)
+            resume_between_passes(self._pass, position.seek, self._loader, state)
 
     def reopen(self, skip_batches: Callable[[Any, int], Any]) -> Any:
         """Return the loader over which Trainer iterates for the rest of this epoch."""
@@ -132,5 +133,5 @@ class DataPosition:
         # Without a record, only workers need a replay, and only if Trainer's own resume has not restarted them.
         is_known = bool(position.seek) or (bool(workers_of(loader)) and position.first_batch is not None)
         exact = self._same_batches and is_known
-        tracker.resume(position, self._resume_rng, prepare, exact=exact, may_end_early=not self._same_batches)
+        resume_pass(tracker, position, self._resume_rng, prepare, exact=exact, may_end_early=not self._same_batches)
         return ()
