@@ -26,7 +26,7 @@ def main() -> None:
     if spec["method"] == "baftd":
         from baft_torch.integrations.torchtitan import enable
 
-        enable(config, job=spec["job"])
+        enable(config, job=spec["job"], background=True)
     trainer = config.build()
     (stage,) = getattr(trainer, "engine", trainer).model_parts
     stage.register_forward_hook(lambda _module, _inputs, output: recorder.simulate_device(output, spec["forward"]))

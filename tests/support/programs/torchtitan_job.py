@@ -126,7 +126,8 @@ def train_with_manager(
     if lacks:
         delattr(CheckpointManager, lacks)
     if baftd:
-        enable(config, job=job, interval=None if background else 2)
+        config.checkpoint.interval = 2
+        enable(config, job=job, background=background)
     if subclass:
         config.checkpoint = TaggingManager.Config(enable=True, job="job")
     manager = config.checkpoint.build(

@@ -56,7 +56,7 @@ def train(
         config.optim.ema, config.optim.enable_cuda_graph = EMA.Config(decays=[0.5]), True
         config.training.disable_cuda_graphs = False
     if baftd is not None:
-        enable(config, job="job", **baftd)
+        enable(config, job="job", **(baftd or {"background": True}))
     trainer = config.build()
     engine = getattr(trainer, "engine", trainer)
     for part in engine.model_parts if noise else ():

@@ -162,4 +162,4 @@ class _StoreView:
     paused = staticmethod(pause)
 
     def __getattr__(self, name: str) -> Any:
-        raise AttributeError(f"store.{name} is available only if the job saves through DCP. Pass enable(interval=N).")
+        raise AttributeError(f"store.{name} is available only if the job saves through DCP. Omit background=True.")
