@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any
 
 from _effects import overlap
@@ -75,12 +75,17 @@ def add_snapshots(report: Report, stack: str, steps: Sequence[tuple[float, float
     """Report how often and where baftd copied, from each step's (bytes in bubbles, all bytes), summed over ranks."""
     saved = [step for step in steps if step[1]]
     report.add(
-        f"{stack}_snapshots_per_step", (len(saved) / len(steps), 0.0), unit="", goal=1.0, better="higher",
-        how=f"{len(saved)} of {len(steps)} steps had a snapshot, with the automatic interval",
+        f"{stack}_snapshots_per_step", (len(saved) / len(steps), 0.0), unit="", goal=None, better="higher",
+        how=f"{len(saved)} of {len(steps)} steps had a snapshot; the daemon leaves some out to measure its own cost",
     )  # fmt: skip
     if not saved:
         report.note(f"{stack}: no measured step had a snapshot. Run on a quieter machine.")
         return
+    gaps = [later - earlier for earlier, later in pairwise(index for index, step in enumerate(steps) if step[1])]
+    report.add(
+        f"{stack}_interval_steps", (median(gaps or [len(steps)]), 0.0), unit="", goal=1.0, better="lower",
+        how="median number of steps from one snapshot to the next, with the automatic interval",
+    )  # fmt: skip
     inside, sizes = zip(*saved, strict=True)
     report.add(
         f"{stack}_bubble_percent", ratio([100 * nbytes for nbytes in inside], sizes, fmean), unit="%", goal=95.0,
