@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from baftd.launch.auto_attach import AutoAttach
-from scripts.harness.daemon import ROOT, Daemon
+from scripts.harness.daemon import ROOT, Daemon, RunDirs
 from scripts.harness.zygote import Zygote
 from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs, Run, framework_path
@@ -82,6 +82,17 @@ def test_auto_attach_resumes_after_an_exit_interval(pretrain: Pretrain) -> None:
     runs[0].check()
     assert_continues(runs[1], pretrain(arguments), 5)
     assert pretrain.auto.report().summary() == "auto-attach: checkpointed job gpt."
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("loop", ["real"], indirect=True)
+def test_auto_attach_extends_a_finished_job(loop: tuple[Zygote, bool], run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable)):
+        pretrain = Pretrain(Jobs(loop[0], PROGRAM, run_dirs), is_real=True)
+        pretrain(PLAIN, auto=True).check()
+        pretrain.auto = AutoAttach("gpt", run_dirs.base / "second launch")
+        run = pretrain(f"{PIPELINE} --train-iters 10 --lr-decay-iters 10 --override-opt_param-scheduler", auto=True)
+    assert min(map(int, run.check().reports[0]["iterations"])) == 8
 
 
 def test_newer_checkpoint_of_megatron_is_kept(pretrain: Pretrain) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+import sys
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -16,6 +18,8 @@ __all__ = ["AutoRun"]
 
 _IDENTITY = ("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_experts", "optimizer", "seed")
 """The arguments that make another training. Operators change many of the others during a long run."""
+_CONTINUATION = re.compile(r"--(override-opt|train-samples|lr-(wsd-)?decay-(iters|samples)|exit-|(no-)?load)")
+"""The options that change when a finished training is extended."""
 
 
 class AutoRun(PretrainRun):
@@ -40,6 +44,7 @@ class AutoRun(PretrainRun):
             "model": None,
             "weights": None,
             "hyperparameters": {name: args.get(name) for name in _IDENTITY},
+            "argv": list(_without_continuation_options()),
             "limit": args["train_iters"],
             "data": [args.get(name) for name in ("data_path", "train_data_path", "data_args_path")],
         }
@@ -52,3 +57,12 @@ class AutoRun(PretrainRun):
         result = super()._train(train, *args, **kwargs)
         self._training.finish()
         return result
+
+
+def _without_continuation_options() -> Iterator[str]:
+    is_kept = True
+    for argument in sys.argv:
+        if argument.startswith("--"):
+            is_kept = not _CONTINUATION.match(argument)
+        if is_kept:
+            yield argument

@@ -82,7 +82,7 @@ class Training:
         """Choose the job on rank 0 and share the choice.
 
         Args:
-            describe: Returns the arguments of `make_signature`, except `argv`.
+            describe: Returns the arguments of `make_signature`. `argv` defaults to the script's.
             rank: Rank of this process.
             world: Number of ranks.
             broadcast: Returns rank 0's bytes on every rank.
@@ -190,7 +190,7 @@ class Training:
             )
 
     def _choose_job(self, describe: Callable[[], Mapping[str, Any]], world: int) -> None:
-        signature = make_signature(**describe(), argv=self._argv)
+        signature = make_signature(**{"argv": self._argv, **describe()})
         position = None if self._in_pool and world == 1 else self._position
         self._record = TrainingRecord(signature, position, os.environ[hooks.RUN_VARIABLE], self._owner)
         self.extra[TRAINING_RECORD] = self
