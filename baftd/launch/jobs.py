@@ -184,7 +184,7 @@ def save_last_step(
                 time.sleep(RETRY_INTERVAL)
                 continue
             if read_last_step(settings, job, epoch) is None:  # The daemon may have exited instead of replying.
-                retry = f"To retry, run `baftd save --job {job}`."
+                retry = f"If no node is lost, retry with `baftd save --job {job}`."
                 return f"the last step of job {job} may not be durable: {error} {retry}", False
     saved = SaveReply(job, last.step, last.epoch, "durable", last.path)
     return _judge(settings, job, expected, _describe(saved), saved.step)
