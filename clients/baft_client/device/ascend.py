@@ -30,8 +30,8 @@ SYNC, TIME_LINE = 0x1, 0x8
 """Event flags: streams can wait for the event (SYNC), and it records a timestamp (TIME_LINE)."""
 COMPLETE = 1
 """aclrtEventRecordedStatus of a completed event."""
-PINNED = 0x10000000
-"""ACL_HOST_REG_PINNED."""
+MAPPED, PINNED = 0x2, 0x10000000
+"""ACL_HOST_REG_* flags. With PINNED alone, CANN reports success without calling a driver that can only map memory."""
 HUGE_FIRST = 0
 """ACL_MEM_MALLOC_HUGE_FIRST."""
 CAPTURE_RELAXED = 2
@@ -82,7 +82,7 @@ CALLS = {
     "allocate_device": "aclrtMalloc",
     "free_device": "aclrtFree",
 }
-FLAGS = {"create_event": (SYNC | TIME_LINE,), "register_host": (PINNED,), "allocate_device": (HUGE_FIRST,)}
+FLAGS = {"create_event": (SYNC | TIME_LINE,), "register_host": (PINNED | MAPPED,), "allocate_device": (HUGE_FIRST,)}
 
 
 class AscendRuntime(DeviceRuntime):

@@ -43,6 +43,8 @@ COPY_KINDS = {Direction.TO_DEVICE: 1, Direction.TO_HOST: 2, Direction.ON_DEVICE:
 """cudaMemcpyKind and aclrtMemcpyKind."""
 TARGET, SOURCE, SIZE, PITCH, ROWS = ~0, ~1, ~2, ~2, ~3
 """Arguments of `Library.call_each` that stand for a column of `Copies`, or of a sample."""
+MAX_PITCH = 2**31 - 1
+"""cudaDeviceProp::memPitch. The samples of a tensor above 30 GiB are further apart."""
 
 
 class Sample(NamedTuple):
@@ -53,6 +55,13 @@ class Sample(NamedTuple):
     rows: int
     owner: object = None
     """The `Source.keep` of the memory."""
+
+    def copies(self, host: int) -> list[tuple[int, int, int, int]]:
+        """Return the target, source, pitch and rows of the 2D copies that gather the rows at a host address."""
+        source = self.view.start
+        if self.pitch <= MAX_PITCH:
+            return [(host, source, max(self.pitch, SAMPLE_WIDTH), self.rows)]
+        return [(host + row * SAMPLE_WIDTH, source + row * self.pitch, SAMPLE_WIDTH, 1) for row in range(self.rows)]
 
 
 class DeviceRuntime(Library):
@@ -143,14 +152,15 @@ class DeviceRuntime(Library):
         def table(host: int) -> array[int]:
             targets = accumulate((SAMPLE_WIDTH * each.rows for each in samples), initial=host)
             pairs = zip(targets, samples, strict=False)
-            return pack((at, each.view.start, max(each.pitch, SAMPLE_WIDTH), each.rows) for at, each in pairs)
+            return pack(copy for at, each in pairs for copy in each.copies(at))
 
         return lambda host, stream: self.call_each(self.memcpy_2d, table(host), 4, (*arguments, stream))
 
     def resample(self, sample: Sample, host: int, stream: Stream) -> None:
         """Enqueue a copy of one sample's rows to a host address, on any stream and without launching a kernel."""
-        source, kind = sample.view.start, COPY_KINDS[Direction.TO_HOST]
-        self.call(self.memcpy_2d, host, SAMPLE_WIDTH, source, sample.pitch, SAMPLE_WIDTH, sample.rows, kind, stream)
+        kind = COPY_KINDS[Direction.TO_HOST]
+        for target, source, pitch, rows in sample.copies(host):
+            self.call(self.memcpy_2d, target, SAMPLE_WIDTH, source, pitch, SAMPLE_WIDTH, rows, kind, stream)
 
     # ------------------------------------------------------------ memory
 

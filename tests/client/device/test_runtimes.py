@@ -68,6 +68,23 @@ def test_bytes_make_a_round_trip(sim: Simulator, vendor: str) -> None:
 
 
 @pytest.mark.parametrize("vendor", VENDORS)
+def test_samples_may_be_further_apart_than_the_largest_pitch(vendor: str) -> None:
+    pitch = 2**31
+    with Simulator(device_bytes=2 * pitch) as sim:  # only two of its pages are touched
+        runtime = sim.runtime(vendor)
+        with runtime.current():
+            stream, view, host = runtime.create_stream(), runtime.allocate_device(pitch + 4), runtime.allocate_host(24)
+            ctypes.memmove(host, b"headtail", 8)
+            runtime.enqueue(pack([(view[0], host, 4), (view[pitch], host + 4, 4)]), Direction.TO_DEVICE, stream)
+            runtime.sampler([Sample(view, pitch, 2)])(host + 8, stream)
+            runtime.resample(Sample(view, pitch, 2), host + 16, stream)
+            sim.drain()
+            assert ctypes.string_at(host, 24) == 3 * b"headtail"
+            runtime.free_device(view)
+        sim.assert_clean(released=False)
+
+
+@pytest.mark.parametrize("vendor", VENDORS)
 @pytest.mark.parametrize("before", [0, 1])
 def test_current_restores_the_device_of_the_thread(sim: Simulator, vendor: str, before: int) -> None:
     runtime = sim.runtime(vendor, 1)

@@ -171,7 +171,8 @@ SIM_API int aclrtFree(void *address) {
 #ifndef OLD_CANN
 SIM_API int aclrtHostRegisterV2(void *address, uint64_t nbytes, uint32_t flag) {
     ENTER;
-    REQUIRE(flag == 0x10000000, "the flag is not ACL_HOST_REG_PINNED");
+    /* On some drivers, ApiImpl::HostRegisterV2 only records a range that is not also mapped. */
+    REQUIRE(flag == 0x10000002, "the flags are not ACL_HOST_REG_PINNED | ACL_HOST_REG_MAPPED");
     return finish(register_host(address, nbytes, -1));
 }
 
