@@ -23,7 +23,9 @@ KINDS = {
     "REDUCE_GRAD": EventKind.REDUCE,
 }
 """Event kinds by the name of torch's `_ComputationType`, whose values differ between releases."""
-TRANSFERS = frozenset({"SEND_F", "RECV_F", "SEND_B", "RECV_B", "UNSHARD", "RESHARD"})
+TRANSFERS = frozenset(
+    {"SEND_F", "RECV_F", "SEND_B", "RECV_B", "UNSHARD", "RESHARD", "WAIT_SEND_F", "WAIT_SEND_B", "WAIT_REDUCE_GRAD"}
+)
 """Names of `_ComputationType` that are communication, not computation."""
 MAX_ORDER_BYTES = 1 << 20
 """Maximum size in bytes of a packed operation order in one message."""

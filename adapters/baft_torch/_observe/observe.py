@@ -27,6 +27,7 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from baft_torch._layout.pipeline import describe_schedule, stages_of
+from baft_torch._util.classes import is_instance
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
@@ -51,9 +52,8 @@ OPERATIONS = {
     "forward_one_chunk": FORWARD,
     "backward_one_chunk": BACKWARD,
     "backward_weight_one_chunk": WEIGHT_GRAD,
-    "perform_reduce_grad": REDUCE,
 }
-"""The stage methods to trace, and the event kind of each."""
+"""The stage methods to trace, and the event kind of each. `_reduce_method` names one more."""
 LOSS = "_maybe_compute_loss"
 """The schedule method that computes the loss after each forward on the last stage. It counts toward that forward."""
 
@@ -140,7 +140,7 @@ class PipelineObserver:
         with_loss = callable(getattr(schedule, LOSS, None))
         for stage in stages:
             last = with_loss and bool(getattr(stage, "is_last", False))
-            for name, kind in OPERATIONS.items():
+            for name, kind in {**OPERATIONS, _reduce_method(stage): REDUCE}.items():
                 if callable(getattr(stage, name, None)):
                     loss = last and kind is FORWARD
                     self._patch(stage, name, functools.partial(_wrap_operation, kind, int(stage.stage_index), loss))
@@ -228,6 +228,13 @@ class PipelineObserver:
         """Record an operation and start a gap. Used when waits are inferred from gaps."""
         self.add(kind, stage, micro, begin, end)
         self._begin_gap(end)
+
+
+def _reduce_method(stage: Any) -> str:
+    """Name the method that all schedules call to reduce a stage's gradients. In torch 2.16, FSDP has its own."""
+    is_fsdp = is_instance(getattr(stage, "submod", None), "torch.distributed.fsdp", "FSDPModule")
+    is_split = is_fsdp and hasattr(stage, "start_gradient_reduction")
+    return "start_gradient_reduction" if is_split else "perform_reduce_grad"
 
 
 def _modules_with_waits(kind: type) -> Iterator[Any]:

@@ -545,10 +545,25 @@ def check_faults(rank: int, world: int) -> None:
     os._exit(0)  # the connections are broken, so skip the orderly shutdown
 
 
+def check_fsdp_stages(rank: int, world: int) -> None:
+    """Check that each gradient reduction of an FSDP stage is seen exactly once."""
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = dist.init_device_mesh("cpu", (world, 1), mesh_dim_names=("pp", "dp"))["dp"]
+    for name in ("Schedule1F1B", "ScheduleInterleaved1F1B"):
+        job, seen = Job(name, rank, world, wrap=lambda stage: fully_shard(stage, mesh=mesh)), Seen()
+        job.step(0)
+        observer = seen.observe(job.schedule)
+        job.step(1)
+        observer.detach()
+        assert operations(seen.events()) == job.expected()
+
+
 CHECKS: dict[str, Callable[[int, int], None]] = {
     "compiled": check_compiled,
     "evaluation": check_evaluation,
     "faults": check_faults,
+    "fsdp_stages": check_fsdp_stages,
     "hidden": check_hidden,
     "one_after_another": check_one_after_another,
     "own_waits": check_own_waits,

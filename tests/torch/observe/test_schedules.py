@@ -107,6 +107,7 @@ class _Stage:
         self.stage_index, self.num_stages, self.group_rank, self.group_size = rank, ranks, rank, ranks
         self.is_first, self.is_last = rank == 0, rank == ranks - 1
         self._said = said
+        self.release_fwd_send_outputs = mock.Mock()  # called by torch 2.16
 
     def get_fwd_recv_ops(self, micro: int) -> list[str]:
         return [] if self.is_first else [f"receive F{micro}"]
