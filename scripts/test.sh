@@ -4,6 +4,7 @@
 #   scripts/test.sh                   the default group: every package, and a real kill-and-resume per adapter
 #   scripts/test.sh --slow            the slow group: real processes, fault matrices and integrations
 #   scripts/test.sh --full            both groups, plus benchmarks, larger matrices, other Pythons and aarch64
+#   scripts/test.sh --latest          the adapters on Python 3.12, with the newest release of each framework
 #   scripts/test.sh tests/wire -n 0   any pytest arguments; a path selects from both groups
 #   scripts/test.sh --prepare         only install what both groups need
 #
@@ -26,6 +27,14 @@ selects_slow_tests() {
     return 1
 }
 
+# Idle OpenMP threads would spin on the cores that the other workers need.
+export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
+# The tests start thousands of processes. Without a bytecode cache, each would compile the project again.
+unset PYTHONDONTWRITEBYTECODE
+
+if [ "${1:-}" = "--latest" ]; then
+    exec scripts/latest/run.sh "${@:2}"
+fi
 prepare_system
 prepare_venv dev,torch
 prepare_cluster
@@ -49,9 +58,5 @@ fi
 # daemons' idle-priority threads.
 cores=$(env -u OMP_NUM_THREADS nproc) # nproc would report that variable
 workers=$((cores < 8 ? cores + 1 : 8))
-# Idle OpenMP threads would spin on the cores that the other workers need.
-export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
-# The tests start thousands of processes. Without a bytecode cache, each would compile the project again.
-unset PYTHONDONTWRITEBYTECODE
 exec .venv/bin/python -m pytest --numprocesses "$workers" --dist loadfile --max-worker-restart 0 \
     --junit-xml build/junit.xml "$@"

@@ -31,12 +31,12 @@ jobs:
           persist-credentials: false
       - name: Give the checkout to the container's user
         run: chown -R root:root .
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         if: inputs.full
         with:
           init-shell: none
       - run: .ci/run --shard ${{ matrix.shard }}/4 ${{ inputs.full && '--full' || '' }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         if: ${{ !cancelled() }}
         with:
           name: junit-${{ matrix.shard }}

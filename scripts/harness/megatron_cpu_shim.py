@@ -47,6 +47,8 @@ _replace(torch.cuda.random, get_rng_state=_get_rng_state)
 _replace(
     torch.cuda,
     current_device=lambda: CPU,
+    current_stream=torch.cpu.current_stream,
+    is_current_stream_capturing=lambda: False,
     synchronize=lambda *_: None,
     get_rng_state=_get_rng_state,
     manual_seed=torch.default_generator.manual_seed,

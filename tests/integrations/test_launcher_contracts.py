@@ -31,8 +31,9 @@ def test_accelerate_passes_the_assignment_to_torchrun() -> None:
     assert (args.nnodes, args.node_rank, args.nproc_per_node, args.rdzv_endpoint) == ("3", 1, "8", "node-a:20001")
 
 
+@pytest.mark.leaks("libuv keeps its signal pipe")
 def test_only_a_closed_rendezvous_is_changed() -> None:
-    store = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=False)
+    store = TCPStore("127.0.0.1", 0, is_master=True)
     command = ["torchrun", "--rdzv-backend", "c10d", f"--rdzv_endpoint=127.0.0.1:{store.port}", "t.py"]
     environment, keys = {"PET_RDZV_ID": "gpt"}, store.num_keys()
     assert not reopen_rendezvous(command, environment)

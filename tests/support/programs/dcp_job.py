@@ -147,8 +147,11 @@ def load(step: int, dims: list[int | None]) -> None:
 
 
 def describe(metadata: Any) -> dict[str, Any]:
-    items = metadata.state_dict_metadata.items()
-    return {name: (each.size, each.properties) if hasattr(each, "size") else None for name, each in items}
+    """Leave out the optional strides, which torch 2.16 records but does not use for loading."""
+    return {
+        name: (each.size, vars(each.properties) | {"strides": None}) if hasattr(each, "size") else None
+        for name, each in metadata.state_dict_metadata.items()
+    }
 
 
 class HalfPlanner(DefaultSavePlanner):

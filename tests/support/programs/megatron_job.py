@@ -174,7 +174,9 @@ class Trainer:
                     for piece, data in pieces:
                         key = f"{prefix}{kind}.{piece.key}"
                         whole = state.setdefault(key, torch.full(piece.global_shape, torch.nan))
-                        whole[piece.global_slice()] = data.detach().float()
+                        for axis, size in enumerate((1,) * piece.prepend_axis_num + tuple(piece.local_shape)):
+                            whole = whole.narrow(axis, piece.global_offset[axis], size)
+                        whole.copy_(data.detach())
         return state
 
     def _optimizer_state(self, param: torch.Tensor) -> dict[str, torch.Tensor]:
