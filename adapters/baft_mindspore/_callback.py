@@ -330,7 +330,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             )
             if self._restore(ckpt):
                 self._undo_begin_hooks = ckpt.remember()
-            if seeds.fix_data_seed(ckpt.incarnation):
+            if seeds.fix_data_seed(ckpt.incarnation) and ckpt.rank == 0:
                 note = "the datasets had no seed, so one was set to let a resumed run reproduce the shuffle order"
                 self._log.info("data_seed", note=note)
         except BaseException:

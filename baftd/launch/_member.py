@@ -33,6 +33,11 @@ RECHECK_INTERVAL = 30.0
 """Seconds after which an idle node repeats its health check."""
 NOTICE_DELAY = 2.0
 """Seconds after which a wait is explained."""
+ROUTINE_NOTICE_DELAY = 60.0
+"""The same for the waits that every restart has, and for further counts of the nodes that are joining."""
+_ENDING = "waiting for the attempt to end on the other nodes."
+_PREPARING = "waiting for the other nodes to be ready."
+_JOINING = "waiting for more nodes"
 REFUSAL_TIME = 8.0
 """Seconds for which the daemon may refuse this process, because it still counts on one that was killed."""
 EXIT_TIMEOUT = 30.0
@@ -204,7 +209,7 @@ class Member(Membership):
             self._link.update(state="done", status=SAVING, evidence=evidence)
         else:
             self._report_end(evidence)
-        for roster in self._wait(EXIT_TIMEOUT if is_done else inf):
+        for roster in self._wait(EXIT_TIMEOUT if is_done else inf, keeps_ending=True):
             if roster.phase == "forming" or roster.attempt_id != self._attempt_id:
                 break
             if is_done and roster.phase == "running" and roster.status == self._link.report.status == SAVING:
@@ -305,7 +310,7 @@ class Member(Membership):
         roster = self.roster
         return roster is not None and roster.is_canceled and roster.nodes.get(self.node) == self._link.report.instance
 
-    def _wait(self, outage_timeout: float = inf) -> Iterator[Roster]:
+    def _wait(self, outage_timeout: float = inf, *, keeps_ending: bool = False) -> Iterator[Roster]:
         """Yield the roster regularly, and explain the wait. The join timeout runs while no attempt does."""
         link, timeout = self._link, self._options.join_timeout or inf
         began = stalled_at = changed_at = time.monotonic()
@@ -313,7 +318,7 @@ class Member(Membership):
         while True:
             is_over, roster, error, now = self._is_over(), link.roster, link.error, time.monotonic()
             if roster is not None:
-                self._print_events(roster)
+                self._print_events(roster, keeps_ending=keeps_ending, has_waited=bool(printed))
             if is_over or now >= max(began, link.synced_at) + outage_timeout:
                 return
             self._check_admission(now)
@@ -326,9 +331,9 @@ class Member(Membership):
                 yield roster
             if (text := f"waiting: {error}" if error else self._describe(roster)) != situation:
                 situation, changed_at = text, now
-            elif text and text != printed and now >= changed_at + NOTICE_DELAY:
+            elif text and text != printed and now >= changed_at + _notice_delay(text, printed):
                 printed, left = text, stalled_at + timeout - now
-                is_timed = left < inf and (error is not None or text.startswith("waiting for more nodes"))
+                is_timed = left < inf and (error is not None or text.startswith(_JOINING))
                 self._report(f"{text} The wait ends in {format_age(max(0.0, left))}." if is_timed else text)
             if now >= stalled_at + timeout:
                 raise TryAgain(
@@ -365,16 +370,26 @@ class Member(Membership):
         if roster.phase == "running" and node not in roster.members:
             return f"job {job} is running on other nodes. This node waits as a spare."
         if roster.phase != "forming":
-            return "waiting for the attempt to end on the other nodes."
+            return _ENDING
         excluded = sorted(roster.nodes.keys() & {*roster.evicted, *roster.unhealthy, *roster.unavailable})
         if (count := len(roster.nodes) - len(excluded)) >= roster.sizes[1]:
-            return "waiting for the other nodes to be ready."
+            return _PREPARING
         others = f", without {join_limited(excluded)} (see `baftd nodes`)" if excluded else ""
-        return f"waiting for more nodes: job {job} has {count} of {pluralize(roster.sizes[1], 'node')}{others}."
+        return f"{_JOINING}: job {job} has {count} of {pluralize(roster.sizes[1], 'node')}{others}."
 
-    def _print_events(self, roster: Roster) -> None:
-        """Print the decisions since this node joined."""
-        for number, at, text in roster.events:
-            if number > self._last_event and at >= self._link.server_time(self._started_at):
+    def _print_events(self, roster: Roster, *, keeps_ending: bool = False, has_waited: bool = False) -> None:
+        """Print the decisions since this node joined, except those that the supervisor's restart line covers."""
+        joined_at, attempt = self._link.server_time(self._started_at), f"attempt {roster.attempts}"
+        texts = [text for number, at, text in roster.events if number > self._last_event and at >= joined_at]
+        if keeps_ending and roster.phase == "forming" and texts[-1:] == [f"{attempt} is over: {roster.cause}."]:
+            self.ending = texts.pop()
+        unchanged_start = f"{attempt} starts on {pluralize(len(roster.members), 'node')}."
+        for text in texts:
+            if text != unchanged_start or has_waited or not self._attempt_id:
                 self._report(text)
         self._last_event = roster.events[-1][0] if roster.events else 0
+
+
+def _notice_delay(text: str, previous: str) -> float:
+    is_routine = text in (_ENDING, _PREPARING) or (text.startswith(_JOINING) and previous.startswith(_JOINING))
+    return ROUTINE_NOTICE_DELAY if is_routine else NOTICE_DELAY

@@ -34,6 +34,9 @@ class Start:
 class Membership(Protocol):
     """This node's part in a run. The defaults apply if it has no roster."""
 
+    ending: str = ""
+    """A sentence on why the attempt is over, if `conclude` has left it for the supervisor to print."""
+
     @property
     def history(self) -> History:
         """What the run has learned."""

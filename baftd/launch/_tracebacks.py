@@ -10,6 +10,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 from baftd.deadline import call_with_deadline
+from baftd.supervision._errors import classify
 from baftd.supervision.rank_state import MAX_TRACEBACK, RankError
 
 __all__ = ["keep_traceback"]
@@ -24,10 +25,11 @@ def keep_traceback(run_dir: Path, errors: Sequence[RankError], log: str, report:
     text, what = next(
         ((e.traceback, f"{e.summary.rstrip('.')}. Its traceback") for e in errors if e.traceback), ("", "")
     )
+    is_symptom = classify(what, text) == "peer"  # such as a closed connection, after another rank was killed
     if log and not (errors and errors[0].traceback):
         try:
             if tail := call_with_deadline(log, lambda: _read_tail(log), TIMEOUT):
-                text, what = tail, f"the end of {log}"
+                text, what, is_symptom = tail, f"the end of {log}", False
         except OSError as error:
             report(f"cannot read the log of the failed worker: {error}")
     if text:
@@ -36,7 +38,8 @@ def keep_traceback(run_dir: Path, errors: Sequence[RankError], log: str, report:
         except OSError as error:  # a container may have mounted it read-only
             report(f"{what} cannot be stored ({error}):\n{text.rstrip()}")
         else:
-            report(f"{what} is kept in {path}")
+            if not is_symptom:
+                report(f"{what} is kept in {path}")
 
 
 def _read_tail(log: str) -> str:

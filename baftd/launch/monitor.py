@@ -77,12 +77,14 @@ class AttemptMonitor:
         on_ranks: Callable[[Sequence[RankState]], None],
         release: Callable[[str, int], None],
         is_replaceable: Callable[[], bool] = lambda: False,
+        is_restart: bool = False,
     ) -> None:
         self._attempt = attempt
         self._ranks = ranks
         self._signals = signals
         self._release, self._is_replaceable = release, is_replaceable
         self._grace = grace
+        self._is_restart = is_restart
         self._report = report
         self._on_ranks = on_ranks
         self._observe_at = self._scan_at = 0.0
@@ -219,7 +221,7 @@ class AttemptMonitor:
                 break
             if (number := self._signals.termination) is not None:
                 return Outcome(128 + number, f"received {signal_name(number)} before the workers had finished")
-            if time.monotonic() >= notice_at:
+            if time.monotonic() >= notice_at and not self._is_restart:
                 notice_at = float("inf")
                 self._report(f"the command has returned; waiting for the processes that it left ({_pids(awaited)}).")
             self._tick(judge)

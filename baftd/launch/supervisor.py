@@ -186,6 +186,7 @@ class Supervisor:
             result = membership.conclude(outcome.status, evidence, self._save_jobs)
             self._report_incident(evidence)
             if result is None:
+                self._report_ending()
                 self._policy, delay = self._new_policy(), 0.0
                 continue
             decision = self._decide(outcome, result, initial)
@@ -246,6 +247,7 @@ class Supervisor:
             yield AttemptMonitor(
                 attempt, ranks, self._signals, grace=self._grace, report=self._report, on_ranks=self._on_ranks,
                 release=partial(jobs.announce_restart, self._settings), is_replaceable=self._membership.is_replaceable,
+                is_restart=restarts > 0,
             )  # fmt: skip
 
     def _command(self, restarts: int, assignment: Assignment | None) -> tuple[Sequence[str], dict[str, str], list[int]]:
@@ -311,10 +313,16 @@ class Supervisor:
     def _report_incident(self, evidence: Evidence) -> None:
         if (incident := self._membership.incident) is not None and not incident.is_ongoing:
             self._link.sync(self._membership)
-            for line in format_positions(evidence.ranks) if incident.kind == "hang" else ():
+            positions = format_positions(evidence.ranks) if incident.kind == "hang" else ()
+            for line in filter(None, [*positions, self._membership.history.action.advice]):
+                self._report_ending()
                 self._report(line)
-            if advice := self._membership.history.action.advice:
-                self._report(advice)
+
+    def _report_ending(self, decision: str = "") -> None:
+        """Print why the attempt is over, unless that has been done, in one line with the `decision`."""
+        ending, self._membership.ending = self._membership.ending, ""
+        if line := f"{ending} On this node, {decision}" if ending and decision else ending or decision:
+            self._report(line)
 
     def _decide(self, outcome: Outcome, result: AttemptResult, initial: Mapping[str, int]) -> Restart | Stop:
         """Consult the policy and report its decision. The `initial` steps precede the run."""
@@ -328,6 +336,8 @@ class Supervisor:
         decision = self._policy.decide(result)
         if self._compile_cache is not None and self._policy.failures:
             self._compile_cache.discard()
+        if isinstance(decision, Stop):
+            self._report_ending()
         if isinstance(decision, Restart):
             if self._warm is not None:
                 self._warm.note_failures(
@@ -335,7 +345,7 @@ class Supervisor:
                 )
             limit = "" if options.max_restarts is None else f" of {options.max_restarts}"
             when = f"in {format_duration(decision.delay)}" if decision.delay else "now"
-            self._report(f"{outcome.description}. Restart {decision.number}{limit} {when}.")
+            self._report_ending(f"{outcome.description}. Restart {decision.number}{limit} {when}.")
             if minutes := math.ceil(decision.retries_for / 60):
                 self._report(f"retrying for {minutes} min more, in case this is an outage. For a bug, stop the job.")
         elif decision.finished_elsewhere:

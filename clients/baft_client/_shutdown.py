@@ -74,7 +74,7 @@ class Shutdown:
         state.record_failed_steps(saved)
         self._report_result("", saved)
         runner.run_reporter.close(Phase.FINISHED)
-        log_finished(self.log, saved, state.steps.current, self._why_unsaved())
+        log_finished(self.log, saved, state.steps.current, self._why_unsaved(), rank=state.identity.rank)
         self._check_finished(saved)
         self._end()
         runner.skips.raise_pending()

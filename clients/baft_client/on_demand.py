@@ -281,8 +281,12 @@ class OnDemandSaver:
             if self._link.state is LinkState.UP and self._clock() - began >= timeout:
                 why = f"the save did not finish within exit_wait ({self._settings.exit_wait:g} s)"
                 note = "the daemon continues it, so keep this node running until `baftd status` shows it as durable"
-            self._log.warning("not_safe", step=max(step, self._steps.last_sealed), why=why, note=note)
+            # After a rank's death, the launcher's SIGTERM races with the error that makes this rank leave anyway.
+            log = self._log.debug if self.lost_at >= 0 and self._link.state is LinkState.CLOSED else self._log.warning
+            log("not_safe", step=max(step, self._steps.last_sealed), why=why, note=note)
         else:
             self._secured_step = reply.step if isinstance(reply, Saved) else step
             kept = {"tier": reply.tier, "path": reply.path} if isinstance(reply, Saved) else {"tier": "memory"}
-            self._log.info("safe", step=self._secured_step, **kept)
+            # After another rank's death, the restart reports the step.
+            log = self._log.info if self._state.identity.rank == 0 and self.lost_at < 0 else self._log.debug
+            log("safe", step=self._secured_step, **kept)

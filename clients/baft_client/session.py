@@ -295,7 +295,7 @@ class Session:
             witnesses=witnesses,
             engine_hooks=engine_hooks,
         )
-        session._log.info("attached", world=rank_info.world, source=rank_info.source, socket=str(settings.socket))
+        session._log.debug("attached", world=rank_info.world, source=rank_info.source, socket=str(settings.socket))
         session._link.start()
         fork_hooks.register(session)
         return session

@@ -100,6 +100,7 @@ def test_late_slots_warn_only_after_startup(
             patch.setattr(trainer.session._state, "take_grant", lambda timeout: None)
             trainer.one_step()
 
+    scripted.fixed_interval = True
     with Trainer(where) as trainer:
         trainer.join()
         trainer.one_step()

@@ -195,14 +195,15 @@ def test_storages_are_held_until_the_seal(where: Places, daemon: ScriptedDaemon)
 # ---------------------------------------------------------------- no slot, no room, no small state
 
 
-@pytest.mark.parametrize("starting_up", [True, False])
+@pytest.mark.parametrize(("starting_up", "fixed"), [(True, True), (False, True), (False, False)])
 def test_no_grant_is_a_skip_with_the_daemons_words(
-    where: Places, starting_up: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    where: Places, starting_up: bool, fixed: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not starting_up:
         monkeypatch.setattr("baft_client.snapshot.controller.STARTUP_SNAPSHOTS", 2)
     with where.daemon(slots=2) as daemon, Trainer(where) as trainer:
         trainer.join()
+        trainer.session._state.fixed_interval = fixed
         daemon.commit = False
         trainer.one_step()
         trainer.wait_for_grant()
@@ -219,7 +220,7 @@ def test_no_grant_is_a_skip_with_the_daemons_words(
         trainer.fence()  # step 5 could still have been taken until now
         assert [skip.step for skip in daemon.wait_for(Skip, count=3)] == [3, 4, 5]
     warned = [r for r in caplog.records if r.levelno == logging.WARNING and "no_slot" in r.getMessage()]
-    assert len(warned) == (0 if starting_up else 1), "once for each kind, then counted"
+    assert len(warned) == (fixed and not starting_up), "once for each kind, then counted"
 
 
 def test_a_fast_rank_without_slots_does_not_flood_the_daemon(where: Places) -> None:

@@ -74,6 +74,7 @@ def test_the_pytorch_example_resumes_after_a_kill_with_the_same_losses(shell):
     output = shell.run(snippet("README.md", "restore"))
     step = resumed_step(output)
     assert 300 <= step <= 310
+    assert "baftd: warning" not in output
     assert re.findall(r"^step \d+ loss .*", output, re.M) == expected[step:]
 
 

@@ -1,6 +1,7 @@
 """The log of all processes, in order."""
 
 import hashlib
+import logging
 import traceback
 from typing import NamedTuple
 
@@ -26,11 +27,15 @@ class Event(NamedTuple):
 class Log:
     def __init__(self, observer):
         self.events = []
+        self.shown_by_trainers = []
+        """The names of the events that trainers logged at INFO or above."""
         self.changed = WaitQueue()
         self._observer = observer
         self._started = kernel.now
 
         def write(logger, level, name, fields, *, exception):
+            if level >= logging.INFO and logger._room == "client":
+                self.shown_by_trainers.append(name)
             if name not in _RETRIES:
                 self.add(name, **{**logger._bound, **fields})
             if exception or name == "escaped":  # baftd survives its own bugs, but the run must not

@@ -11,7 +11,7 @@ lose the newer one. The restore fails instead, unless `reshard` is set.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypedDict
 
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict
@@ -46,6 +46,7 @@ class RestorePlan:
         world: The world size that saved the checkpoint. With resharding, it differs from that of the new attempt.
         sources: One source for each rank that saved the checkpoint.
         passed_over: The reason why each newer step was skipped, newest first.
+        incomplete: Those of these reasons where shards are merely absent, with no sign of damage. Not serialized.
     """
 
     checkpoint: CheckpointId | None
@@ -55,6 +56,7 @@ class RestorePlan:
     sources: Mapping[int, StoredShard]
     passed_over: tuple[str, ...]
     highest_step: int
+    incomplete: frozenset[str] = field(default=frozenset(), compare=False)
 
     @property
     def step(self) -> int:
@@ -143,6 +145,7 @@ def plan_restore(
     if fresh or (not highest and step is None and at_most is None):
         return RestorePlan(None, None, 0, world or 0, {}, (), highest)
     reasons: dict[CheckpointId, str] = {}
+    incomplete: set[str] = set()
     selected = _select_step(history, candidates, step) if step is not None else None
     for checkpoint in sorted(candidates, key=history.order, reverse=True):
         if step is not None and checkpoint.step != step:
@@ -154,14 +157,17 @@ def plan_restore(
         )
         if isinstance(chosen, str):
             reasons[checkpoint] = f"step {checkpoint.step} (fencing epoch {checkpoint.epoch}): {chosen}"
+            if isinstance(chosen, _AbsentShards):
+                incomplete.add(reasons[checkpoint])
             continue
         first = chosen[0].shard
         if world is not None and first.world != world and not reshard:
             raise _world_size_error(checkpoint, first.world, world)
         # Do not report branches that were abandoned before this checkpoint was saved. They are kept for days.
         skipped = [text for newer, text in reasons.items() if newer > checkpoint or not history.is_abandoned(newer)]
+        passed_over = tuple(skipped[:_MAX_REASONS])
         return RestorePlan(
-            checkpoint, first.token, first.updates, first.world, chosen, tuple(skipped[:_MAX_REASONS]), highest
+            checkpoint, first.token, first.updates, first.world, chosen, passed_over, highest, frozenset(incomplete)
         )
     raise NothingRestorable(
         _nothing_restorable_message(highest, step, at_most, list(reasons.values())),
@@ -272,6 +278,10 @@ def _required_nodes(stored: StoredShard) -> frozenset[str]:
     return frozenset({stored.source.node} - {""})
 
 
+class _AbsentShards(str):
+    """The reason for skipping a checkpoint whose missing shards were not found at all, rather than found damaged."""
+
+
 @dataclass
 class _RestoreCandidate:
     """The shards found for one checkpoint by rank, and (rank, reason) for those that are unusable."""
@@ -335,7 +345,8 @@ def _select_sources(
     if missing:
         # Reasons that come from the storage layer already name the rank.
         details = [f"rank {rank}: " + text.removeprefix(f"rank {rank}: ") for rank, text in bad if rank in missing]
-        return f"no verified shard of {format_ranks(missing)}" + (f" ({'; '.join(details[:4])})" if details else "")
+        reason = f"no verified shard of {format_ranks(missing)}"
+        return f"{reason} ({'; '.join(details[:4])})" if details else _AbsentShards(reason)
     if conflict := find_plan_conflict({rank: stored.shard.plan for rank, stored in chosen.items()}):
         return f"{conflict}, so some ranges may be missing"
     differing = _replicas_differ([stored.shard for stored in chosen.values()])

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.recovery.availability import RestoreRefused, find_unavailable_step, restore_command
-from baftd.checkpoint.recovery.planner import RestorePlan, restorable
+from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, restorable
 from baftd.daemon.job._bad_state import find_bad_state
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
@@ -122,6 +122,8 @@ class Restorer(Surveyor):
                 message = f"job {job.name} has no checkpoint in memory, and it is unknown whether {place} has one."
                 raise _unreadable_tier_error(message, survey.durable_problems[0])
             return plan
+        if plan.incomplete and not spec.is_manual and spec.at_most is None:
+            plan = await self._omit_uncommitted(job.name, survey, plan)
         notes = [f"node {node} could not be queried for its shards: {why}" for node, why in survey.unreachable.items()]
         if plan.passed_over and (lost := await self.unreachable_nodes(replace(survey, unreachable={}))):
             notes.append(
@@ -129,6 +131,13 @@ class Restorer(Surveyor):
                 "these machines are up"
             )
         return replace(plan, passed_over=(*plan.passed_over, *notes, *durable_errors))
+
+    async def _omit_uncommitted(self, name: str, survey: JobSurvey, plan: RestorePlan) -> RestorePlan:
+        """Do not report the snapshots that a failure interrupted as skipped checkpoints, unless a commit was lost."""
+        coordinator = self._context.coordinator
+        if not has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories):
+            return plan
+        return replace(plan, passed_over=tuple(text for text in plan.passed_over if text not in plan.incomplete))
 
     async def check_nothing_skipped(
         self, job: LocalJob, survey: JobSurvey, plan: RestorePlan, *, at_most: int | None = None

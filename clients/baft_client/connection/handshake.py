@@ -27,6 +27,8 @@ FRESH_CONNECT_TIMEOUT = 0.5
 """Seconds that `resume(fresh=True)` waits for a daemon before it starts without one."""
 WARN_AFTER = 5.0
 """Seconds after which a waiting process logs what it is waiting for."""
+NORMAL_WAIT_SHARE = 0.2
+"""The share of a rendezvous deadline that may pass without a warning. Large jobs' ranks do not arrive together."""
 FAILURE_REPORT_TIMEOUT = 5.0
 """Seconds that a rank waits for the daemon to acknowledge a failed load."""
 
@@ -77,8 +79,9 @@ class Handshake:
         self._state.set_token(plan.token)
         self.plan = plan
         self._state.steps.initial = initial_step if initial_step > plan.step else 0
-        for line in plan.passed_over:
-            self._log.warning("passed_over" if plan.step else "starting_over", why=line)
+        if identity.rank == 0:  # all ranks have the same plan
+            for line in plan.passed_over:
+                self._log.warning("passed_over" if plan.step else "starting_over", why=line)
         image: ShardReader | DedupShardReader | None = None
         shards: SavedShards | None = None
         if plan.shards:
@@ -92,7 +95,7 @@ class Handshake:
             self._reader = image = self._open_reader(
                 lambda engine: ShardReader(source, engine, job=identity.job, rank=identity.rank)
             )
-        self._log.info("resuming", step=plan.step, epoch=plan.token.epoch, tier=plan.tier, seconds=plan.seconds)
+        self._log.debug("resuming", step=plan.step, epoch=plan.token.epoch, tier=plan.tier, seconds=plan.seconds)
         return Resumed(
             step=plan.step,
             updates=plan.updates,
@@ -154,7 +157,7 @@ class Handshake:
 
     def _open_shards(self, plan: ResumePlan, engine: CopyEngine) -> SavedShards:
         identity = self._state.identity
-        if plan.world != identity.world:
+        if plan.world != identity.world and identity.rank == 0:
             self._log.info("another_world", saved_by=plan.world, starting=identity.world, step=plan.step)
 
         def fetch(chunks: Mapping[int, list[int]]) -> None:
@@ -246,7 +249,7 @@ def request_reply(
 
 
 class ProgressLogger:
-    """Logs the daemon's progress reports.
+    """Logs the daemon's progress reports at debug level.
 
     Warns once per phase about a long wait, so that a stuck start is explained.
     """
@@ -258,13 +261,14 @@ class ProgressLogger:
     def __call__(self, progress: Progress | ResumeProgress) -> None:
         """Log one report."""
         if not isinstance(progress, ResumeProgress):
-            self._log.info("waiting", phase=progress.what, done=progress.done, total=progress.total)
+            self._log.debug("waiting", phase=progress.what, done=progress.done, total=progress.total)
             return
         # Fetching needs no intervention and has no deadline, so it is never a warning.
-        should_warn = progress.deadline > 0 and progress.waited >= WARN_AFTER and progress.phase != self._warned
+        is_long = progress.waited >= max(WARN_AFTER, NORMAL_WAIT_SHARE * progress.deadline)
+        should_warn = progress.deadline > 0 and is_long and progress.phase != self._warned
         if should_warn:
             self._warned = progress.phase
-        emit = self._log.warning if should_warn else self._log.info
+        emit = self._log.warning if should_warn else self._log.debug
         emit(
             "waiting",
             phase=progress.phase,

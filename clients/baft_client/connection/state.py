@@ -581,7 +581,8 @@ class SessionState(ConnectionHandler):
             return
         self.late_cadences += 1
         why = f"cadence: the snapshot schedule that includes step {step} arrived too late"
-        self._log.warning("cadence_heard_late", step=step, note="this step and earlier ones cannot be committed")
+        log = self._log.warning if self.fixed_interval else self._log.debug
+        log("cadence_heard_late", step=step, note="this step and earlier ones cannot be committed")
         self.steps.record_skip(step)
         stride = self.boundaries.max_stride
         self.outbox.post(Skip(token=self.token, rank=self.identity.rank, step=step, reason=why, max_stride=stride))

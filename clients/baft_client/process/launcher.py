@@ -89,7 +89,7 @@ def find_rank(
     elif inner[0].name == "torchrun":  # mpirun and msrun start torchrun, never the other way round
         found = [(launcher, info) for launcher, info in found if launcher is inner[0]]
     if not found:
-        return RankInfo(rank=0, world=1, source="no launcher variable is set", launched=False)
+        return RankInfo(rank=0, world=1, source="the default, as no launcher variable is set", launched=False)
     first = found[0][1]
     for _, other in found[1:]:
         if (other.rank, other.world) != (first.rank, first.world):

@@ -46,10 +46,10 @@ def warn_while_uncommitted(
         thread.join()
 
 
-def log_finished(log: Logger, saved: Saved, step: int, reason: str) -> None:
+def log_finished(log: Logger, saved: Saved, step: int, reason: str, *, rank: int = 0) -> None:
     """Log the final checkpoint of a run that ended at `step`. Warn if less was saved than requested."""
     if saved.step < step:
         lost = f"step {step} has no snapshot: progress since step {saved.step} is not saved"
         saved.note = "; ".join(filter(None, (lost, reason.rstrip("."), saved.note)))
-    emit = log.warning if saved.note else log.info
+    emit = log.warning if saved.note else log.info if rank == 0 else log.debug
     emit("finished", step=saved.step, tier=saved.tier, path=saved.path, note=saved.note)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from baft_client.connection.auto_attach_report import record_problem
+from baft_client.connection.health import BACKPRESSURE
 from baft_client.connection.state import SessionState
 from baft_client.snapshot.shard_writer import Snapshot, Torn
 from baft_client.source import Counters, Outcome, OutcomeKind
@@ -78,7 +79,9 @@ class SkipReporter:
         if self._outages != self._state.outages:
             self._outages = self._state.outages
             self._warned.discard("no_daemon")  # warn once per outage
-        if kind in self._warned or not warn:
+        # The automatic interval adapts to backpressure. If commits stop, the `unprotected` warning reports that.
+        is_routine = kind in BACKPRESSURE and not self._state.fixed_interval
+        if kind in self._warned or is_routine or not warn:
             self._log.debug("skipped", step=step, kind=kind, why=reason)
         else:
             self._warned.add(kind)

@@ -147,7 +147,8 @@ class StandbyStager:
             note = "a signal saves the next step; an exception or a rank's death falls back to the last snapshot"
             # With a configured interval, the user may be counting on standby snapshots to cover a long gap.
             warn = self._state.fixed_interval and kind in ("budget", "audit")
-            self._log.event("standby_off", level="warning" if warn else "info", why=why, note=note)
+            level = "debug" if kind in ("budget", "device", "layout") else "info"  # these occur in healthy jobs
+            self._log.event("standby_off", level="warning" if warn else level, why=why, note=note)
 
     # ------------------------------------------------------------ in the training thread
 

@@ -15,8 +15,9 @@ def test_what_a_start_waits_for_is_said_once(caplog: pytest.LogCaptureFixture) -
     caplog.set_level(logging.INFO)
     tell = ProgressLogger(get_logger("client"))
     behind = "waiting for an earlier start that still trains: rank 0 (pid 17)"
-    for waited in range(0, 31, 2):
+    for waited in range(0, 91, 2):
         tell(ResumeProgress(id=1, phase="gathering", missing=[1], waited=waited, deadline=300))
+        assert bool(caplog.records) == (waited >= 60)
     for waited in range(0, 31, 2):
         tell(ResumeProgress(id=1, phase=behind, waited=waited, deadline=60))
     for done in range(9):  # moves by itself: nothing to worry about
@@ -26,4 +27,4 @@ def test_what_a_start_waits_for_is_said_once(caplog: pytest.LogCaptureFixture) -
     assert len(warned) == 2
     assert "missing ranks: 1" in warned[0]
     assert "pid 17" in warned[1]
-    assert len(caplog.records) == 50
+    assert len(caplog.records) == 2

@@ -337,7 +337,7 @@ def test_staging_over_the_budget_is_reported_once(
     start: Start, daemon: ScriptedDaemon, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(standby_budget, "BUDGET_SHARE", 1e-9)
-    with caplog.at_level(logging.INFO, "baftd"):
+    with caplog.at_level(logging.DEBUG, "baftd"):
         trainer = start(10)
     assert not trainer.session.needs_state(11)
     assert sum("standby_off" in record.getMessage() for record in caplog.records) == 1

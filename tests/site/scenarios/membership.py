@@ -29,6 +29,19 @@ def statuses(site):
     return [node.supervisor.status for node in site.nodes]
 
 
+@scenario(nnodes=(2, 2), ranks_per_node=8, shard_gb=1, start_seconds=10, full=True)
+def start_and_restart_are_quiet(site):
+    """Rank 0 adds one line to each, which names the step that it resumes from."""
+    nodes = start(site, spares=0)
+    before = [len(printed(site, node, "")) for node in nodes]
+    site.send(signal.SIGKILL, site.ranks[15])
+    site.wait_until(lambda: printed(site, nodes[0], "has caught up"), "the end of the restart", within=90)
+    for node, count in zip(nodes, before, strict=True):
+        lines = printed(site, node, "")
+        assert max(count, len(lines) - count) <= 2, lines
+    assert not site.log.shown_by_trainers, site.log.shown_by_trainers
+
+
 @scenario(nodes=[3], nnodes=(3, 3), **SMALL)
 def spare_replaces_the_first_node(site):
     site.lose(start(site)[0])

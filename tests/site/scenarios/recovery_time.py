@@ -30,6 +30,7 @@ def lose_a_node(site):
 @scenario(settings={"copies_every": "30 s"}, **LARGE)
 def survivor_verifies_the_replicated_step_during_the_lease(site):
     assert lose_a_node(site) > 1
+    assert "passed_over" in site.log.shown_by_trainers, "committed steps were lost without a warning"
 
 
 @scenario(full=True, settings={"copies_every": "30 s"}, **{**LARGE, "health_check": True})

@@ -80,6 +80,7 @@ class ScriptedDaemon:
         """Message types that get no answer."""
         self.knows_layout = True
         self.fenced = False
+        self.fixed_interval = False
         self.plan: Callable[[Resume], ResumePlan] | None = None
         self.lock_path = ""
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -203,6 +204,7 @@ class ScriptedDaemon:
                 node_incarnation="0" * 32,
                 daemon_version="test",
                 fenced=self.fenced,
+                fixed_interval=self.fixed_interval,
                 lock_path=self.lock_path,
             )
         ]
