@@ -162,7 +162,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Keep the data and the number of ranks unchanged, and derive any shuffling from `set_epoch()`.",
         ),
         "slow_replay": Entry(
-            "The data cannot seek, so a restart would spend over a minute reading trained batches again.",
+            "A restart would spend over a minute reading trained batches again, or a seek has just failed.",
             "Remove the cause that the message names, or allow for the time in the timeout of collectives.",
         ),
         "replay_progress": Entry(

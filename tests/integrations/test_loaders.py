@@ -55,6 +55,16 @@ def test_loader_resumes_exactly(jobs, front_end, loader):
         assert loader in REPLAYED or run.reports[0]["reads"] <= MAX_READS, f"resumed at step {start}\n{run.output}"
 
 
+@pytest.mark.parametrize("front_end", QUICK)
+@pytest.mark.sample(2)
+def test_persistent_validation_workers_continue_their_random_transforms(jobs, front_end):
+    config, job = {"front_end": front_end, "loaders": ["no_workers"], "validates": True}, uuid4().hex
+    expected = jobs.run(**config).check().reports[0]["seen"]
+    assert expected[10][2] not in (None, expected[20][2])
+    for start, stop in pairwise([0, 5, 13, 16, 45]):
+        assert jobs.run(**config, job=job, stop=stop).check().reports[0]["seen"] == expected[start:stop], start
+
+
 def test_one_rank_replays_while_another_seeks(jobs):
     """Accelerate begins each pass with a collective, which the second attempt of one rank must not repeat."""
     config = {"front_end": "accelerate", "loaders": ["counter", "history"], "world": 2}

@@ -177,8 +177,13 @@ class DataState:
         """Return True if the checkpoint and this run agree on whether a loader is attached."""
         return self.attached is not None if "loader" in aux_state else self.attached is None or "batches" in aux_state
 
+    def load_other_loaders(self, aux_state: Mapping[str, Any]) -> None:
+        """Prepare for validation loaders, whose workers an object in `extra` may start as it loads."""
+        self._others.start(aux_state.get("other_loaders", ()))
+
     def load(self, aux_state: Mapping[str, Any], restore_rng: Callable[[], None]) -> None:
         """Load the entries of `state()`, and call `restore_rng` at the point where the loader needs it."""
+        self.load_other_loaders(aux_state)
         self._loaded = self._runner.loaded = aux_state
         if self.attached is not None and "loader" in aux_state:
             self.attached.load(aux_state["loader"], restore_rng, aux_state.get("loader_workers"))
@@ -212,7 +217,7 @@ class DataState:
         if position is not None and not self.cursor.has_position:
             self.cursor.start_at(*position)
         self._resumed_step = step
-        self._others.start(self._loaded.get("other_loaders", ()))
+        self._others.start(())
         attached = self.attached
         self._started_early = attached is not None and attached.started
         if attached is None or "loader" not in self._loaded or not attached.at_last_batch(step):

@@ -102,7 +102,7 @@ class RecordingFetcher:
         self._initial_generators: dict[str, bytes] = {}
         self._generators, self._has_ended = {}, False
         slots = self._search()
-        self._numbers = {path: slot for path, slot in slots.items() if slot.set and type(slot.value) in NUMBERS}
+        self._numbers = _numbers_in(slots)
         self._pending = self.restore.states.get(self._worker)
         self._delay = self.restore.delays.get(self._worker, 0)
         if self._pending and not self._delay:
@@ -255,6 +255,8 @@ class RecordingFetcher:
         self._used_generators.update(path for path in changed if path in self._generators)
         if self._fetches == 1:
             self._is_lazy |= bool(changed)
+            if not self._is_stream:  # the first fetch may have created a counter
+                self._numbers |= _numbers_in({path: after[path] for path in changed_slots(before, after)})
         else:
             changed += [path for path, slot in after.items() if is_opaque_iterator(slot.value)]
             self._unsaved = next((path for path in changed if path not in self._generators), self._unsaved)
@@ -280,6 +282,10 @@ class RecordingFetcher:
     def _changed_numbers(self) -> dict[str, Any]:
         found = {path: self._numbers[path].get() for path in self._changing_numbers if path in self._numbers}
         return {path: value for path, value in found.items() if type(value) in NUMBERS}
+
+
+def _numbers_in(slots: Mapping[str, Slot]) -> dict[str, Slot]:
+    return {path: slot for path, slot in slots.items() if slot.set and type(slot.value) in NUMBERS}
 
 
 def patch_fetchers() -> Callable[[], None]:

@@ -10,7 +10,7 @@ import io
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from types import CodeType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -163,12 +163,17 @@ def _is_same(old: object, new: object) -> bool:
 
 
 def _is_searched(value: Any) -> bool:
-    kind = type(value)
-    if issubclass(kind, _ATOMS) or str(kind.__module__).partition(".")[0] in _UNRELATED_PACKAGES:
-        return False
+    kind: Any = type(value)
     if issubclass(kind, torch.nn.Module):  # transforms are modules too
         return next(value.parameters(), None) is None
-    return not rng.is_generator(value) and all(each.__name__ not in _UNRELATED_CLASSES for each in kind.__mro__)
+    return _is_searched_type(kind) and not rng.is_generator(value)
+
+
+@lru_cache(maxsize=1024)
+def _is_searched_type(kind: type) -> bool:
+    if issubclass(kind, _ATOMS) or str(kind.__module__).partition(".")[0] in _UNRELATED_PACKAGES:
+        return False
+    return all(each.__name__ not in _UNRELATED_CLASSES for each in kind.__mro__)
 
 
 def _attributes(value: object) -> Any:
@@ -210,7 +215,18 @@ def _members(owner: Any) -> Iterator[_Member]:
         attributes = _attributes(owner)
         if type(attributes) is dict:
             yield from _entries(attributes, [name for name in list(attributes) if "_hooks" not in str(name)])
+            for name in _numeric_defaults(type(owner)):  # the first assignment creates the instance's own attribute
+                if name not in attributes:
+                    default = getattr(type(owner), name)
+                    yield name, partial(attributes.get, name, default), partial(attributes.__setitem__, name)
+        for name in getattr(type(owner), "__slots__", ()) if is_user_class(type(owner)) else ():
+            yield name, partial(getattr, owner, name, None), partial(setattr, owner, name)
         yield "__class__", partial(type, owner), None
+
+
+def _numeric_defaults(kind: type) -> list[str]:
+    names = {name: value for base in reversed(kind.__mro__[:-1]) for name, value in vars(base).items()}
+    return [name for name, value in names.items() if type(value) in NUMBERS and not name.startswith("__")]
 
 
 def _searched_items(container: Any) -> int:

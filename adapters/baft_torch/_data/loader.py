@@ -32,7 +32,7 @@ __all__ = [
     "USE_BATCHES", "base_loader", "can_load_position", "components", "drop_initial_iterator", "generators_of",
     "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_map_style",
     "is_persistent", "is_reiterable", "is_torch_loader", "length_of", "prepared_loader", "reseed_collator",
-    "set_epoch", "start_workers", "stream_is_stateless", "unsaved_sampler", "watch_loader", "workers_of",
+    "set_epoch", "stream_is_stateless", "unsaved_sampler", "watch_loader", "workers_of",
     "wrapped_loader",
 ]  # fmt: skip
 
@@ -111,11 +111,6 @@ def is_persistent(loader: Any) -> bool:
 def has_running_workers(loader: Any) -> bool:
     """Return True if the loader's persistent workers have started."""
     return is_persistent(loader) and inner_loader(loader)._iterator is not None
-
-
-def start_workers(loader: Any) -> None:
-    """Start a validation loader's persistent workers: starting them draws a seed, but reusing them does not."""
-    iter(inner_loader(loader))
 
 
 def is_map_style(loader: Any) -> bool:

@@ -16,11 +16,35 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from baft_torch._data.loader import has_running_workers, is_map_style, is_persistent, is_torch_loader, length_of
+from baft_torch._data.loader import (
+    has_running_workers,
+    inner_loader,
+    is_map_style,
+    is_persistent,
+    is_torch_loader,
+    length_of,
+)
 from baft_torch._data.recorder import recorder_of, recording
 from baft_torch._util.patching import patch_attribute
 
-__all__ = ["OtherLoaders"]
+__all__ = ["OtherLoaders", "keep_workers", "restart_workers"]
+
+_kept: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+
+def keep_workers(loader: Any) -> None:
+    """Declare that a framework's validation loader is between two passes, and that the next one reuses its workers."""
+    if has_running_workers(loader) and not recorder_of(inner := inner_loader(loader)).is_claimed:
+        _kept[id(inner)] = inner
+        recorder_of(inner).finish_pass()
+
+
+def restart_workers(loader: Any) -> None:
+    """Start a validation loader's persistent workers as the saved run had them. This may draw a seed."""
+    if is_persistent(loader):
+        recorder = recorder_of(inner_loader(loader))
+        recorder.stop_workers()
+        recorder.start_workers()
 
 
 @dataclass
@@ -30,7 +54,7 @@ class _Usage:
     loader: Callable[[], Any]
     created: int
     """-1 if the loader existed before `resume()`, or is known to outlive a restart."""
-    key: str = ""
+    has_started: bool = False
     last_used: int = -1
     seen: tuple[int, int] = (0, 0)
     """The recorder's passes and batches at that time."""
@@ -43,12 +67,14 @@ class OtherLoaders:
     def __init__(self) -> None:
         self._usages: dict[int, _Usage] = {}
         self._pending: list[Mapping[str, Any]] = []
-        self._steps = 0
+        self._steps, self._has_started = 0, False
         self._patches = ExitStack()
 
     def start(self, saved: Iterable[Mapping[str, Any]]) -> None:
-        """Begin, after `resume()`. `saved` is the checkpoint's result of `state()`."""
-        self._pending = list(saved)
+        """Begin with the checkpoint's result of `state()`. A second call does nothing."""
+        if self._has_started:
+            return
+        self._pending, self._has_started = list(saved), True
         self._patches.enter_context(recording(self._on_iterator))
         stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None)
         for kind in filter(None, (DataLoader, stateful)):
@@ -57,6 +83,7 @@ class OtherLoaders:
     def close(self) -> None:
         """Remove the patches."""
         self._patches.close()
+        _kept.clear()
 
     def step(self) -> None:
         """Record a step boundary."""
@@ -66,11 +93,13 @@ class OtherLoaders:
     def state(self) -> list[Mapping[str, Any]]:
         """Return the loaders whose next pass will reuse their workers, as plain data."""
         self._update()
-        found = list(self._pending)
-        for usage in list(self._usages.values()):
-            if usage.key and (loader := usage.loader()) is not None and self._is_reused(usage, loader):
-                found.append({"key": usage.key, "workers": recorder_of(loader).saved_workers()})
-        return found
+        loaders = [each for each in _kept.values() if has_running_workers(each)]
+        for key, usage in list(self._usages.items()):
+            loader = usage.loader()
+            if usage.has_started and key not in _kept and loader is not None and self._is_reused(usage, loader):
+                loaders.append(loader)
+        running = [{"key": _key_of(each), "workers": recorder_of(each).saved_workers()} for each in loaders]
+        return [*running, *self._pending]
 
     def _is_reused(self, usage: _Usage, loader: Any) -> bool:
         recorder = recorder_of(loader)
@@ -86,7 +115,7 @@ class OtherLoaders:
         for key, usage in list(self._usages.items()):
             if (loader := usage.loader()) is None:
                 del self._usages[key]
-            elif usage.key and (seen := (recorder_of(loader).passes, recorder_of(loader).count)) != usage.seen:
+            elif usage.has_started and (seen := (recorder_of(loader).passes, recorder_of(loader).count)) != usage.seen:
                 usage.spans_steps |= seen[0] == usage.seen[0] and usage.last_used < self._steps
                 usage.seen, usage.last_used = seen, self._steps
 
@@ -104,14 +133,19 @@ class OtherLoaders:
         if not (is_torch_loader(loader) and is_persistent(loader)) or (recorder := recorder_of(loader)).is_claimed:
             return
         recorder.continue_from(None)
-        if loader.generator is not None:  # it draws nothing from the global RNG
+        saved = next((each for each in self._pending if each["key"] == _key_of(loader)), None)
+        if loader.generator is not None and not saved:  # it draws nothing from the global RNG
             return
         usage = self._usages.get(id(loader))
         if usage is None or usage.loader() is not loader:
             usage = self._usages[id(loader)] = _Usage(weakref.ref(loader), -1)
-        length = length_of(loader.dataset) if is_map_style(loader) else None
-        usage.key = f"{type(loader.dataset).__name__} {length} {loader.batch_size} {type(loader.sampler).__name__}"
-        if saved := next((each for each in self._pending if each["key"] == usage.key), None):
+        usage.has_started = True
+        if saved:
             self._pending.remove(saved)
             recorder.continue_from(saved["workers"])
             recorder.hides_start, recorder.passes, usage.created = True, recorder.passes + 1, -1
+
+
+def _key_of(loader: Any) -> str:
+    length = length_of(loader.dataset) if is_map_style(loader) else None
+    return f"{type(loader.dataset).__name__} {length} {loader.batch_size} {type(loader.sampler).__name__}"

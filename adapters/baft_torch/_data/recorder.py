@@ -19,7 +19,14 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.process._pauses import pause_while, working
 from baft_torch._data.fetcher import Loaded, Record, RecordingFetcher, Restore, patch_fetchers
-from baft_torch._data.loader import generators_of, has_running_workers, has_state, is_map_style, is_persistent
+from baft_torch._data.loader import (
+    generators_of,
+    has_running_workers,
+    has_state,
+    is_map_style,
+    is_persistent,
+    is_torch_loader,
+)
 from baft_torch._state import rng as _rng
 from baft_torch._util.patching import patch_attribute
 from baftd.telemetry import get_logger
@@ -245,10 +252,11 @@ def _patch_iterators() -> Callable[[], None]:
     def __init__(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N807
         for listener in filter(None, _listeners):
             listener(loader)
-        recorder = _recorders.get(id(loader))
+        is_kept = is_torch_loader(loader) and is_persistent(loader)
+        recorder = recorder_of(loader) if is_kept else _recorders.get(id(loader))
         with _rng.preserved(generators_of(loader)) if recorder and recorder.hides_start else nullcontext():
             original(iterator, loader, *args, **kwargs)
-        if recorder and (recorder.follows_new_iterators or is_persistent(loader)) and _is_supported(iterator, loader):
+        if recorder and (recorder.follows_new_iterators or is_kept) and _is_supported(iterator, loader):
             recorder._instrument(iterator)
 
     return patch_attribute(_BaseDataLoaderIter, "__init__", __init__)

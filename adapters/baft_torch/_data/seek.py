@@ -24,7 +24,13 @@ from baft_torch._data.replay import END, SavedPass
 
 __all__ = ["Seeker"]
 
-_SKIPPED_ANYWAY = "the trained batches were skipped, although that did not reproduce a recent one"
+_SKIPPED_ANYWAY = (
+    f"the loader did not reproduce its latest batch, so later ones may differ too. To fix that, {STATELESS}"
+)
+_REPLAY_DIFFERS = (
+    "reading the epoch again did not reproduce its latest batch, so samples may be repeated or skipped. If the sampler "
+    "draws from a global RNG during the epoch, give it a generator that set_epoch() seeds"
+)
 
 
 class Seeker(ExitStack):
@@ -41,7 +47,7 @@ class Seeker(ExitStack):
     def run(self, target: SavedPass, *, exact: bool) -> None:
         """Leave the owner's iterator at `target`. See `resume_pass` for `exact`."""
         owner, saved = self._owner, self._saved
-        may_retry = owner.is_indexed and _can_undo_reads(owner.loader)
+        may_retry = owner.is_indexed and not _holds_iterator(owner.loader)
         may_replay = exact and owner.may_replay and owner.is_indexed
         mark = saved.seek.get("mark") if exact and may_retry else None
         if mark and mark["workers"]["count"] != workers_of(owner.loader):
@@ -65,7 +71,16 @@ class Seeker(ExitStack):
         if self.has_failed:
             effect = f"so all {saved.index} are read again. To avoid this, {STATELESS}"
             owner.warn("slow_replay", f"skipping the trained batches {self._failure}, {effect}")
-        self._report(problems)
+        if not self._report(problems) and self.has_failed and mark and mark["index"] == target.batches:
+            # Generators in the training process are restored afterwards, so they may differ here.
+            is_comparable = mark["workers"]["count"] or not any(mark["workers"]["states"].values())
+            if is_comparable and not differs and not self._has_digests(mark):
+                owner.replay.inexact(_REPLAY_DIFFERS)
+
+    def _has_digests(self, mark: Mapping[str, Any]) -> bool:
+        recorder = self._owner.recorder
+        assert recorder is not None
+        return [recorder.digests.get(each, END) for each in range(mark["first"], recorder.count)] == [*mark["digests"]]
 
     def _replay(self, target: SavedPass, *, skip: int = 0, back_up: bool = False) -> Iterator[str]:
         """Open the pass after `skip` batches, with the workers as they began it. See `LoaderReplay.discard`."""
@@ -94,9 +109,8 @@ class Seeker(ExitStack):
         except Exception as error:  # noqa: BLE001  the replay raises it again, unless skipping was its cause
             self._failure = f"raised {type(error).__name__} ({error})"
             return False
-        digests = [recorder.digests.get(each, END) for each in range(first, recorder.count)]
         output = None if mark["output"] is None else quick_digest(batch, may_synchronize=True)
-        if batch is END or (digests, output) != (list(mark["digests"]), mark["output"]):
+        if batch is END or output != mark["output"] or not self._has_digests(mark):
             if batch is END or not else_report:
                 return False
             owner.replay.inexact(else_report)
@@ -157,12 +171,11 @@ class Seeker(ExitStack):
         return found
 
 
-def _can_undo_reads(loader: Any) -> bool:
-    """Return False if a pass may consume an iterator in the training process, which no `Backup` could rewind."""
+def _holds_iterator(loader: Any) -> bool:
+    """Return True if loading may consume an iterator, whose position can be neither restored nor rewound."""
     inner = inner_loader(loader)
-    parts = [inner.sampler, inner.batch_sampler, *(() if inner.num_workers else (inner.dataset, inner.collate_fn))]
-    slots = find_slots({"parts": parts}, [inner.dataset] if inner.num_workers else [])
-    return not any(is_opaque_iterator(slot.value) for slot in slots.values())
+    slots = find_slots({"parts": [inner.sampler, inner.batch_sampler, inner.dataset, inner.collate_fn]})
+    return any(is_opaque_iterator(slot.value) for slot in slots.values())
 
 
 def _back_up(loader: Any) -> Backup:

@@ -148,6 +148,7 @@ class CheckpointLoader:
         self.state.requires_grad.restore(decode_changes(aux_state.get("requires_grad")))
         self.custom.load(aux_state.get("custom", {}))
         self.hyperparameters = aux_state.get("hyperparameters")
+        self.data.load_other_loaders(aux_state)
         self.extra.load(aux_state.get("extra", {}))
         self.data.load(aux_state, partial(self._restore_rng, aux_state["rng"]))
         image.verify_rest()

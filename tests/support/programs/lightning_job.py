@@ -311,7 +311,7 @@ class DataMixin:
 
     def val_dataloader(self) -> Any:
         workers = int(self.config.persistent)
-        return DataLoader(Samples(8, noise=not workers), 4, num_workers=workers, persistent_workers=bool(workers))
+        return DataLoader(Samples(8, noise=True), 4, num_workers=workers, persistent_workers=bool(workers))
 
     def state_dict(self) -> dict[str, int]:
         return {"batches": self.batches}

@@ -24,7 +24,7 @@ from baft_torch.integrations.transformers import enable
 from tests.support import loaders
 from tests.support.framework_jobs import options, report
 
-EPOCHS = 3
+EPOCHS, EVALUATION = 3, 10
 STEPS = EPOCHS * loaders.BATCHES
 
 
@@ -36,14 +36,22 @@ class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         self.layer, self.seen, self.reads = torch.nn.Linear(3, 1), [], []
+        self.validation = self.validated = None
 
     def forward(self, x):
+        if not torch.is_grad_enabled():
+            self.validated = x.tolist()
+            return {"loss": x.sum()}
         self.reads.append(loaders.READS.value // 2)
-        self.seen.append([x.tolist(), loaders.global_noise()])
+        self.seen.append([x.tolist(), loaders.global_noise(), self.validated if self.seen else None])
+        self.validated = None
         return {"loss": self.layer(x).square().mean()}
 
     def training_step(self, batch):
         return self(**batch)["loss"]
+
+    def validation_step(self, batch):
+        self(**batch)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.001)
@@ -55,16 +63,20 @@ def own_loop(front_end, model, loader, job, stop):
         accelerator = Accelerator(cpu=True)
         model, optimizer = accelerator.prepare(model, optimizer)
         loader = accelerator.prepare(loader) if type(loader) is DataLoader else loader
+        model.validation = model.validation and accelerator.prepare(model.validation)
 
-    def train(batch):
+    def train(step, batch):
         model(**batch)["loss"].backward()
         optimizer.step()
         optimizer.zero_grad()
+        with torch.no_grad():
+            for each in model.validation if model.validation and (step + 1) % EVALUATION == 0 else ():
+                model(**each)
 
     passes = (batch for _ in range(EPOCHS + 1) for batch in loader)
     if not job:
-        for _, batch in zip(range(stop), passes, strict=False):
-            train(batch)
+        for step, batch in zip(range(stop), passes, strict=False):
+            train(step, batch)
         return
     if front_end == "accelerate":
         ckpt = baft_accelerate.attach(accelerator, job=job)
@@ -73,7 +85,7 @@ def own_loop(front_end, model, loader, job, stop):
     with closing(ckpt):
         ckpt.resume()
         for batch in passes if front_end == "attached" else ckpt.batches(loader, EPOCHS):
-            train(batch)
+            train(ckpt.steps, batch)
             ckpt.step()
             if ckpt.steps == stop:
                 ckpt.save(durable=False)
@@ -92,7 +104,10 @@ def lightning_loop(_, model, loader, job, stop):
 
     quiet = {"enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
     callbacks = [callback, Stop()] if job else []
-    lightning.Trainer(max_epochs=EPOCHS, logger=False, callbacks=callbacks, **quiet).fit(model, loader)
+    quiet |= {"val_check_interval": EVALUATION} if model.validation else {"limit_val_batches": 0}
+    lightning.Trainer(max_epochs=EPOCHS, logger=False, callbacks=callbacks, **quiet).fit(
+        model, loader, model.validation
+    )
 
 
 def transformers_loop(_, model, loader, job, stop):
@@ -107,7 +122,11 @@ def transformers_loop(_, model, loader, job, stop):
             return self.accelerator.prepare(loader) if type(loader) is DataLoader else loader
 
     quiet = {"save_strategy": "no", "report_to": [], "disable_tqdm": True}
-    trainer = WithLoader(model, TrainingArguments("out", max_steps=STEPS, use_cpu=True, **quiet))
+    if model.validation:
+        quiet |= {"eval_strategy": "steps", "eval_steps": EVALUATION, "prediction_loss_only": True}
+        quiet |= {"dataloader_num_workers": 1, "dataloader_persistent_workers": True}
+    arguments = TrainingArguments("out", max_steps=STEPS, use_cpu=True, **quiet)
+    trainer = WithLoader(model, arguments, eval_dataset=model.validation and model.validation.dataset)
     if job:
         callback = enable(trainer, job=job)
         trainer.add_callback(Stop())
@@ -124,6 +143,8 @@ def main():
     front_end, model = config["front_end"], Model()
     name = config["loaders"][int(os.environ.get("RANK", 0))]
     loader = loaders.LOADERS[name](StatefulDataLoader if front_end == "attached" else DataLoader)
+    if config.get("validates"):
+        model.validation = DataLoader(loaders.Rows(batches=6), 2, num_workers=1, persistent_workers=True)
     loop = {"lightning": lightning_loop, "transformers": transformers_loop}.get(front_end, own_loop)
     with suppress(Stopped):
         loop(front_end, model, loader, config.get("job"), config.get("stop", STEPS))

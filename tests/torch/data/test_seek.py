@@ -254,6 +254,51 @@ def test_pinning_reaches_the_batch_inside_a_workers_result():
     assert (type(pinned), *pinned) == (fetcher.Loaded, {"x": "pinned"}, record)
 
 
+class CountsFromClassDefault(loaders.Counter):
+    calls = 0
+
+    def __init__(self):
+        pass
+
+
+class CountsLazily:
+    def __call__(self):
+        self.calls = getattr(self, "calls", 0) + 1
+        return float(self.calls > 44)
+
+
+class CountsInSlots:
+    __slots__ = ("calls",)
+    __init__, __call__ = loaders.Counter.__init__, loaders.Counter.__call__
+
+
+def counts_with_iterator():
+    calls = itertools.count()
+    return lambda: float(next(calls) > 44)
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("noise", [CountsFromClassDefault, CountsLazily, CountsInSlots, counts_with_iterator])
+def test_count_that_has_no_effect_on_the_verified_batch_is_kept(noise, workers):
+    resumed = resume(lambda: indexed(noise(), workers), steps=24)
+    assert (resumed.reads > 20) == (noise is counts_with_iterator)
+
+
+class DrawsEachBatch:
+    def __iter__(self):
+        return (torch.randperm(48)[:2].tolist() for _ in range(24))
+
+
+@pytest.mark.slow
+def test_sampler_that_shares_an_rng_with_the_step_is_reported_if_workers_read_ahead():
+    def make(workers=0):
+        return DataLoader(Rows(), batch_sampler=DrawsEachBatch(), num_workers=workers)
+
+    resume(make)
+    warnings = train(lambda: make(1), 24, train(lambda: make(1), 20).saved).warnings
+    assert "dataloader_inexact: reading the epoch again" in warnings
+
+
 def indices(seen):
     return [[row[0] for row in batch] for batch, *_ in seen]
 

@@ -21,13 +21,12 @@ from torch.optim import Optimizer
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import callable_name, describe_overrides, is_own
 from baft_torch._data.loader import (
-    base_loader,
     components,
     drop_initial_iterator,
     has_initial_iterator,
     has_state,
-    is_persistent,
 )
+from baft_torch._data.other_loaders import restart_workers
 from baft_torch._util.patching import patch_attribute
 from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
@@ -117,8 +116,7 @@ class LoaderStates:
                 sampler.initial_seed = seed
             if saved["iterated"]:
                 drop_initial_iterator(loader)
-                if is_persistent(loader):
-                    iter(base_loader(loader))
+                restart_workers(loader)
 
     def unsaved(self, saved: Iterable[Any]) -> Iterator[str]:
         """Yield a message for each sampler or dataset whose state only `save_state()` would save.

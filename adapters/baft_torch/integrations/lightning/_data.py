@@ -14,12 +14,12 @@ from baft_torch._data.loader import (
     generators_of,
     has_running_workers,
     has_state,
-    is_persistent,
     length_of,
-    start_workers,
     watch_loader,
 )
 from baft_torch._data.loader_pass import LoaderPass, Position
+from baft_torch._data.other_loaders import keep_workers, restart_workers
+from baft_torch._data.recorder import recording
 from baft_torch._data.replay import END
 from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._observe.waits import WaitTracker
@@ -139,6 +139,7 @@ class TrainingData:
         self._waits: WaitTracker | None = None
         self._tracking = hooks.enter_context(ExitStack())
         self._watching = hooks.enter_context(ExitStack())
+        hooks.enter_context(recording())  # the sanity check starts validation workers before the job attaches
         hooks.wrap(self._loop, "setup_data", self._setup_data)
         # setup_data() calls this between creating the loaders and creating their first iterator.
         hooks.wrap(self._loop, "_load_combined_loader_states", self._before_first_iter)
@@ -174,6 +175,11 @@ class TrainingData:
             "val_reload_epoch": val_loop._last_val_dl_reload_epoch,
             "rng": _rng.capture(self._generators()),
         }
+
+    def end_step(self) -> None:
+        """Have the next snapshot include the validation loaders' persistent workers."""
+        for each in self._val_loaders():
+            keep_workers(each)
 
     def end_epoch(self) -> None:
         """Record what the next passes begin from. Lightning does not read a loader to its end."""
@@ -240,8 +246,8 @@ class TrainingData:
         self._trainer.training = True
         self._val_loop._last_val_dl_reload_epoch = saved["val_reload_epoch"]
         for loader, running in zip(self._val_loaders(), saved["val_workers_running"], strict=False):
-            if running and is_persistent(loader) and not has_running_workers(loader):
-                start_workers(loader)
+            if running:
+                restart_workers(loader)
 
     def _val_loaders(self) -> list[Any]:
         combined = self._val_loop._combined_loader

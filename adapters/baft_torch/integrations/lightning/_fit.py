@@ -239,6 +239,7 @@ class FitHooks:
     def _end_step(self, *, mid_epoch: bool) -> None:
         checkpointer = self.checkpointer
         assert checkpointer is not None
+        self._data.end_step()
         with self._state.at_boundary(mid_epoch=mid_epoch):
             checkpointer.step(self._trainer.global_step - checkpointer.steps)
             while self.save_requests:

@@ -8,8 +8,9 @@ from typing import Any
 from torch.utils.data import DataLoader
 from transformers import Trainer
 
-from baft_torch._data.loader import is_map_style, is_persistent, start_workers, workers_of
+from baft_torch._data.loader import is_map_style, is_persistent, workers_of
 from baft_torch._data.loader_pass import LoaderPass, Position
+from baft_torch._data.other_loaders import keep_workers, restart_workers
 from baft_torch._data.replay import END
 from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._state import rng as _rng
@@ -57,6 +58,8 @@ class DataPosition:
     def state(self, *, ends_epoch: bool) -> dict[str, Any]:
         """Return the RNG states and loader details as plain data."""
         position = self._pass.position
+        for each in getattr(self._trainer, "_eval_dataloaders", {}).values():
+            keep_workers(each)
         following = self._pass.between_passes() if ends_epoch else {}
         following.pop("start", None)  # that of the next pass
         return {key: getattr(position, name) for key, name in _PASS_KEYS.items()} | {
@@ -100,7 +103,7 @@ class DataPosition:
         fields: dict[str, Any] = {"iter_rng": self._pass.capture_rng() if saved is None else saved["epoch_rng"]}
         if saved is not None:
             for key in saved["eval_loaders"]:
-                start_workers(self._trainer.get_eval_dataloader(None if key == "eval" else key))
+                restart_workers(self._trainer.get_eval_dataloader(None if key == "eval" else key))
             fields |= {name: saved[key] for key, name in _PASS_KEYS.items() if key in saved and same_batches}
             self._pass.set_rng(saved["rng"])
         self._pass.position = Position(batches, workers_running=bool(epoch) and is_persistent(self._loader), **fields)
