@@ -278,11 +278,12 @@ class OnDemandSaver:
             reply = self._link.request(message, max(0.0, timeout), patient=False)
         except BaftError as error:
             why, note = str(error), "sealed snapshots remain in memory"
-            if self._link.state is LinkState.UP and self._clock() - began >= timeout:
+            link_state: object = self._link.state  # it may have changed during the request
+            if link_state is LinkState.UP and self._clock() - began >= timeout:
                 why = f"the save did not finish within exit_wait ({self._settings.exit_wait:g} s)"
                 note = "the daemon continues it, so keep this node running until `baftd status` shows it as durable"
             # After a rank's death, the launcher's SIGTERM races with the error that makes this rank leave anyway.
-            log = self._log.debug if self.lost_at >= 0 and self._link.state is LinkState.CLOSED else self._log.warning
+            log = self._log.debug if self.lost_at >= 0 and link_state is LinkState.CLOSED else self._log.warning
             log("not_safe", step=max(step, self._steps.last_sealed), why=why, note=note)
         else:
             self._secured_step = reply.step if isinstance(reply, Saved) else step

@@ -54,6 +54,8 @@ def measure_data(report: Report, early: int, late: int, rounds: int) -> None:
     add("late_resume_ratio", ratio(times["late"], times["early"]), goal=1.3, how=how)
     how = f"Trainer.train() to the first batch at batch {late}, with baftd relative to resume_from_checkpoint"
     add("trainer_resume_ratio", ratio(times["trainer"], times["trainer_own"]), goal=1.2, how=how)
+    how = "resume() to the first batch in a plain loop, which omits attach(), relative to resume_from_checkpoint"
+    add("loop_to_trainer_ratio", ratio(times["late"], times["trainer_own"]), goal=None, how=how)
     worse = max(tracking, key=lambda name: statistics.median(tracking[name]))
     how = f"time per batch through ckpt.batches() relative to a plain loop, with {worse} (the worse of 0 and 2)"
     add("loader_time_ratio", median(tracking[worse]), goal=1.05, how=how)

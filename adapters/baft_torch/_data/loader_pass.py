@@ -230,7 +230,8 @@ class LoaderPass:
         self._seconds = max(perf_counter() - began, recorder.seconds - loading if recorder else 0.0)
         if batch is not END:
             self._count += 1
-            if recorder is not None and recorder.digests:
+            is_wrapped = self.loader is not self._inner or not self.wrapper.is_known
+            if is_wrapped and recorder is not None and recorder.digests:
                 self.wrapper.fetched(self.iterator, self._count, recorder, self._length)
         return batch
 

@@ -47,6 +47,8 @@ class Recorder:
 
     def __init__(self, loader: Any) -> None:
         self._loader: Callable[[], Any] = weakref.ref(loader)
+        self.workers = int(loader.num_workers)
+        """The number of worker processes. A script may keep an iterator without its loader."""
         self.is_claimed = False
         """Whether the loader's position is tracked, as that of a validation loader is not."""
         self.is_new = False
@@ -76,14 +78,6 @@ class Recorder:
         """The latest fetcher in the training process, which knows what earlier passes have changed."""
         self._iterator: Callable[[], Any] = lambda: None
         self._is_idle = False
-        self._workers = 0
-
-    @property
-    def workers(self) -> int:
-        """Return the number of worker processes."""
-        if (loader := self._loader()) is not None:  # a script may keep only the iterator
-            self._workers = int(loader.num_workers)
-        return self._workers
 
     @property
     def has_finished(self) -> bool:
@@ -101,6 +95,7 @@ class Recorder:
     def continue_from(self, saved: Mapping[str, Any] | None, *, with_loader_state: bool = False) -> bool:
         """Give the result of `saved_workers()` to the next workers. Return False if it does not apply to them."""
         self.restore, self.restored_seed, self.skip, self.first_valid = Restore(), None, 0, 0
+        self.workers = int(self._loader().num_workers)
         if not saved or saved["seed"] is None or saved["count"] != self.workers:
             return False
         if with_loader_state and self.workers and getattr(self._loader(), "snapshot_every_n_steps", 1) != 1:
@@ -160,7 +155,7 @@ class Recorder:
         reference = self._iterator = weakref.ref(iterator)
         if self.restored_seed is not None:
             iterator._base_seed = self.restored_seed
-        self.seed, self.hides_start = iterator._base_seed, False
+        self.seed, self.workers, self.hides_start = iterator._base_seed, int(loader.num_workers), False
         if self.workers:
             fetcher = RecordingFetcher()
             fetcher.keeps_state = is_map_style(loader) or is_persistent(loader) or has_state(loader)

@@ -50,7 +50,7 @@ class FirstBatch(BaseException):
 def own_loop(batches: int, *, resumes: bool) -> float:
     """Train up to `batches`, or return the seconds from `resume()` to the next batch."""
     model = Model(64, 1)
-    optimizer = torch.optim.SGD(model.parameters(), 0.001)
+    optimizer = torch.optim.SGD(model.parameters(), 1e-5)
     loader = DataLoader(Samples(BATCH_SECONDS * resumes), BATCH_SIZE, shuffle=True, num_workers=WORKERS)
     with contextlib.closing(baft_torch.attach(model, optimizer, job=f"loop-{batches}")) as ckpt:
         began = time.perf_counter()
