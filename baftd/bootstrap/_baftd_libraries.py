@@ -1,4 +1,8 @@
-"""Decide which modules a parked process may run, by the distribution that has installed their files."""
+"""Decide which modules a parked process may run, by the distribution that has installed their files.
+
+A listed library may import the user's project by name. If the project was installed from a wheel, it is then preloaded
+as a dependency, unless the command runs one of its console scripts or modules.
+"""
 
 from __future__ import annotations
 

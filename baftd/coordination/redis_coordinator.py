@@ -5,6 +5,13 @@ Each rank event costs one round trip, regardless of job size. Lineage changes ar
 
 The daemons' manifests are the source of truth and Redis is an index of them. Whenever Redis may have lost data, the job
 gets a new store ID, and every node joins and reports again.
+
+Until they have, a token that the server has lost raises `Unreachable` and not `Fenced`, and restore plans and history
+changes from the old store fail. Commits need no `WAIT`, because a commit is true whichever server recorded it. Opening
+a fencing epoch does wait for the replicas, and asks the Sentinels before and after the write.
+
+Restarts and replaced nodes do not increase the number of keys. A job's history grows by about 150 bytes per attempt,
+until `baftd rm` removes the job. A node's entries expire a day after it was last seen, but an eviction is remembered.
 """
 
 from __future__ import annotations

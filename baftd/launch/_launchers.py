@@ -2,6 +2,8 @@
 
 Every command gets variables, which also reach a launcher inside a wrapper script. A launcher that reads none gets
 arguments as well.
+
+`LOCAL_RANK` is never set, because it would keep Lightning from starting its processes.
 """
 
 from __future__ import annotations

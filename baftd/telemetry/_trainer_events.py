@@ -254,7 +254,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "starting_over": Entry(
             "The job starts from step 0, although it has trained before.",
-            "If you did not intend that, stop the job and see [Recovery](recovery.md).",
+            "If you did not intend that, stop the job and see [Checkpoints](checkpoints.md).",
             lead="the job starts from the beginning",
         ),
         "fresh_ignored": Entry(
@@ -398,7 +398,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "not_declared": Entry(
             "The daemon has not accepted the rank's tensors yet, often for lack of memory.",
-            "If it persists, run `baftd doctor` and see [Memory](memory.md).",
+            "If it persists, run `baftd doctor` and see [Memory](sizing.md#memory).",
             lead="the state could not be registered with the daemon",
         ),
         "per_rank_state": Entry(

@@ -143,12 +143,12 @@ def resumed_steps(output: str) -> list[int]:
     ids=str,
 )
 def test_loss_spike_recipe(launch: Launch, dirs: RunDirs, name: str, crashes: list[int]) -> None:
-    script = f"CRASHES = {crashes}{SET_UP[name]}{FAULTS}{snippet('docs/recovery.md', f'skip-{name}')}{PRINT}"
+    script = f"CRASHES = {crashes}{SET_UP[name]}{FAULTS}{snippet('docs/checkpoints.md', f'skip-{name}')}{PRINT}"
     (dirs.base / "train.py").write_text(script.replace("2001, 2101", "0"))
     run = launch(TRAIN, "--job=gpt", env={"BAFTD_EXIT_WAIT": "10m"})  # a fenced rank must not use that time
     run.wait_for_text("spike\n")
     (dirs.base / "train.py").write_text(script.replace("2001, 2101", "5, 10"))
-    operate(dirs, snippet("docs/recovery.md", "skip-restore").replace("2000", "4"))
+    operate(dirs, snippet("docs/checkpoints.md", "skip-restore").replace("2000", "4"))
     assert run.wait() == 0, run.output
     assert resumed_steps(run.output) == [4, *crashes]
     assert weights(run.output) == weights(python(dirs, "-c", SET_UP[name] + REFERENCE + PRINT))

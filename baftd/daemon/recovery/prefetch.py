@@ -2,6 +2,9 @@
 
 A prefetch is a guess, and decides nothing. It opens no epoch, quarantines nothing and frees no memory, and the state
 machine never sees its files. A restore takes one over as a slot only if it is exactly the shard that was planned.
+
+Under `--nnodes`, it starts when a member becomes unresponsive. A drain or a rebuild from parity waits for the end of
+the attempt. Without `--nnodes`, it starts with the command, and only if one node is lost and no rebuild is needed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Pass recipes from node rank 0 through Redis to the other nodes of `baftd run --nnodes`."""
+"""Pass recipes from node rank 0 through Redis to the other nodes of `baftd run --nnodes`.
+
+A spare has never run the script, so it needs another node's list of imports. Secrets in the command or the environment
+are not part of that list.
+"""
 
 from __future__ import annotations
 

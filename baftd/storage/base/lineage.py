@@ -2,6 +2,10 @@
 
 A manifest records its epoch's parent, but a new branch has no manifest until its first durable checkpoint. Until then,
 only the lineage tag shows which of the stored checkpoints were abandoned.
+
+If the history is lost in that time, a rollback to a step that was only in memory resumes from the newest durable step
+that led up to it, and a diverged step must be selected again. After a fresh start, or if the tag is damaged, `resume()`
+raises an error that names the command which returns to a stored step.
 """
 
 from __future__ import annotations

@@ -160,7 +160,7 @@ def test_schedules_are_named_with_commas_or_spaces_and_told_once(
 
 
 def test_the_names_that_the_manual_lists_can_be_pasted(cli: Cli, given: tuple[str, ...]) -> None:
-    listed = re.search(r"`--schedules` takes other names[^`]*`([^`]+)`", (ROOT / "docs/memory.md").read_text())
+    listed = re.search(r"`--schedules` takes other names[^`]*`([^`]+)`", (ROOT / "docs/sizing.md").read_text())
     assert listed is not None
     found = _bubbles(cli, *given, "--micro", "8", "--forward-ms", "30", "--schedules", *listed[1].split())
     assert [one["name"] for one in found["schedules"]] == list(NAMES) == listed[1].split()

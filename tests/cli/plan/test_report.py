@@ -369,7 +369,7 @@ def test_presets_are_listed(cli: Cli) -> None:
 
 
 def test_the_manual_shows_what_is_printed(cli: Cli) -> None:
-    found = re.search(r"```\n\$ baftd (plan [^\n]*)\n(.*?)\n```", (ROOT / "docs/memory.md").read_text(), re.DOTALL)
+    found = re.search(r"```\n\$ baftd (plan [^\n]*)\n(.*?)\n```", (ROOT / "docs/sizing.md").read_text(), re.DOTALL)
     assert found is not None
     code, out, _ = cli(*found[1].split(), "--interval=auto")
     assert code == 0
