@@ -14,6 +14,7 @@ from mindspore.train import Callback
 from baft_mindspore._callback import BaftCallback
 from baft_mindspore._launch.native import refusal
 from baft_mindspore._util.framework import wait_for_device
+from baftd._advice import LAUNCH_CALLBACK_ADVICE
 from baftd.selftest.protocol import JOB, Task, Trial
 from baftd.settings import load_settings
 
@@ -77,7 +78,7 @@ def run_trial(step: Any, task: Task) -> Trial:
     if min(map(len, timer.seconds.values())) < task.steps:
         trial.problem = "Too few snapshots were taken. Repeat the test while the machine is idle."
     elif trial.launch_callback and trial.gate != "launch_callback":
-        trial.problem = "It did not see the optimizer update. See its requirements in docs/mindspore.md."
+        trial.problem = f"It did not see the optimizer update. {LAUNCH_CALLBACK_ADVICE}"
     else:
         trial.step_seconds = median(timer.seconds[False])
         trial.snapshot_seconds = median(timer.seconds[True]) - trial.step_seconds

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from importlib import metadata
 
+from baftd._advice import format_install_command
 from baftd.errors import UsageError
 
 __all__ = ["MIN_VERSION", "check_mindformers", "check_versions", "installed_version"]
@@ -26,7 +27,7 @@ def check_versions(mindspore: str | None = None, numpy: str | None = None) -> No
     mindspore = installed_version("mindspore") if mindspore is None else mindspore
     numpy = installed_version("numpy") if numpy is None else numpy
     if not mindspore:
-        raise UsageError("MindSpore is not installed.", hint="Run `pip install '.[mindspore]'` in the baftd checkout.")
+        raise UsageError("MindSpore is not installed.", hint=f"Run `{format_install_command('mindspore')}`.")
     if _parse_version(mindspore) < MIN_VERSION:
         oldest = _format_version(MIN_VERSION)
         raise UsageError(

@@ -10,6 +10,7 @@ from importlib.util import find_spec
 
 import msgspec
 
+from baftd._advice import format_install_command
 from baftd.display import format_bytes
 from baftd.errors import BaftError, NoRoom, UsageError, error_class
 from baftd.memory import preflight
@@ -52,8 +53,8 @@ def choose_framework(requested: str | None, device: str | None) -> str:
     if not installed or requested not in (None, *installed):
         raise UsageError(
             f"{requested} is not installed." if requested else "none of torch, mindspore and jax is installed.",
-            hint=f"Run baftd from the Python environment that you train in, or run `pip install "
-            f"'.[{requested or 'torch'}]'` in the baftd checkout.",
+            hint="Run baftd from the Python environment that you train in, or run "
+            f"`{format_install_command(requested or 'torch')}`.",
         )
     wants_npu = device == "npu" or (device is None and os.path.exists(_ASCEND_DEVICE))
     needs_mindspore = wants_npu and "mindspore" in installed and find_spec("torch_npu") is None

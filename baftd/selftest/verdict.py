@@ -8,6 +8,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from baftd._advice import LAUNCH_CALLBACK_ADVICE
 from baftd.display import join_limited
 from baftd.selftest.protocol import Round
 from baftd.selftest.ranks import RanksResult
@@ -87,7 +88,7 @@ def _launch_callback_warnings(rounds: Sequence[Round]) -> Iterator[Finding]:
     for result in rounds:
         if result.mode == "graph" and not result.failures and result.gate != "launch_callback":
             text = f"the callback was requested but not used, so it was not tested. GRAPH mode's gate was {result.gate}"
-            yield Finding("launch_callback", "warn", text, "See its requirements in docs/mindspore.md.")
+            yield Finding("launch_callback", "warn", text, LAUNCH_CALLBACK_ADVICE)
 
 
 def _failures(result: Round, steps: int) -> Iterator[Finding]:
@@ -131,7 +132,7 @@ def _warnings(result: Round) -> Iterator[Finding]:
         return
     if result.gate == "none":
         text = "no gate holds back the update, so each snapshot is copied before the next step starts"
-        yield Finding(name, "warn", text, "See docs/mindspore.md for the gates of this mode.")
+        yield Finding(name, "warn", text, f"In GRAPH mode, set BAFTD_LAUNCH_CALLBACK=true. {LAUNCH_CALLBACK_ADVICE}")
     elif result.measurements is None:
         yield Finding(name, "warn", "no copy was timed", "Raise --steps.")
     elif result.measurements.overlap < MIN_OVERLAP and result.host_memory != "pageable":

@@ -35,7 +35,7 @@ def test_a_distribution_may_be_called_otherwise_than_its_package() -> None:
 @pytest.mark.parametrize(
     ("mindspore", "numpy", "said"),
     [
-        ("", "1.26.4", r"not installed.*pip install '\.\[mindspore\]'"),
+        ("", "1.26.4", r"not installed.*pip install 'mindspore>=.*' 'numpy.*<2'"),
         ("2.7.0", "1.26.4", "MindSpore 2.7.0 is too old.*pip install 'mindspore>=2.7.1'"),
         ("1.10.1", "1.26.4", "too old"),
         ("2.10.0", "2.4.6", "does not work with numpy 2.4.6.*pip install 'numpy<2'"),

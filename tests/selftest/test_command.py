@@ -547,7 +547,7 @@ def test_the_framework_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     installed.add("torch_npu")
     assert runner.choose_framework(None, "npu") == "torch"
     installed.remove("mindspore")
-    with pytest.raises(UsageError, match=r"mindspore is not installed.*\.\[mindspore\]"):
+    with pytest.raises(UsageError, match=r"mindspore is not installed.*pip install 'mindspore>="):
         runner.choose_framework("mindspore", None)
     installed.clear()
     with pytest.raises(UsageError, match="none of torch"):

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from baft_client.session import Session
 from baft_mindspore._launch.build import check_hook
+from baftd._advice import LAUNCH_CALLBACK_ADVICE
 from baftd.errors import Degraded
 from baftd.telemetry import Logger
 
@@ -78,5 +79,5 @@ def _format_hint(*, enabled: bool) -> str:
     except Degraded as error:
         return f"Overlap needs the `launch_callback` setting, but {error.message} {error.hint}".rstrip()
     if enabled:
-        return "`launch_callback` is set but has no effect. See the earlier warnings, and docs/mindspore.md."
+        return f"`launch_callback` is set but has no effect. See the earlier warnings. {LAUNCH_CALLBACK_ADVICE}"
     return "Set BAFTD_LAUNCH_CALLBACK=true to overlap them. `baftd selftest --framework mindspore` measures both ways."

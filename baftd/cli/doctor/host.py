@@ -71,7 +71,7 @@ def check_versions() -> Finding:
         try:
             parts.append(f"{name} {metadata.version(name)}")
         except metadata.PackageNotFoundError:
-            advice = "Run `pip install .` in the baftd checkout."
+            advice = f"Run `pip install {name}`."
             return Finding("versions", "fail", f"{name} is not installed", advice)
     return Finding("versions", "ok", ", ".join(parts))
 
@@ -104,8 +104,8 @@ def check_ticks() -> Finding:
 def check_engine() -> Finding:
     """Check that the native copy engine was built, with digest support."""
     advice = (
-        "Install gcc, python3-dev and libxxhash-dev, then run `pip install --force-reinstall --no-deps .` in the "
-        "baftd checkout."
+        "Reinstall baftd from a release wheel with `pip install --force-reinstall --no-deps WHEEL`. To reinstall it "
+        "from its source instead, first install gcc, python3-dev and libxxhash-dev."
     )
     try:
         from baft_client.engine.factory import load_engine

@@ -15,6 +15,7 @@ from datetime import timedelta
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from baftd._advice import format_install_command
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
 from baftd.storage.io.writer import run_niced
 from baftd.storage.objectstore.credentials import CredentialProvider, find_keys, find_region
@@ -345,7 +346,7 @@ def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
     except ImportError as error:
         raise UsageError(
             f"durable_url is {url}, but the object store library is not installed.",
-            hint="Run `pip install '.[object]'` in the baftd checkout.",
+            hint=f"Run `{format_install_command('object')}`.",
         ) from error
     _start_obstore_threads()
     scheme, _, path = url.partition("://")
