@@ -37,7 +37,7 @@ def test_links_and_paths_exist(page):
 
 
 def test_every_page_is_in_a_table_of_contents():
-    indexes = (ROOT / "README.md", DOCS / "README.md", DOCS / "architecture.md")
+    indexes = (ROOT / "README.md", DOCS / "README.md")
     listed = {target for page in indexes for target, _ in links(page)}
     assert set(DOCS.rglob("*.md")) <= listed
 

@@ -11,6 +11,9 @@ plan saved it under different ones.
 
 Ranks send digests of their optimizer state with their registrations, so that a plan leaves out what differs between
 them. That only spares a second plan: no step commits before `EqualityMonitor` has compared the plan's replicas.
+
+If a job has several nodes, each assigns whole tensors among its own ranks. That needs no agreement between nodes, and
+keeps the chunk digests equal everywhere, so a replica holder fetches only what it lacks.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ Only one rank may have been signaled, so all ranks are asked for a snapshot of t
 
 If `baftd run` announces a restart, the trainers exit once the write has begun, and the next attempt starts meanwhile.
 Its resume waits for the write for as long as they would have.
+
+A snapshot may have to wait for a long step or a free slot, which `exit_wait` does not allow for. The daemon therefore
+reports a drain, cancel or restart to `baftd run` only once a requested snapshot is committed, the job hangs, or the
+drain's deadline has passed. Training continues meanwhile, and SIGTERM saves those further steps if a slot is free.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Full copies are compared by their digests (`_replica_digests`). A deduplicated tensor has only one copy, so its holders
 leave fingerprints in their slots. They are compared when the node's last shard of a step arrives, and that shard is
 dropped if they differ. The step can then be neither committed nor restored.
+
+Trainers before 0.5.0 and custom `DeviceCopier`s take no fingerprints. They still deduplicate, and the daemon warns.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ they match the samples that the dead rank took at the step boundary.
 
 A device rank can die with several begun snapshots. All are salvaged, since the other ranks may have any of those steps.
 They are reported in step order, because a rank's report of one step aborts the earlier ones that it lacks.
+
+A device rank's stable tensors always come from a replica, because the control page describes only copies from host
+memory. A host rank's own copy has missed the checks at the staging barrier, so it is not used with `audit=1`, or if one
+of the rank's recent snapshots failed a check.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Background verification of one job's sealed slots."""
+"""Background verification of one job's sealed slots.
+
+Mapping a page takes longer than hashing it, so the slots of device ranks stay mapped. They count toward the daemon's
+RSS for the OOM killer, although killing the daemon frees none of them. A killed daemon exits only once the kernel has
+unmapped them, at a rate that `scripts/bench/digest.py` measures.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Select the checkpoint that a job would resume from, or explain why there is none."""
+"""Select the checkpoint that a job would resume from, or explain why there is none.
+
+Without `reshard=True`, a checkpoint of another world size is a `UsageError`. Skipping it would silently select an older
+step, and a script that answers `NothingRestorable` with `fresh=True` would lose the job.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Which jobs use this node's devices. Rosters do not know of each other, so the daemon decides who gets a spare."""
+"""Which jobs use this node's devices. Rosters do not know of each other, so the daemon decides who gets a spare.
+
+If two rosters choose this node at once, the first starts. The daemon hides the assignment from the second, whose roster
+then ends that attempt and chooses again.
+"""
 
 from __future__ import annotations
 

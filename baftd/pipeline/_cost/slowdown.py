@@ -2,6 +2,14 @@
 
 The slowdown is the copy time multiplied by a constant, which depends on what does the copying. Step times vary by more
 than the overhead budget, so paired steps (`overhead.py`) replace that product only if they clearly contradict it.
+
+Until then, a wrong factor exceeds the budget unnoticed. The load that selects the factors does not show data loader
+workers, CPU quotas or saturated memory bandwidth, and the factors for accelerators were not measured on hardware. In
+simulations, finding a wrong factor takes tens of steps if step times vary by 1%, and several hundred if they vary by
+10%. An excess per snapshot below about a seventh of the steps' standard deviation may never be found, and costs that
+arrive more than one step after a snapshot are missed.
+
+A correction survives a restart of the job, but not one of the daemon.
 """
 
 from __future__ import annotations

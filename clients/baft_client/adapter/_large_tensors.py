@@ -1,6 +1,8 @@
 """Save the large tensors inside the values of `extra` as sources, and not as a part of the auxiliary state.
 
 The sources are volatile, because a script may change these tensors at any time outside `step()`.
+
+Encoding a tensor as auxiliary state would copy it several times, and auxiliary state is limited to 1 GiB.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 By the time of those calls, a loop may have fetched the next batch, drawn random numbers or loaded averaged weights.
 `LastStep` holds a `StepRecord` and decides what is saved. Unlike a standby snapshot, a record needs no slot and
 outlasts the staging barrier. If the step has both, they share the auxiliary state, the samples and the budget.
+
+There is no record where reading the state at every step would be slow or unsafe, for example if a `state_dict()` runs a
+collective. The current auxiliary state is then saved. It also replaces the recorded one if the data has not advanced,
+and the code after `step()` appears to complete the step:
+
+- The script calls `save()`, other than in an exception handler.
+- It has incremented an epoch counter in `extra`, which is logged as `epoch_counter_inferred`.
+- The job has several ranks, and has finished an epoch of a per-epoch loop.
 """
 
 from __future__ import annotations

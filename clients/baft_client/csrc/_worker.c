@@ -18,7 +18,9 @@
  * digest is cleared and a second pass copies it. Both passes are gated and counted alike.
  *
  * A block is checked for mutations before its bytes are counted, so the control page never reports an unchecked copy
- * as complete. docs/internals/copy-engine.md explains the checks.
+ * as complete. A write that is undone before the staging barrier leaves no trace in the source, so there are three
+ * checks. The source is sampled before and after each block, because a window can copy a part of a tensor that has no
+ * sample. A block whose copy was slow is compared with its source. Finally, each tensor's finished copy is sampled.
  */
 #define _GNU_SOURCE
 #include <dirent.h>

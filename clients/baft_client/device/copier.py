@@ -1,4 +1,11 @@
-"""The copier for tensors in accelerator memory. See docs/internals/devices.md for the design."""
+"""The copier for tensors in accelerator memory.
+
+`transfer` shows the stream operations of a snapshot. The staging barrier orders only the current stream. If an update
+on another stream overtakes the copy, the rank logs `blocking_barrier`, and the host waits at every later barrier. A
+device error drops the snapshot, and after a sticky one nothing more is committed.
+
+With staging, one stream does all copies, so the next snapshot cannot overwrite the device buffer early.
+"""
 
 from __future__ import annotations
 

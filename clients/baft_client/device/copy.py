@@ -1,4 +1,10 @@
-"""The copy of one snapshot from all devices of a rank."""
+"""The copy of one snapshot from all devices of a rank.
+
+After a peer dies, a receive never ends, and the copies behind it never start. `rescue` then copies everything on a
+second stream. If the first stream finishes meanwhile, the update may have started, and the snapshot is dropped.
+Otherwise it can only write the same bytes again, so the slot is sealed as `busy` and stays reserved. A rescue needs the
+GIL, which MindSpore's GPU backend holds during its own synchronization.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,23 @@
-"""Pins the slots of one layout in a background thread. docs/internals/devices.md has the drivers' constraints."""
+"""Pins the slots of one layout in a background thread.
+
+A thread alone would not be enough, because a long pinning call blocks training too:
+
+- Other threads' CUDA calls wait. One call for 94 GB stalled a GPU for 11.6 s, and calls for 1 GB each still for up to 2
+  s (https://github.com/vllm-project/vllm/pull/51414). Slots are therefore pinned in pieces, with pauses.
+- The driver holds `mmap_lock` for reading while it pins, so `mmap`, `munmap` and `fork` wait (`os_lock_user_pages` in
+  NVIDIA's open-gpu-kernel-modules). The page tables are therefore filled before the call.
+- Some of the driver's locks are shared by all processes of a node (https://github.com/NVIDIA/TensorRT-LLM/pull/17773),
+  so each rank uses only one thread.
+- A batched copy that spans two registrations fails (https://github.com/sgl-project/sglang/pull/36798), so every copy is
+  split between pieces.
+
+Ascend needs an address aligned to 4 KiB. CANN's reference for `aclrtHostRegisterV2` mentions neither locks nor spanning
+copies, so the rules for CUDA are applied there too.
+
+None of this was measured with baftd on an accelerator. A job that is limited by its launch rate will run slower while
+it pins. The simulated site lets ranks pin concurrently and delays no launch, whereas a driver that serializes the ranks
+delays the first commit.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The part of a shard that is in accelerator memory: starting its copy, and checking the copy once it has arrived."""
+"""The part of a shard that is in accelerator memory: starting its copy, and checking the copy once it has arrived.
+
+An audit copies the state into the slot at the step boundary, hashes this reference and overwrites it. The snapshot's
+own copy must then have the same digests. An automatic audit defers that copy to the staging barrier, to catch a write
+at any time before it, so training waits for two transfers. With `audit=N`, the step boundary waits for the first hash,
+so that the audited copy runs as usual.
+"""
 
 from __future__ import annotations
 

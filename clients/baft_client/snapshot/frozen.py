@@ -3,6 +3,9 @@
 The host cannot hash device memory, so unlike `UnchangedChunks` this relies on identities and version counters. Writes
 that bypass them are looked for in three ways: a tensor is skipped only after two full copies of it were equal, its
 sample is compared with the slot in every snapshot, and a rotating part of it is transferred and compared.
+
+A sparse untracked write can still be missing from checkpoints until an audit or the rotation reaches it. A tensor that
+fails a check is never skipped again.
 """
 
 from __future__ import annotations

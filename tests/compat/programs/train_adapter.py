@@ -1,4 +1,4 @@
-"""Train two ranks with a third-party adapter, which uses what docs/internals/adapters.md offers."""
+"""Train two ranks with a third-party adapter, which uses what docs/contributing.md offers."""
 
 import numpy as np
 from recording import Recording
