@@ -10,5 +10,5 @@ NODE = next_incarnation(None, 7)
 STORE = next_incarnation(None, 1)
 
 
-def verdict(ready: Effects[object]) -> Verdict:
-    return next(order.verdict for order in ready.actions if isinstance(order, CoordinatorReply))
+def verdict(effects: Effects[object]) -> Verdict:
+    return next(action.verdict for action in effects.actions if isinstance(action, CoordinatorReply))

@@ -26,7 +26,7 @@ from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DAEMON, SlotHeaderInfo, table_records
 from baftd.errors import NothingRestorable
-from tests.checkpoint.node_parts import TREE, Process, Was, shard
+from tests.checkpoint.node_parts import TREE, Process, SlotBefore, shard
 
 __all__ = ["NodeMachine"]
 
@@ -35,7 +35,7 @@ FREE = SlotHeaderInfo(SlotState.FREE, 0)
 
 
 class NodeMachine(RuleBasedStateMachine):
-    """`truth` is the coordinator; `owed` what rank 0 must have in a slot whatever comes."""
+    """`core` is the node under test. `required_step` is the step that rank 0 must always have in a slot."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,19 +45,19 @@ class NodeMachine(RuleBasedStateMachine):
         self.generations: dict[int, int] = {}
         self.core = NodeStateMachine("job", "n0", NODE)
         self.store = next_incarnation(None, 1)
-        self.truth = JobCoordinator("job", store=self.store, policy=CommitPolicy(durable=True))
-        self.to_truth: list[Any] = []
+        self.coordinator = JobCoordinator("job", store=self.store, policy=CommitPolicy(durable=True))
+        self.to_coordinator: list[Any] = []
         self.to_node: list[tuple[str, Any]] = []
         self.sent: list[tuple[str, WriterId, tuple[Any, ...], dict[str, Any]]] = []
         self.digests: list[commands.VerifySlot] = []
         self.persists: list[commands.StartPersist] = []
         self.sends: list[tuple[int, int]] = []
         self.fetch: commands.ReceiveSlot | None = None
-        self.rescues: list[commands.SalvageSlot] = []
+        self.salvages: list[commands.SalvageSlot] = []
         self.processes: list[Process] = []
         self.others: list[ShardMetadata] = []
         self.saved: list[ShardMetadata] = []
-        self.owed: tuple[FencingToken, int] | None = None
+        self.required_step: tuple[FencingToken, int] | None = None
         self.planning = False
         self.crash_after: int | None = None
         self.count = 3
@@ -66,54 +66,60 @@ class NodeMachine(RuleBasedStateMachine):
     @initialize(count=st.integers(3, 5), device=st.booleans())
     def begin_job(self, count: int, device: bool = False) -> None:
         self.count, self.device = count, device
-        self.hear(self.truth.join("n1", OTHER, None, 0.0))
+        self.route_effects(self.coordinator.join("n1", OTHER, None, 0.0))
         self.open_epoch(None)
         self.do("resend")
-        self.all_arrives()
+        self.deliver_all()
         self.process_starts()
 
     # ------------------------------------------------------------ the daemon
 
     def do(self, method: str, *args: Any, actor: WriterId | None = None, **kwargs: Any) -> Effects[Any]:
-        """One event: what it takes away is looked at, its records are kept, its orders carried out."""
+        """Apply one event, check the slots that it frees or grants, store its records and execute its commands."""
         table = self.core.tables.get(0)
-        before = {s.index: Was(s.state, s.generation, s.writer, s.shard) for s in table or ()}
+        before = {s.index: SlotBefore(s.state, s.generation, s.writer, s.shard) for s in table or ()}
         owner = self.core if hasattr(self.core, method) else self.core.allocator
-        ready: Effects[Any] = getattr(owner, method)(*args, **kwargs)
-        if method != "damaged":  # what is wrong is dropped, pinned or not
-            self.look(before, ready, actor)
+        effects: Effects[Any] = getattr(owner, method)(*args, **kwargs)
+        if method != "damaged":  # a damaged shard is dropped even if it is pinned
+            self.check_effects(before, effects, actor)
         if self.crash_after is not None:
-            self.keep(ready.records[: self.crash_after])
+            self.keep(effects.records[: self.crash_after])
             self.restart()
             return Effects()
-        self.keep(ready.records)
-        for order in ready.actions:
-            self.carry_out(order)
-        return ready
+        self.keep(effects.records)
+        for action in effects.actions:
+            self.execute(action)
+        return effects
 
-    def look(self, before: dict[int, Was], ready: Effects[Any], actor: WriterId | None) -> None:
+    def check_effects(self, before: dict[int, SlotBefore], effects: Effects[Any], actor: WriterId | None) -> None:
         alive = {p.writer for p in self.processes if p.alive}
-        if self.fetch is not None or self.rescues:
+        if self.fetch is not None or self.salvages:
             alive.add(DAEMON)
         fills = (commands.GrantSlot, commands.ReceiveSlot, commands.SalvageSlot)
-        for order in [order for order in ready.actions if isinstance(order, fills)]:
-            writer = order.writer if isinstance(order, commands.GrantSlot) else DAEMON
-            stalled = {p.writer for p in self.processes if (p.alive or p.left) and order.slot in p.stalled}
-            assert stalled <= {writer}, f"{order} while the device of {stalled} may write there"
-        for record in ready.records:
+        for action in [action for action in effects.actions if isinstance(action, fills)]:
+            writer = action.writer if isinstance(action, commands.GrantSlot) else DAEMON
+            stalled = {p.writer for p in self.processes if (p.alive or p.left) and action.slot in p.stalled}
+            assert stalled <= {writer}, f"{action} while the device of {stalled} may write there"
+        for record in effects.records:
             if record["k"] not in ("grant", "free"):
                 continue
-            was = before.get(record["slot"])
-            if was is not None and was.state is SlotState.FILLING:
-                assert was.writer == actor or was.writer not in alive, f"{record} while {was.writer} may write there"
-            if was is not None and was.shard is not None and was.state is SlotState.VERIFIED:
-                assert (was.shard.token, was.shard.step) != self.owed, f"{record} takes the newest committed step"
+            previous = before.get(record["slot"])
+            if previous is not None and previous.state is SlotState.FILLING:
+                assert previous.writer == actor or previous.writer not in alive, (
+                    f"{record} while {previous.writer} may write there"
+                )
+            if previous is not None and previous.shard is not None and previous.state is SlotState.VERIFIED:
+                assert (previous.shard.token, previous.shard.step) != self.required_step, (
+                    f"{record} takes the newest committed step"
+                )
                 view = self.core.last_view
-                if view is not None and self.core.history.in_lineage(was.shard.token, was.shard.step):
-                    assert was.shard.checkpoint not in (view.committed, view.restored), f"{record} takes a pinned step"
-                reading = {(order.slot, order.generation) for order in self.persists}
-                assert (record["slot"], was.generation) not in reading, f"{record} while a durable write reads it"
-                assert (record["slot"], was.generation) not in self.sends, f"{record} while another node reads it"
+                if view is not None and self.core.history.in_lineage(previous.shard.token, previous.shard.step):
+                    assert previous.shard.checkpoint not in (view.committed, view.restored), (
+                        f"{record} takes a pinned step"
+                    )
+                reading = {(action.slot, action.generation) for action in self.persists}
+                assert (record["slot"], previous.generation) not in reading, f"{record} while a durable write reads it"
+                assert (record["slot"], previous.generation) not in self.sends, f"{record} while another node reads it"
             if record["k"] == "grant":
                 assert record["gen"] > self.generations.get(record["slot"], -1), "generations only grow"
 
@@ -126,43 +132,43 @@ class NodeMachine(RuleBasedStateMachine):
                 found = self.headers[record["slot"]]
                 self.headers[record["slot"]] = replace(found, state=SlotState.VERIFIED)
 
-    def carry_out(self, order: Any) -> None:
-        if isinstance(order, commands.FreeSlot):
-            self.headers[order.slot] = SlotHeaderInfo(SlotState.FREE, order.generation)
-        elif isinstance(order, commands.RemoveSlot):
-            del self.headers[order.slot]
+    def execute(self, action: Any) -> None:
+        if isinstance(action, commands.FreeSlot):
+            self.headers[action.slot] = SlotHeaderInfo(SlotState.FREE, action.generation)
+        elif isinstance(action, commands.RemoveSlot):
+            del self.headers[action.slot]
             for process in self.processes:  # A new file with the same index is different memory.
-                process.stalled.discard(order.slot)
-        elif isinstance(order, commands.GrantSlot):
-            slot = self.core.tables[0].slots[order.slot]
-            assert (slot.state, slot.writer) == (SlotState.FILLING, order.writer)
-            assert (slot.generation, order.token) == (order.generation, self.core.token)
-            process = next(p for p in self.processes if p.writer == order.writer)
-            if (order.slot, order.generation) not in process.used:
-                process.grant = (order.slot, order.generation)
-        elif isinstance(order, commands.VerifySlot):
-            self.digests.append(order)
-        elif isinstance(order, commands.StartPersist):
-            self.persists.append(order)
-        elif isinstance(order, commands.ReceiveSlot):
-            self.fetch = order
-        elif isinstance(order, commands.SalvageSlot):
-            self.rescues.append(order)
-        elif type(order).__name__.startswith("Send"):  # to the coordinator
-            self.to_truth = [*self.to_truth[-11:], order]
+                process.stalled.discard(action.slot)
+        elif isinstance(action, commands.GrantSlot):
+            slot = self.core.tables[0].slots[action.slot]
+            assert (slot.state, slot.writer) == (SlotState.FILLING, action.writer)
+            assert (slot.generation, action.token) == (action.generation, self.core.token)
+            process = next(p for p in self.processes if p.writer == action.writer)
+            if (action.slot, action.generation) not in process.used:
+                process.grant = (action.slot, action.generation)
+        elif isinstance(action, commands.VerifySlot):
+            self.digests.append(action)
+        elif isinstance(action, commands.StartPersist):
+            self.persists.append(action)
+        elif isinstance(action, commands.ReceiveSlot):
+            self.fetch = action
+        elif isinstance(action, commands.SalvageSlot):
+            self.salvages.append(action)
+        elif type(action).__name__.startswith("Send"):  # to the coordinator
+            self.to_coordinator = [*self.to_coordinator[-11:], action]
 
     def restart(self) -> None:
-        """The daemon dies and comes back beside its slots."""
+        """Restart the daemon. Its slot files survive."""
         self.crash_after = None
         self.digests, self.persists, self.sends, self.fetch, self.planning = [], [], [], None, False
-        self.rescues = []
-        self.core, ready = self.rebuilt()
-        self.keep(ready.records)
-        for order in ready.actions:
-            self.carry_out(order)
+        self.salvages = []
+        self.core, effects = self.rebuilt()
+        self.keep(effects.records)
+        for action in effects.actions:
+            self.execute(action)
         for writer in sorted(self.core.writers() | self.core.reservations(), key=lambda writer: writer.pid):
             if not any(p.alive or p.left for p in self.processes if p.writer == writer):
-                self.tell_death(writer)
+                self.report_death(writer)
 
     def rebuilt(self, journal: list[Record] | None = None) -> tuple[NodeStateMachine, Effects[Any]]:
         headers = {(0, index): header for index, header in self.headers.items()}
@@ -170,44 +176,52 @@ class NodeMachine(RuleBasedStateMachine):
         records = self.journal if journal is None else journal
         return NodeStateMachine.rebuild("job", "n0", NODE, history=history, records=records, headers=headers)
 
-    def tell_death(self, writer: WriterId, *, exited: bool = True) -> None:
+    def report_death(self, writer: WriterId, *, exited: bool = True) -> None:
         granted = self.core.granted_to(writer)
         self.do("writer_dead", writer, {key: self.headers[key[1]] for key in granted}, actor=writer, exited=exited)
 
     @rule(lost=st.none() | st.integers(0, 3), compacted=st.booleans())
     def daemon_dies(self, lost: int | None, compacted: bool) -> None:
-        """At once, or (`lost`) after so many records of the next event."""
+        """Crash now if `lost` is None, or else after writing that many records of the next event."""
         if compacted and 0 in self.core.tables:
             self.journal = table_records(self.core.tables[0])
         self.crash_after = lost
         if lost is None:
             self.restart()
 
-    @rule(what=st.sampled_from(["resend", "resend", "coordinator_unreachable", "not_joined"]))
-    def coordinator_is_silent(self, what: str) -> None:
-        self.do(what)
+    @rule(event=st.sampled_from(["resend", "resend", "coordinator_unreachable", "not_joined"]))
+    def coordinator_is_unresponsive(self, event: str) -> None:
+        self.do(event)
 
     # ------------------------------------------------------------ training
 
     def current(self) -> Process | None:
-        return next((p for p in self.processes if p.alive and p.token == self.truth.token), None)
+        return next((p for p in self.processes if p.alive and p.token == self.coordinator.token), None)
 
     def message(self, method: str, process: Process, *args: Any, lost: bool, **kwargs: Any) -> None:
         self.sent = [*self.sent[-11:], (method, process.writer, args, kwargs)]
         if not lost:
             self.do(method, 0, process.writer, *args, actor=process.writer, **kwargs)
 
-    def declare(self, process: Process) -> None:
+    def register(self, process: Process) -> None:
         for index in process.slots:
             self.headers.setdefault(index, FREE)
-        who, laid = process.writer, process.slots
+        writer, slots = process.writer, process.slots
         self.do(
-            "register", 0, who, process.token, world=2, tree_digest=TREE, slots=laid, device=process.device, actor=who
+            "register",
+            0,
+            writer,
+            process.token,
+            world=2,
+            tree_digest=TREE,
+            slots=slots,
+            device=process.device,
+            actor=writer,
         )
 
-    def write(self, process: Process, place: tuple[int, int], step: int, state: SlotState) -> None:
+    def write(self, process: Process, key: tuple[int, int], step: int, state: SlotState) -> None:
         """The process writes into the slot, under the header of `step`."""
-        index, generation = place
+        index, generation = key
         slot = self.core.tables[0].slots.get(index)
         assert slot is not None
         assert (slot.state, slot.writer, slot.generation) == (SlotState.FILLING, process.writer, generation)
@@ -217,31 +231,31 @@ class NodeMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.current() is None)
     @rule()
     def process_starts(self) -> None:
-        head = self.truth.history.head
+        head = self.coordinator.history.head
         if head is None or self.current() is not None:
             return
         writer = WriterId(100 + len(self.processes), 1)
         step = head.parent.step if head.parent is not None else 0
         process = Process(writer, head.token, step, tuple(range(self.count)), device=self.device)
         self.processes.append(process)
-        self.declare(process)
+        self.register(process)
         self.do("restored", 0, head.token)
 
     @precondition(lambda self: self.current() is not None)
-    @rule(anew=st.booleans(), short=st.booleans(), data=st.data())
-    def process_declares(self, anew: bool, short: bool, data: st.DataObject) -> None:
-        """For another layout, too, for which there may be no room (`short`)."""
+    @rule(new_layout=st.booleans(), low_memory=st.booleans(), data=st.data())
+    def process_registers(self, new_layout: bool, low_memory: bool, data: st.DataObject) -> None:
+        """Register again, possibly with a new layout. With `low_memory`, the old slots are shrunk first."""
         alive = [p for p in self.processes if p.alive]
         if alive:
             process = data.draw(st.sampled_from(alive))
-            if anew:
+            if new_layout:
                 first = 0 if process.slots[0] else self.count
                 process.slots = tuple(range(first, first + self.count))
                 process.grant, process.filling = None, []
-                if short and process.token == self.core.token:
+                if low_memory and process.token == self.core.token:
                     keep = [slot for slot in process.slots if slot in self.headers]
                     self.do("shrink_slots", 0, process.writer, keep, actor=process.writer)
-            self.declare(process)
+            self.register(process)
 
     @precondition(lambda self: self.pick(0, lambda p: p.can_begin) is not None)
     @rule(back=st.integers(0, 2), message_lost=st.booleans())
@@ -249,26 +263,26 @@ class NodeMachine(RuleBasedStateMachine):
         process = self.pick(back, lambda p: p.can_begin)
         if process is not None and process.grant is not None:
             process.step += 1
-            place, process.grant = process.grant, None
-            process.filling.append((place, process.step))
-            process.used.add(place)
+            key, process.grant = process.grant, None
+            process.filling.append((key, process.step))
+            process.used.add(key)
             if process.device:
-                process.stalled.add(place[0])
-            self.write(process, place, process.step, SlotState.FILLING)
-            self.message("begin", process, process.token, process.step, *place, lost=message_lost)
+                process.stalled.add(key[0])
+            self.write(process, key, process.step, SlotState.FILLING)
+            self.message("begin", process, process.token, process.step, *key, lost=message_lost)
 
     @precondition(lambda self: self.pick(0, lambda p: bool(p.filling)) is not None)
     @rule(back=st.integers(0, 2), digested=st.booleans(), message_lost=st.booleans(), busy=st.booleans())
     def process_seals(self, back: int, digested: bool, message_lost: bool, busy: bool = False) -> None:
         process = self.pick(back, lambda p: bool(p.filling))
         if process is not None:
-            place, step = process.filling.pop(0)
+            key, step = process.filling.pop(0)
             busy = busy and process.device
             if not busy:
-                process.stalled.discard(place[0])
-            self.write(process, place, step, SlotState.SEALED)
+                process.stalled.discard(key[0])
+            self.write(process, key, step, SlotState.SEALED)
             found = shard(process.token, step)
-            self.message("seal", process, found, *place, digested=digested, busy=busy, lost=message_lost)
+            self.message("seal", process, found, *key, digested=digested, busy=busy, lost=message_lost)
 
     @precondition(lambda self: self.pick(0, lambda p: p.grant is not None or bool(p.filling)) is not None)
     @rule(back=st.integers(0, 2), message_lost=st.booleans())
@@ -276,13 +290,13 @@ class NodeMachine(RuleBasedStateMachine):
         process = self.pick(back, lambda _: True)
         if process is not None:
             process.step += not process.filling
-            place, step = process.filling.pop(0) if process.filling else ((None, 0), process.step)
-            self.message("skip", process, process.token, step, "why", *place, lost=message_lost)
+            key, step = process.filling.pop(0) if process.filling else ((None, 0), process.step)
+            self.message("skip", process, process.token, step, "why", *key, lost=message_lost)
 
     @precondition(lambda self: bool(self.sent))
     @rule(data=st.data())
     def late_message(self, data: st.DataObject) -> None:
-        """Something that a process said before, or that was lost, arrives (again)."""
+        """Deliver a delayed or duplicate message from a process."""
         if self.sent:
             method, writer, args, kwargs = data.draw(st.sampled_from(self.sent))
             self.do(method, 0, writer, *args, actor=writer, **kwargs)
@@ -293,29 +307,29 @@ class NodeMachine(RuleBasedStateMachine):
         process = self.pick(back, lambda _: True)
         if process is not None:
             process.alive, process.left = False, leaves and process.device
-            self.tell_death(process.writer, exited=not process.left)
+            self.report_death(process.writer, exited=not process.left)
 
     @precondition(lambda self: any(p.left for p in self.processes))
     @rule()
     def departed_process_exits(self) -> None:
         process = next(p for p in self.processes if p.left)
         process.left = False
-        self.tell_death(process.writer)
+        self.report_death(process.writer)
 
     @rule(count=st.integers(1, 3))
-    def steps_everywhere(self, count: int) -> None:
-        """What happens most: steps are sealed by both ranks, and all messages arrive."""
-        self.all_arrives()
+    def run_steps(self, count: int) -> None:
+        """Run the common case: both ranks seal each step, and all messages arrive."""
+        self.deliver_all()
         process = self.current()
         if process is None:
             self.process_starts()
         elif process.grant is None:
-            self.declare(process)
+            self.register(process)
         for _ in range(count):
             self.process_begins(0, False)
             self.process_seals(0, True, False)
             self.other_rank(True)
-            self.all_arrives()
+            self.deliver_all()
 
     def pick(self, back: int, fit: Callable[[Process], bool]) -> Process | None:
         alive = [p for p in reversed(self.processes) if p.alive and fit(p)]
@@ -327,23 +341,23 @@ class NodeMachine(RuleBasedStateMachine):
     @rule(good=st.booleans())
     def digested(self, good: bool) -> None:
         if self.digests:
-            order = self.digests.pop(0)
+            action = self.digests.pop(0)
             if good:
-                self.do("digested", 0, order.slot, order.generation, order.shard)
+                self.do("digested", 0, action.slot, action.generation, action.shard)
             else:
-                self.do("digest_failed", 0, order.slot, order.generation, "bits")
+                self.do("digest_failed", 0, action.slot, action.generation, "bits")
 
     @precondition(lambda self: bool(self.persists))
     @rule(good=st.booleans())
     def durable_write_ends(self, good: bool) -> None:
         if self.persists:
-            order = self.persists.pop(0)
-            slot = self.core.tables[0].slots[order.slot]
-            assert (slot.generation, slot.shard) == (order.generation, order.shard)
+            action = self.persists.pop(0)
+            slot = self.core.tables[0].slots[action.slot]
+            assert (slot.generation, slot.shard) == (action.generation, action.shard)
             if good:
-                self.do("persisted", 0, order.shard.checkpoint, {"at": "durable"})
+                self.do("persisted", 0, action.shard.checkpoint, {"at": "durable"})
             else:
-                self.do("persist_failed", 0, order.shard.checkpoint, "disk full")
+                self.do("persist_failed", 0, action.shard.checkpoint, "disk full")
 
     @rule(begins=st.booleans(), which=st.integers(0, 2))
     def another_node_fetches(self, begins: bool, which: int) -> None:
@@ -361,7 +375,7 @@ class NodeMachine(RuleBasedStateMachine):
         self.do("receive", 0, created=range(self.count))
 
     def may_fetch(self) -> bool:
-        """Between the opening of an epoch and its first process, which waits for what is fetched."""
+        """Allow a fetch after a fencing epoch opens and before its first process, which needs the shard, starts."""
         view = self.core.last_view
         if view is None or view.restored is None or self.fetch is not None or self.current() is not None:
             return False
@@ -370,126 +384,130 @@ class NodeMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.fetch is not None)
     @rule(good=st.booleans())
     def fetch_ends(self, good: bool) -> None:
-        head = self.truth.history.head
+        head = self.coordinator.history.head
         if self.fetch is None or head is None:
             return
-        order, parent = self.fetch, head.parent
-        origin = self.truth.history.find(parent.epoch) if parent is not None else None
+        action, parent = self.fetch, head.parent
+        origin = self.coordinator.history.find(parent.epoch) if parent is not None else None
         if good and parent is not None and origin is not None:
             found = shard(origin.token, parent.step)
-            self.headers[order.slot] = SlotHeaderInfo(SlotState.SEALED, order.generation, found, DAEMON)
-            self.do("received", 0, order.slot, order.generation, found, actor=DAEMON)
+            self.headers[action.slot] = SlotHeaderInfo(SlotState.SEALED, action.generation, found, DAEMON)
+            self.do("received", 0, action.slot, action.generation, found, actor=DAEMON)
         else:
-            self.do("receive_failed", 0, order.slot, order.generation, actor=DAEMON)
+            self.do("receive_failed", 0, action.slot, action.generation, actor=DAEMON)
         self.fetch = None
 
-    @precondition(lambda self: bool(self.rescues))
+    @precondition(lambda self: bool(self.salvages))
     @rule(good=st.booleans())
-    def rescue_ends(self, good: bool) -> None:
-        """The snapshot of a process that died is complete, or cannot be."""
-        if self.rescues:
-            order, place = self.rescues[0], self.rescues[0].slot
-            slot = self.core.tables[0].slots[place]
-            assert (slot.writer, slot.generation) == (DAEMON, order.generation), "nobody takes it meanwhile"
+    def salvage_ends(self, good: bool) -> None:
+        """Complete the salvage of a dead process's snapshot, or fail it."""
+        if self.salvages:
+            action, key = self.salvages[0], self.salvages[0].slot
+            slot = self.core.tables[0].slots[key]
+            assert (slot.writer, slot.generation) == (DAEMON, action.generation), "nobody takes it meanwhile"
             if good:
-                self.headers[place] = replace(self.headers[place], state=SlotState.VERIFIED, has_boundary_digest=False)
-                self.do("salvaged", 0, place, order.generation, order.shard, actor=DAEMON)
+                self.headers[key] = replace(self.headers[key], state=SlotState.VERIFIED, has_boundary_digest=False)
+                self.do("salvaged", 0, key, action.generation, action.shard, actor=DAEMON)
             else:
-                self.do("receive_failed", 0, place, order.generation, actor=DAEMON)
-            self.rescues = [one for one in self.rescues if one is not order]
+                self.do("receive_failed", 0, key, action.generation, actor=DAEMON)
+            self.salvages = [one for one in self.salvages if one is not action]
 
-    @precondition(lambda self: self.owed is not None)
+    @precondition(lambda self: self.required_step is not None)
     @rule(data=st.data())
     def bits_flip(self, data: st.DataObject) -> None:
         held = list(self.core.inventory().shards)
-        if held and self.truth.token is not None:
+        if held and self.coordinator.token is not None:
             found = data.draw(st.sampled_from(held)).shard
-            if (found.token, found.step) == self.owed or self.truth.committed == found.checkpoint:
+            if (found.token, found.step) == self.required_step or self.coordinator.committed == found.checkpoint:
                 return
-            self.hear(
-                self.truth.source_failed(self.truth.token, BadSource(found.checkpoint, 0, "memory", "n0", "bits"))
+            self.route_effects(
+                self.coordinator.source_failed(
+                    self.coordinator.token, BadSource(found.checkpoint, 0, "memory", "n0", "bits")
+                )
             )
-            if self.core.history.in_lineage(found.token, found.step) and found.step < (self.owed or (0, 0))[1]:
+            if self.core.history.in_lineage(found.token, found.step) and found.step < (self.required_step or (0, 0))[1]:
                 self.do("damaged", 0, found.checkpoint, "bits")
 
     # ------------------------------------------------------------ the coordinator
 
-    def hear(self, ready: Effects[Any]) -> None:
-        """What the coordinator announces."""
-        for order in ready.actions:
-            if isinstance(order, CoordinatorReply) and order.node == "n0":
-                self.say("apply_reply", order)
-            elif isinstance(order, events.PublishView):
-                self.say("apply_view", order.view)
-            elif isinstance(order, events.NodeJoined) and order.node == "n0":
-                self.say("joined", order.view)
-            elif isinstance(order, events.NodeNotJoined):
-                self.say("not_joined", None)
-            elif isinstance(order, events.WriteManifest):
-                self.hear(self.truth.manifest_written(order.checkpoint, 0.0))
-            elif isinstance(order, events.CheckpointCommitted) and order.tier == "memory":
-                facts = self.truth.history.find(order.checkpoint.epoch)
-                assert facts is not None
-                place = (facts.token, order.checkpoint.step)
-                assert self.holds(*place), f"{order.checkpoint} is committed, and its slot is gone"
-                self.saved += [shard(*place, 0), shard(*place, 1)]
-                if self.owed is None or self.owed[0] != place[0] or place[1] > self.owed[1]:
-                    self.owed = place
+    def route_effects(self, effects: Effects[Any]) -> None:
+        """Queue the coordinator's messages for the node, and track its commits."""
+        for action in effects.actions:
+            if isinstance(action, CoordinatorReply) and action.node == "n0":
+                self.queue_for_node("apply_reply", action)
+            elif isinstance(action, events.PublishView):
+                self.queue_for_node("apply_view", action.view)
+            elif isinstance(action, events.NodeJoined) and action.node == "n0":
+                self.queue_for_node("joined", action.view)
+            elif isinstance(action, events.NodeNotJoined):
+                self.queue_for_node("not_joined", None)
+            elif isinstance(action, events.WriteManifest):
+                self.route_effects(self.coordinator.manifest_written(action.checkpoint, 0.0))
+            elif isinstance(action, events.CheckpointCommitted) and action.tier == "memory":
+                metadata = self.coordinator.history.find(action.checkpoint.epoch)
+                assert metadata is not None
+                key = (metadata.token, action.checkpoint.step)
+                assert self.holds(*key), f"{action.checkpoint} is committed, and its slot is gone"
+                self.saved += [shard(*key, 0), shard(*key, 1)]
+                if self.required_step is None or self.required_step[0] != key[0] or key[1] > self.required_step[1]:
+                    self.required_step = key
 
-    def say(self, method: str, value: Any) -> None:
+    def queue_for_node(self, method: str, value: Any) -> None:
         self.to_node = [*self.to_node[-11:], (method, value)]
 
     def holds(self, token: FencingToken, step: int) -> bool:
         return 0 in self.core.tables and self.core.tables[0].find(token, step) is not None
 
-    def tell_truth(self, order: Any) -> None:
-        if isinstance(order, commands.SendReport):
-            self.hear(self.truth.report(order.report, 0.0))
-        elif isinstance(order, commands.SendSkip):
-            self.hear(self.truth.skip(order.skipped, 0.0))
-        elif isinstance(order, commands.SendRestored):
-            self.hear(self.truth.restored(order.restored, 0.0))
-        elif isinstance(order, commands.SendJoin):
-            self.hear(self.truth.join("n0", NODE, order.inventory, 0.0))
+    def deliver_to_coordinator(self, action: Any) -> None:
+        if isinstance(action, commands.SendReport):
+            self.route_effects(self.coordinator.report(action.report, 0.0))
+        elif isinstance(action, commands.SendSkip):
+            self.route_effects(self.coordinator.skip(action.skipped, 0.0))
+        elif isinstance(action, commands.SendRestored):
+            self.route_effects(self.coordinator.restored(action.restored, 0.0))
+        elif isinstance(action, commands.SendJoin):
+            self.route_effects(self.coordinator.join("n0", NODE, action.inventory, 0.0))
         else:
-            self.hear(self.truth.durable_failed(order.token, order.step, order.rank, order.reason, 0.0))
+            self.route_effects(
+                self.coordinator.durable_failed(action.token, action.step, action.rank, action.reason, 0.0)
+            )
 
-    def tell_node(self, method: str, value: Any) -> None:
+    def deliver_to_node(self, method: str, value: Any) -> None:
         self.do(method, *(() if value is None else (value,)))
 
-    @precondition(lambda self: bool(self.to_truth))
+    @precondition(lambda self: bool(self.to_coordinator))
     @rule(back=st.integers(0, 11))
-    def coordinator_hears(self, back: int) -> None:
-        if self.to_truth:
-            self.tell_truth(self.to_truth[max(-1 - back, -len(self.to_truth))])
+    def coordinator_receives(self, back: int) -> None:
+        if self.to_coordinator:
+            self.deliver_to_coordinator(self.to_coordinator[max(-1 - back, -len(self.to_coordinator))])
 
     @precondition(lambda self: bool(self.to_node))
     @rule(back=st.integers(0, 11))
-    def node_hears(self, back: int) -> None:
+    def node_receives(self, back: int) -> None:
         if self.to_node:
-            self.tell_node(*self.to_node[max(-1 - back, -len(self.to_node))])
+            self.deliver_to_node(*self.to_node[max(-1 - back, -len(self.to_node))])
 
     @rule()
-    def all_arrives(self) -> None:
-        """Everything said so far, in order, and the answers."""
+    def deliver_all(self) -> None:
+        """Deliver all queued messages in order, and then their replies."""
         for _ in range(3):
-            said, self.to_truth = self.to_truth, []
-            for order in said:
-                self.tell_truth(order)
-            heard, self.to_node = self.to_node, []
-            for method, value in heard:
-                self.tell_node(method, value)
+            outgoing, self.to_coordinator = self.to_coordinator, []
+            for action in outgoing:
+                self.deliver_to_coordinator(action)
+            incoming, self.to_node = self.to_node, []
+            for method, value in incoming:
+                self.deliver_to_node(method, value)
 
     @precondition(lambda self: self.current() is not None)
     @rule(sealed=st.booleans())
     def other_rank(self, sealed: bool) -> None:
-        """Rank 1 comes to where rank 0 is, and says again what it holds."""
+        """Advance rank 1 to the step of rank 0, and report all of its shards again."""
         process = self.current()
         if process is None:
             return
-        mine = [s.step for s in self.others if s.token == process.token]
-        committed = self.truth.committed
-        if sealed and process.step > max(mine, default=0):
+        saved_steps = [s.step for s in self.others if s.token == process.token]
+        committed = self.coordinator.committed
+        if sealed and process.step > max(saved_steps, default=0):
             self.others.append(shard(process.token, process.step, 1))
         held = [s for s in self.others if s.token == process.token]
         held = [s for s in held if committed is None or committed.epoch < s.token.epoch or s.step >= committed.step]
@@ -498,33 +516,35 @@ class NodeMachine(RuleBasedStateMachine):
         if not sealed:
             skipped = SkipReport(self.store, "n1", OTHER, process.token, 1, process.step, "why", passed, steps)
             if process.step not in steps:
-                self.hear(self.truth.skip(skipped, 0.0))
+                self.route_effects(self.coordinator.skip(skipped, 0.0))
         for found in held:
-            self.hear(self.truth.report(ShardReport(self.store, "n1", OTHER, found, "memory", passed, steps), 0.0))
+            self.route_effects(
+                self.coordinator.report(ShardReport(self.store, "n1", OTHER, found, "memory", passed, steps), 0.0)
+            )
 
-    @precondition(lambda self: self.truth.committed is not None and not self.truth.view.persist)
+    @precondition(lambda self: self.coordinator.committed is not None and not self.coordinator.view.persist)
     @rule()
     def durable_is_wanted(self) -> None:
-        if self.truth.token is not None:
-            self.hear(self.truth.want_durable(self.truth.token, 0, 0.0))
+        if self.coordinator.token is not None:
+            self.route_effects(self.coordinator.want_durable(self.coordinator.token, 0, 0.0))
 
-    @precondition(lambda self: bool(self.truth.view.persist))
+    @precondition(lambda self: bool(self.coordinator.view.persist))
     @rule()
     def other_part_is_durable(self) -> None:
         for found in self.others:
-            if found.token == self.truth.token and found.step in self.truth.view.persist:
+            if found.token == self.coordinator.token and found.step in self.coordinator.view.persist:
                 report = ShardReport(
                     self.store, "n1", OTHER, found, "durable", found.step, (found.step,), {"at": "durable"}
                 )
-                self.hear(self.truth.report(report, 0.0))
+                self.route_effects(self.coordinator.report(report, 0.0))
 
     @rule(wiped=st.booleans())
     def coordinator_restarts(self, wiped: bool) -> None:
-        epochs = self.truth.history.epochs()
+        epochs = self.coordinator.history.epochs()
         self.store = next_incarnation(self.store, 0)
-        records = () if wiped else self.truth.to_records()
-        self.truth = JobCoordinator.replay("job", records, store=self.store, policy=CommitPolicy(durable=True))
-        self.hear(self.truth.join("n1", OTHER, self.inventory_of_other(epochs), 0.0))
+        records = () if wiped else self.coordinator.to_records()
+        self.coordinator = JobCoordinator.replay("job", records, store=self.store, policy=CommitPolicy(durable=True))
+        self.route_effects(self.coordinator.join("n1", OTHER, self.inventory_of_other(epochs), 0.0))
 
     def inventory_of_other(self, epochs: tuple[EpochMetadata, ...] = ()) -> ShardInventory:
         held = tuple(StoredShard(found, ShardAddress("memory", "n1", {})) for found in self.others)
@@ -533,7 +553,7 @@ class NodeMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.planning and bool(self.saved))
     @rule()
     def restore_is_planned(self) -> None:
-        """Until the epoch is open, nothing that lies here may go."""
+        """Keep all of the node's shards until the fencing epoch is open."""
         self.core.hold()
         self.planning = True
 
@@ -542,16 +562,16 @@ class NodeMachine(RuleBasedStateMachine):
     def restore_is_decided(self, at_most: int | None, walk_back: bool) -> None:
         self.crash_after = None
         self.open_epoch(at_most)
-        head = self.truth.history.head
+        head = self.coordinator.history.head
         if walk_back and head is not None and head.parent is not None:
-            self.hear(self.truth.quarantine(head.parent, "bits"))
+            self.route_effects(self.coordinator.quarantine(head.parent, "bits"))
             plan = self.plan(head.parent.step - 1)
             if plan is not None and plan.checkpoint is not None:
-                self.hear(self.truth.reparent(head.token, plan))
-                self.owed_is_parent()
+                self.route_effects(self.coordinator.reparent(head.token, plan))
+                self.require_parent_step()
             else:
-                self.owed = None
-        self.do("apply_view", self.truth.view)
+                self.required_step = None
+        self.do("apply_view", self.coordinator.view)
         self.planning = False
         self.do("release")
 
@@ -560,28 +580,28 @@ class NodeMachine(RuleBasedStateMachine):
             "", "", tuple(StoredShard(found, ShardAddress("durable", "", {})) for found in self.saved)
         )
         try:
-            return self.truth.plan([self.core.inventory(), self.inventory_of_other(), saved], at_most=at_most)
+            return self.coordinator.plan([self.core.inventory(), self.inventory_of_other(), saved], at_most=at_most)
         except NothingRestorable:
             return None
 
     def open_epoch(self, at_most: int | None) -> None:
-        number = self.truth.history.epoch
-        plan = self.plan(at_most) or self.truth.plan([], fresh=True)
-        self.hear(self.truth.open_epoch(f"{number + 1:032x}", plan, world=2, expected=number, now=0.0))
-        self.owed_is_parent()
+        number = self.coordinator.history.epoch
+        plan = self.plan(at_most) or self.coordinator.plan([], fresh=True)
+        self.route_effects(self.coordinator.open_epoch(f"{number + 1:032x}", plan, world=2, expected=number, now=0.0))
+        self.require_parent_step()
 
-    def owed_is_parent(self) -> None:
-        head = self.truth.history.head
+    def require_parent_step(self) -> None:
+        head = self.coordinator.history.head
         assert head is not None
-        facts = self.truth.history.find(head.parent.epoch) if head.parent is not None else None
-        place = (facts.token, head.parent.step) if facts is not None and head.parent is not None else None
-        self.owed = place if place is not None and self.holds(*place) else None
+        metadata = self.coordinator.history.find(head.parent.epoch) if head.parent is not None else None
+        key = (metadata.token, head.parent.step) if metadata is not None and head.parent is not None else None
+        self.required_step = key if key is not None and self.holds(*key) else None
 
-    # ------------------------------------------------------------ what holds at any time
+    # ------------------------------------------------------------ invariants
 
     @invariant()
-    def what_is_owed_is_there(self) -> None:
-        assert self.owed is None or self.holds(*self.owed), f"step {self.owed} is lost"
+    def required_step_is_in_a_slot(self) -> None:
+        assert self.required_step is None or self.holds(*self.required_step), f"step {self.required_step} is lost"
 
     @invariant()
     def reservations_end_with_their_process(self) -> None:
@@ -589,26 +609,29 @@ class NodeMachine(RuleBasedStateMachine):
         assert self.core.reservations() <= running
 
     @invariant()
-    def records_suffice(self) -> None:
-        """A core made from the records, as they are or compacted, is this one."""
+    def records_rebuild_the_same_state(self) -> None:
+        """A node rebuilt from the full or the compacted journal matches the running one."""
         table = self.core.tables.get(0)
         if table is None:
             return
         for journal in (self.journal, table_records(table)):
-            made, _ = self.rebuilt(journal)
-            assert made.history.lineage == self.core.history.lineage
-            assert made.history.quarantined == self.core.history.quarantined
-            assert made.history.highest_step >= self.core.history.highest_step
+            rebuilt, _ = self.rebuilt(journal)
+            assert rebuilt.history.lineage == self.core.history.lineage
+            assert rebuilt.history.quarantined == self.core.history.quarantined
+            assert rebuilt.history.highest_step >= self.core.history.highest_step
             for slot in table:
-                again, header = made.tables[0].slots[slot.index], self.headers[slot.index]
+                rebuilt_slot, header = rebuilt.tables[0].slots[slot.index], self.headers[slot.index]
                 sealed = header.generation == slot.generation and header.state >= SlotState.SEALED
-                assert again.generation == slot.generation
-                assert slot.reserved_for in (None, again.reserved_for), "a restart keeps every reservation"
+                assert rebuilt_slot.generation == slot.generation
+                assert slot.reserved_for in (None, rebuilt_slot.reserved_for), "a restart keeps every reservation"
                 if slot.state is SlotState.FILLING and not sealed:
                     fetched = slot.writer == DAEMON and slot.dead_writer is None
-                    assert again.state is (SlotState.FREE if fetched else SlotState.FILLING)
-                    assert fetched or (again.writer, again.token) == (slot.dead_writer or slot.writer, slot.token)
+                    assert rebuilt_slot.state is (SlotState.FREE if fetched else SlotState.FILLING)
+                    assert fetched or (rebuilt_slot.writer, rebuilt_slot.token) == (
+                        slot.dead_writer or slot.writer,
+                        slot.token,
+                    )
                 elif slot.state is SlotState.FILLING:
-                    assert (again.state, again.shard) == (SlotState.SEALED, header.shard)
+                    assert (rebuilt_slot.state, rebuilt_slot.shard) == (SlotState.SEALED, header.shard)
                 else:
-                    assert (again.state, again.shard) == (slot.state, slot.shard)
+                    assert (rebuilt_slot.state, rebuilt_slot.shard) == (slot.state, slot.shard)

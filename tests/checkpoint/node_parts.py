@@ -9,7 +9,7 @@ from baftd.checkpoint.model.ids import FencingToken, WriterId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 
-__all__ = ["TREE", "Process", "Was", "shard"]
+__all__ = ["TREE", "Process", "SlotBefore", "shard"]
 
 TREE = b"tree"
 
@@ -19,7 +19,7 @@ def shard(token: FencingToken, step: int, rank: int = 0) -> ShardMetadata:
     return ShardMetadata(token, rank, 2, step, step, TREE, digest, 1)
 
 
-class Was(NamedTuple):
+class SlotBefore(NamedTuple):
     """A slot before an event."""
 
     state: SlotState
@@ -30,7 +30,7 @@ class Was(NamedTuple):
 
 @dataclass(eq=False)
 class Process:
-    """A training process, as little of it as the core can see."""
+    """The state of a training process that matters to the node state machine."""
 
     writer: WriterId
     token: FencingToken

@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPosition
 from baftd.checkpoint.sharding.ranges import flat_boxes, full_box, volume
 
-__all__ = ["Declared", "holdings", "layouts", "put_together", "tilings"]
+__all__ = ["DrawnTensor", "build_layout", "holdings", "layouts", "tilings"]
 
 Held = dict[int, list[Box]]
 
 
 @dataclass(frozen=True)
-class Declared:
+class DrawnTensor:
     """One tensor as it is added to a builder."""
 
     name: str
@@ -37,8 +37,8 @@ class Declared:
             builder.add_local(self.name, self.dtype, self.shape, self.owner, **more)
 
 
-def shapes(least: int = 0) -> st.SearchStrategy[tuple[int, ...]]:
-    return st.lists(st.integers(least, 6), max_size=3).map(tuple)
+def shapes(min_size: int = 0) -> st.SearchStrategy[tuple[int, ...]]:
+    return st.lists(st.integers(min_size, 6), max_size=3).map(tuple)
 
 
 @st.composite
@@ -70,7 +70,7 @@ def holdings(draw: st.DrawFn, shape: tuple[int, ...], world: int) -> tuple[Held,
         held.setdefault(rank, [])  # an empty shard
     crossing = False
     free = [rank for rank in range(world) if rank not in held]
-    if free and draw(st.booleans()):  # a second division beside the first
+    if free and draw(st.booleans()):  # a second tiling, on other ranks
         other = [box for box in draw(tilings(shape)) if volume(box)]
         crossing = len(other) > 1
         for box in other:
@@ -79,10 +79,10 @@ def holdings(draw: st.DrawFn, shape: tuple[int, ...], world: int) -> tuple[Held,
 
 
 @st.composite
-def declared(draw: st.DrawFn, world: int, number: int) -> Declared:
+def drawn_tensors(draw: st.DrawFn, world: int, number: int) -> DrawnTensor:
     shape = draw(shapes())
     held, crossing = draw(holdings(shape, world))
-    return Declared(
+    return DrawnTensor(
         name=f"layer.{number % 4}.w" if number % 3 else f"t{number}",
         dtype=draw(st.sampled_from(["F32", "BF16", "U8", "C64"])),
         shape=shape,
@@ -94,32 +94,32 @@ def declared(draw: st.DrawFn, world: int, number: int) -> Declared:
 
 
 @st.composite
-def layouts(draw: st.DrawFn) -> tuple[int, list[RankPosition], list[Declared]]:
-    """World, places and tensors (names and owners unique) of a layout that is right."""
+def layouts(draw: st.DrawFn) -> tuple[int, list[RankPosition], list[DrawnTensor]]:
+    """Draw the world size, rank positions and tensors of a valid layout. Each (name, owner) pair is unique."""
     world = draw(st.integers(1, 7))
     tensors = {
         (one.name, one.owner): one
-        for one in (draw(declared(world, number)) for number in range(draw(st.integers(0, 6))))
+        for one in (draw(drawn_tensors(world, number)) for number in range(draw(st.integers(0, 6))))
     }
-    places: list[RankPosition] = []
+    positions: list[RankPosition] = []
     if draw(st.booleans()):
         coordinates = st.fixed_dictionaries({"dp": st.integers(0, 9), "tp": st.integers(0, 1)})
         stages = st.lists(st.integers(0, 5), max_size=2, unique=True).map(tuple)
-        places = [
+        positions = [
             RankPosition(rank, draw(stages), draw(coordinates), draw(st.sampled_from(["", "n0", "n1"])))
             for rank in range(world)
         ]
-    return world, places, list(tensors.values())
+    return world, positions, list(tensors.values())
 
 
-def put_together(
-    drawn: tuple[int, list[RankPosition], list[Declared]],
+def build_layout(
+    drawn: tuple[int, list[RankPosition], list[DrawnTensor]],
     order: Callable[[list[Any]], list[Any]] = list,
 ) -> Layout:
-    """Build a drawn layout, its calls in the order that `order` gives."""
-    world, places, tensors = drawn
+    """Build a drawn layout. `order` rearranges the calls to the builder."""
+    world, positions, tensors = drawn
     builder = LayoutBuilder(world)
-    for one in order([*places, *tensors]):
+    for one in order([*positions, *tensors]):
         if isinstance(one, RankPosition):
             builder.place(one)
         else:

@@ -22,7 +22,7 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True)
 class Tensor:
-    """A whole tensor: `data` has its shape and a last dimension of the bytes of an element."""
+    """A global tensor: `data` has its shape and a last dimension of the bytes of an element."""
 
     name: str
     dtype: str
@@ -43,8 +43,10 @@ Ranges = tuple[tuple[int, int], ...]
 
 @dataclass(frozen=True)
 class Held:
-    """Ranges of a tensor that a rank holds, as an entry says it: a box, or one range over the flattened tensor; `order`
-    is the order of dimensions in memory, slowest first (None: row-major)."""
+    """The part of a tensor that a rank holds: a box, or one range of the flattened tensor.
+
+    `order` is the order of dimensions in memory, slowest first (None: row-major).
+    """
 
     ranges: Ranges
     flat: bool
@@ -58,7 +60,7 @@ def tensor_of(name: str, dtype: str, shape: tuple[int, ...], seed: int) -> Tenso
 
 
 def entry_of(tensor: Tensor, held: Held) -> tuple[TensorEntry, bytes]:
-    """How a rank saves what it holds, and the bytes of it in memory order."""
+    """Return the entry for a held range, and its bytes in memory order."""
     part = tuple(stop - start for start, stop in held.ranges)
     if held.flat:
         start, stop = held.ranges[0]
@@ -80,31 +82,31 @@ def entry_of(tensor: Tensor, held: Held) -> tuple[TensorEntry, bytes]:
 
 
 @dataclass
-class Images:
+class SavedShards:
     """What ranks saved: entries by (rank, stored name), and their bytes."""
 
     entries: dict[int, list[tuple[str, TensorEntry]]]
     data: dict[tuple[int, str], bytes]
 
     @classmethod
-    def of(cls, saved: Mapping[int, Iterable[tuple[Tensor, Held]]]) -> Images:
-        """From what each rank holds of each tensor."""
-        made = cls({}, {})
+    def of(cls, saved: Mapping[int, Iterable[tuple[Tensor, Held]]]) -> SavedShards:
+        """Build the shards from the ranges that each rank holds."""
+        shards = cls({}, {})
         for rank, holdings in saved.items():
             described = [entry_of(tensor, held) for tensor, held in holdings]
             names = check_entries([entry for entry, _ in described])
-            made.entries[rank] = [(name, entry) for name, (entry, _) in zip(names, described, strict=True)]
-            made.data.update(((rank, name), data) for name, (_, data) in zip(names, described, strict=True))
-        return made
+            shards.entries[rank] = [(name, entry) for name, (entry, _) in zip(names, described, strict=True)]
+            shards.data.update(((rank, name), data) for name, (_, data) in zip(names, described, strict=True))
+        return shards
 
-    def read(self, fill: ReadPlan) -> bytes:
-        """Copy runs; every byte of the target must come exactly once."""
-        target = np.zeros(fill.request.nbytes, dtype=np.uint8)
-        written = np.zeros(fill.request.nbytes, dtype=np.int64)
-        for read in fill.reads:
+    def read(self, plan: ReadPlan) -> bytes:
+        """Execute a read plan, and check that it writes every byte of the target exactly once."""
+        target = np.zeros(plan.request.nbytes, dtype=np.uint8)
+        written = np.zeros(plan.request.nbytes, dtype=np.int64)
+        for read in plan.reads:
             source = np.frombuffer(self.data[read.source.rank, read.source.stored_name], dtype=np.uint8)
             last = None
-            for run in byte_runs(read, fill.request):
+            for run in byte_runs(read, plan.request):
                 assert run.nbytes > 0
                 assert 0 <= run.source <= run.source + run.nbytes <= len(source)
                 assert 0 <= run.target <= run.target + run.nbytes <= len(target)
@@ -126,15 +128,18 @@ shapes = st.lists(st.integers(1, 6), max_size=4).map(tuple)
 
 @st.composite
 def layouts(draw: st.DrawFn, shape: tuple[int, ...], world: int) -> dict[int, list[Held]]:
-    """Who holds which ranges of a tensor, so that all of it is held: grids, uneven and with empty parts, ranges of the
-    flattened tensor, whole copies, boxes beside them that overlap; several parts a rank, replicas, empty ranks."""
+    """Draw each rank's ranges so that together they cover the tensor.
+
+    Shardings are uneven grids with empty parts, flat ranges, full copies or two overlapping grids. A rank may hold
+    several parts or none, and a part may have replicas.
+    """
     ranks = st.sets(st.integers(0, world - 1), min_size=1, max_size=min(world, 3))
     held: dict[int, set[Held]] = {rank: set() for rank in range(world)}
     kind = draw(st.sampled_from(["grid", "grid", "flat", "whole", "overlapping"]))
     if kind == "flat":
         size = prod(shape)
         cuts = [0, *sorted(draw(st.lists(st.integers(0, size), max_size=4))), size]
-        # Of a tensor of one dimension a range is a box.
+        # For a one-dimensional tensor, a flat range is a box.
         parts = [Held(((start, stop),), len(shape) != 1) for start, stop in pairwise(cuts)]
     else:
         parts = [Held(box, False) for box in draw(_grids(shape, 1 if kind == "whole" else 3))]
@@ -149,17 +154,17 @@ def layouts(draw: st.DrawFn, shape: tuple[int, ...], world: int) -> dict[int, li
 
 
 @st.composite
-def _grids(draw: st.DrawFn, shape: tuple[int, ...], most: int) -> list[Box]:
+def _grids(draw: st.DrawFn, shape: tuple[int, ...], max_parts: int) -> list[Box]:
     """Boxes that tile a shape: each dimension cut at random, into empty parts too."""
     axes = []
     for size in shape:
-        cuts = [0, *sorted(draw(st.lists(st.integers(0, size), max_size=most - 1))), size]
+        cuts = [0, *sorted(draw(st.lists(st.integers(0, size), max_size=max_parts - 1))), size]
         axes.append(list(pairwise(cuts)))
     return sorted(set(product(*axes)))
 
 
 def wanted_of(tensor: Tensor, held: Sequence[Held]) -> list[ReadRequest]:
-    """What a rank with these holdings needs."""
+    """Return the read requests of a rank that holds these ranges."""
     return [
         one
         for part in held

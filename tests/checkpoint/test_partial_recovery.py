@@ -53,7 +53,7 @@ def test_selects_the_newest_usable_step_of_all_survivors() -> None:
         select_steps("j", shards[6:], history)
 
 
-def test_only_table_rows_and_own_values_are_stale() -> None:
+def test_only_table_rows_and_rank_specific_values_are_stale() -> None:
     found = plan(lambda rank, step: {"extra": {"rates": [1 / step] * (rank + 1), "seed": rank, "sum": rank + step}})
     steps = {entry.name: saved.header.step for entry, saved in found.lost[2].sources.items()}
     assert steps == {"model.dense": 15, "model.t": 10}
@@ -62,7 +62,7 @@ def test_only_table_rows_and_own_values_are_stale() -> None:
     assert found.notes[-1].endswith("from step 10: extra.sum.")
 
 
-def test_batches_move_and_an_opaque_loader_does_not() -> None:
+def test_the_batch_position_advances_but_opaque_loader_state_stays_stale() -> None:
     found = plan(lambda rank, step: {"batches": {"epoch": 0, "index": step, "epoch_rng": rank, "loader": [rank, step]}})
     assert decode(found.lost[2].aux_state)["batches"] == {"epoch": 0, "index": 15, "epoch_rng": 2}
     found = plan(lambda rank, step: {"loader": {"index": step, "offset": rank + step}})

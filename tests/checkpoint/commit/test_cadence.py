@@ -24,8 +24,8 @@ from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.errors import Fenced, FormatError, UsageError
 
 STORE = next_incarnation(None, 1)
-LIFE = next_incarnation(None, 7)
-NEXT = next_incarnation(LIFE, 8)
+INSTANCE = next_incarnation(None, 7)
+NEXT_INSTANCE = next_incarnation(INSTANCE, 8)
 
 
 def token(epoch: int) -> FencingToken:
@@ -36,11 +36,11 @@ def coordinator(*, fixed: bool = False, interval: int = 1, world: int = 2, nodes
     core = JobCoordinator("job", store=STORE, policy=CommitPolicy(interval=interval, interval_fixed=fixed))
     core.open_epoch(token(1).incarnation, plan_restore(core.history, []), world=world, expected=0, now=0.0)
     for node in range(nodes):
-        core.join(f"n{node}", LIFE, None, 0.0)
+        core.join(f"n{node}", INSTANCE, None, 0.0)
     return core
 
 
-def again(core: JobCoordinator, records: list[Record] | None = None) -> JobCoordinator:
+def restart(core: JobCoordinator, records: list[Record] | None = None) -> JobCoordinator:
     kept = core.to_records() if records is None else records
     return JobCoordinator.replay("job", kept, store=next_incarnation(STORE, 2), policy=core.policy)
 
@@ -49,23 +49,23 @@ def proposal(node: int, every: int, probe: int = 0, **more: object) -> CadencePr
     return CadenceProposal(f"n{node}", every, probe, **more)  # type: ignore[arg-type]
 
 
-def reach(core: JobCoordinator, step: int) -> list[JobView]:
-    """Every rank holds this step and has passed it; what is published at that."""
+def commit_step(core: JobCoordinator, step: int) -> list[JobView]:
+    """Report the step from both ranks, and return the views that the coordinator publishes."""
     published = []
     for rank in (0, 1):
         shard = ShardMetadata(token(core.history.epoch), rank, 2, step, step, b"tree", b"root%d" % rank, 1)
-        published += views(core.report(ShardReport(core.store, "n0", LIFE, shard, "memory", step, (step,)), 0.0))
+        published += views(core.report(ShardReport(core.store, "n0", INSTANCE, shard, "memory", step, (step,)), 0.0))
     return published
 
 
-def views(ready: Effects[object]) -> list[JobView]:
-    return [order.view for order in ready.actions if isinstance(order, PublishView)]
+def views(effects: Effects[object]) -> list[JobView]:
+    return [event.view for event in effects.actions if isinstance(event, PublishView)]
 
 
 # ---------------------------------------------------------------- values
 
 
-def test_a_cadence_answers_for_steps_before_it_too() -> None:
+def test_earlier_cadences_apply_to_steps_before_a_change() -> None:
     cadence = SnapshotCadence(20, 4, 0, (SnapshotCadence(0, 1), SnapshotCadence(10, 5)))
     assert [step for step in range(1, 30) if cadence.is_due(step)] == [*range(1, 10), 10, 15, 20, 24, 28]
     later = SnapshotCadence(20, 4, 0, (SnapshotCadence(10, 5),))
@@ -73,10 +73,10 @@ def test_a_cadence_answers_for_steps_before_it_too() -> None:
     assert not later.is_due(6)
 
 
-def test_probes_are_left_out_at_about_the_rate_that_is_asked_for() -> None:
-    out = [step for step in range(1, 64 * 500) if is_probe(step, 64)]
-    assert 400 < len(out) < 600
-    distances = {later - earlier for earlier, later in itertools.pairwise(out)}
+def test_probe_steps_occur_irregularly_at_about_the_requested_rate() -> None:
+    probes = [step for step in range(1, 64 * 500) if is_probe(step, 64)]
+    assert 400 < len(probes) < 600
+    distances = {later - earlier for earlier, later in itertools.pairwise(probes)}
     assert len(distances) > 100, "not at regular distances: what repeats every 64 steps would be taken for overhead"
     assert not any(is_probe(step, 0) for step in range(1000))
 
@@ -91,7 +91,7 @@ cadences = st.builds(
 
 @given(cadences, cadences, st.integers(0, 80))
 @example(SnapshotCadence(0, 1), SnapshotCadence(0, 5), 14)
-def test_what_a_late_rank_left_out_is_named_or_settled_by_a_newer_step(
+def test_a_late_rank_finds_its_newest_missed_step_unless_it_saved_a_later_one(
     known: SnapshotCadence, new: SnapshotCadence, at: int
 ) -> None:
     missed = new.missed(known, at)
@@ -104,7 +104,7 @@ def test_what_a_late_rank_left_out_is_named_or_settled_by_a_newer_step(
     assert (missed is None) == (max(lost, default=0) <= max(held, default=0))
 
 
-def test_a_long_interval_is_not_walked_step_by_step() -> None:
+def test_finding_missed_steps_is_fast_for_a_long_interval() -> None:
     begun = time.process_time()
     for _ in range(100):
         assert SnapshotCadence(0, 10**9).missed(SnapshotCadence(0, 7), 10**9 - 1) is None
@@ -112,163 +112,163 @@ def test_a_long_interval_is_not_walked_step_by_step() -> None:
     assert time.process_time() - begun < 1.0
 
 
-# ---------------------------------------------------------------- who decides
+# ---------------------------------------------------------------- combining proposals
 
 
-def test_the_longest_interval_of_all_nodes_is_the_jobs() -> None:
+def test_the_job_uses_the_longest_proposed_interval() -> None:
     core = coordinator()
     assert core.view.cadence == SnapshotCadence(0, 1)
     assert core.view.cadence_by is None
-    first = core.propose(token(1), LIFE, proposal(0, 3, rank=2, why="rank 2 needs 3"))
+    first = core.propose(token(1), INSTANCE, proposal(0, 3, rank=2, why="rank 2 needs 3"))
     assert [record["k"] for record in first.records] == ["cadence"]
     assert views(first)[0].cadence.every == 3
     assert views(first)[0].cadence_by == proposal(0, 3, rank=2, why="rank 2 needs 3")
-    less = core.propose(token(1), LIFE, proposal(1, 2, rank=5))
+    less = core.propose(token(1), INSTANCE, proposal(1, 2, rank=5))
     assert less == Effects(), "another node that needs less changes nothing"
-    more = core.propose(token(1), LIFE, proposal(1, 4, rank=5))
+    more = core.propose(token(1), INSTANCE, proposal(1, 4, rank=5))
     assert core.view.cadence.every == 4
     assert (core.view.cadence_by or proposal(9, 1)).rank == 5
     assert views(more)
-    core.propose(token(1), LIFE, proposal(1, 1, rank=5))
+    core.propose(token(1), INSTANCE, proposal(1, 1, rank=5))
     assert core.view.cadence.every == 3, "what a node takes back counts no more"
     assert (core.view.cadence_by or proposal(9, 1)).rank == 2
 
 
-def test_the_same_again_changes_nothing() -> None:
+def test_a_repeated_proposal_is_ignored_and_a_new_reason_is_only_published() -> None:
     core = coordinator()
-    core.propose(token(1), LIFE, proposal(0, 3))
+    core.propose(token(1), INSTANCE, proposal(0, 3))
     version = core.view.version
-    assert core.propose(token(1), LIFE, proposal(0, 3)) == Effects()
-    assert core.propose(token(1), LIFE, proposal(1, 1)) == Effects()
+    assert core.propose(token(1), INSTANCE, proposal(0, 3)) == Effects()
+    assert core.propose(token(1), INSTANCE, proposal(1, 1)) == Effects()
     assert core.view.version == version
-    told = core.propose(token(1), LIFE, proposal(0, 3, why="for another reason"))
-    assert (told.records, len(views(told))) == ((), 1), "a new reason is told, and not worth a write to disk"
+    effects = core.propose(token(1), INSTANCE, proposal(0, 3, why="for another reason"))
+    assert (effects.records, len(views(effects))) == ((), 1), "a new reason is told, and not worth a write to disk"
 
 
-def test_one_node_can_turn_probes_off_else_the_rarest_count() -> None:
+def test_the_longest_probe_interval_wins_unless_a_node_disables_probes() -> None:
     core = coordinator()
-    core.propose(token(1), LIFE, proposal(0, 1, 64))
+    core.propose(token(1), INSTANCE, proposal(0, 1, 64))
     assert core.view.cadence.probe == 64
-    core.propose(token(1), LIFE, proposal(1, 1, 256))
+    core.propose(token(1), INSTANCE, proposal(1, 1, 256))
     assert core.view.cadence.probe == 256
-    core.propose(token(1), LIFE, proposal(1, 1, 0))
+    core.propose(token(1), INSTANCE, proposal(1, 1, 0))
     assert core.view.cadence.probe == 0
 
 
-def test_a_node_that_leaves_stops_counting() -> None:
+def test_the_proposal_of_a_lost_node_is_dropped() -> None:
     core = coordinator()
-    core.propose(token(1), LIFE, proposal(0, 2))
-    core.propose(token(1), LIFE, proposal(1, 9))
-    lost = core.node_lost("n1", LIFE, "its lease has run out")
+    core.propose(token(1), INSTANCE, proposal(0, 2))
+    core.propose(token(1), INSTANCE, proposal(1, 9))
+    lost = core.node_lost("n1", INSTANCE, "its lease has run out")
     assert core.view.cadence.every == 2
     assert [record["k"] for record in lost.records] == ["cadence"]
     assert views(lost)[-1].cadence.every == 2
-    core.node_lost("n0", LIFE, "too")
+    core.node_lost("n0", INSTANCE, "too")
     assert core.view.cadence.every == 2, "with nobody left it stays as it is"
 
 
-def test_a_node_whose_memory_is_new_has_proposed_nothing() -> None:
+def test_a_proposal_is_dropped_when_its_node_joins_with_a_new_instance_id() -> None:
     core = coordinator()
-    core.propose(token(1), LIFE, proposal(0, 2))
-    core.propose(token(1), LIFE, proposal(1, 9))
-    core.join("n1", LIFE, None, 0.0)
+    core.propose(token(1), INSTANCE, proposal(0, 2))
+    core.propose(token(1), INSTANCE, proposal(1, 9))
+    core.join("n1", INSTANCE, None, 0.0)
     assert core.view.cadence.every == 9, "a daemon that was restarted beside its slots"
-    joined = core.join("n1", NEXT, None, 0.0)
+    joined = core.join("n1", NEXT_INSTANCE, None, 0.0)
     assert core.view.cadence.every == 2
     assert [record["k"] for record in joined.records] == ["cadence"]
-    assert core.propose(token(1), LIFE, proposal(1, 9)).actions == (NodeNotJoined("n1", LIFE),)
+    assert core.propose(token(1), INSTANCE, proposal(1, 9)).actions == (NodeNotJoined("n1", INSTANCE),)
     assert core.view.cadence.every == 2
 
 
-def test_old_tokens_and_nonsense_are_refused() -> None:
+def test_proposals_with_a_wrong_fencing_token_invalid_values_or_an_unknown_node_are_refused() -> None:
     core = coordinator()
     with pytest.raises(Fenced):
-        core.propose(FencingToken(1, "f" * 32), LIFE, proposal(0, 2))
+        core.propose(FencingToken(1, "f" * 32), INSTANCE, proposal(0, 2))
     for wrong in (proposal(0, 0), proposal(0, -3), proposal(0, 1, -1), proposal(0, 1, 1)):
         with pytest.raises(UsageError):
-            core.propose(token(1), LIFE, wrong)
-    assert isinstance(core.propose(token(1), LIFE, proposal(7, 2)).actions[0], NodeNotJoined)
+            core.propose(token(1), INSTANCE, wrong)
+    assert isinstance(core.propose(token(1), INSTANCE, proposal(7, 2)).actions[0], NodeNotJoined)
     assert core.view.cadence == SnapshotCadence(0, 1)
 
 
 def test_a_fixed_interval_is_the_minimum() -> None:
     core = coordinator(fixed=True, interval=4)
     for proposed, expected in ((2, 4), (9, 9), (1, 4)):
-        core.propose(token(1), LIFE, proposal(0, proposed, 64))
+        core.propose(token(1), INSTANCE, proposal(0, proposed, 64))
         assert (core.view.cadence.every, core.view.cadence.probe) == (expected, 0)
 
 
-# ---------------------------------------------------------------- when
+# ---------------------------------------------------------------- when a change takes effect
 
 
-def test_a_change_begins_beyond_every_rank_and_says_what_holds_until_then() -> None:
+def test_the_old_cadence_applies_until_a_margin_after_the_reported_step() -> None:
     core = coordinator()
-    reach(core, 40)
-    core.propose(token(1), LIFE, proposal(0, 5))
+    commit_step(core, 40)
+    core.propose(token(1), INSTANCE, proposal(0, 5))
     cadence = core.view.cadence
     assert cadence.from_step == 40 + CADENCE_MARGIN
     assert [step for step in range(44, 60) if cadence.is_due(step)] == [44, 45, 46, 47, 50, 55]
 
 
-def test_between_steps_that_are_due_ranks_are_further_than_they_have_said() -> None:
+def test_the_margin_allows_for_unreported_progress_between_snapshots() -> None:
     core = coordinator(interval=100)
-    reach(core, 200)
-    core.propose(token(1), LIFE, proposal(0, 1))
+    commit_step(core, 200)
+    core.propose(token(1), INSTANCE, proposal(0, 1))
     assert core.view.cadence.from_step >= 299 + CADENCE_MARGIN
-    told = coordinator(interval=100)
-    reach(told, 200)
-    told.propose(token(1), LIFE, proposal(0, 1, step=231))
-    assert told.view.cadence.from_step == 231 + CADENCE_MARGIN, "unless the node says where they are"
+    informed = coordinator(interval=100)
+    commit_step(informed, 200)
+    informed.propose(token(1), INSTANCE, proposal(0, 1, step=231))
+    assert informed.view.cadence.from_step == 231 + CADENCE_MARGIN, "unless the node says where they are"
 
 
-def test_the_margin_is_seconds_where_steps_are_short() -> None:
+def test_the_margin_is_measured_in_seconds_when_steps_are_short() -> None:
     core = coordinator()
-    core.propose(token(1), LIFE, proposal(0, 2, step=10, step_seconds=0.001))
+    core.propose(token(1), INSTANCE, proposal(0, 2, step=10, step_seconds=0.001))
     assert core.view.cadence.from_step == 10 + round(CADENCE_MARGIN_SECONDS / 0.001)
     slow = coordinator()
-    slow.propose(token(1), LIFE, proposal(0, 2, step=10, step_seconds=4.0))
+    slow.propose(token(1), INSTANCE, proposal(0, 2, step=10, step_seconds=4.0))
     assert slow.view.cadence.from_step == 10 + CADENCE_MARGIN
     tiny = coordinator()
-    tiny.propose(token(1), LIFE, proposal(0, 2, step=10, step_seconds=1e-9))
+    tiny.propose(token(1), INSTANCE, proposal(0, 2, step=10, step_seconds=1e-9))
     assert tiny.view.cadence.from_step < 100_000
 
 
-def test_a_new_start_holds_what_was_agreed_from_its_first_step_and_hears_its_own_nodes() -> None:
+def test_a_new_attempt_inherits_the_cadence_but_not_the_proposals() -> None:
     core = coordinator()
-    reach(core, 3)
-    core.propose(token(1), LIFE, proposal(0, 7))
+    commit_step(core, 3)
+    core.propose(token(1), INSTANCE, proposal(0, 7))
     plan = RestorePlan(CheckpointId(1, 3), token(1), 2, 3, {}, (), 3)
     core.open_epoch(token(2).incarnation, plan, world=2, expected=1, now=0.0)
     assert core.view.cadence == SnapshotCadence(0, 7)
     with pytest.raises(Fenced):
-        core.propose(token(1), LIFE, proposal(0, 9))
-    core.propose(token(2), LIFE, proposal(1, 2))
+        core.propose(token(1), INSTANCE, proposal(0, 9))
+    core.propose(token(2), INSTANCE, proposal(1, 2))
     assert core.view.cadence.every == 2, "n0's ranks of the former start are no more"
 
 
-@pytest.mark.parametrize("rewritten", [True, False])
-def test_it_survives_a_restart_with_who_decided(rewritten: bool) -> None:
+@pytest.mark.parametrize("compacted", [True, False])
+def test_the_cadence_and_its_proposal_survive_a_coordinator_restart(compacted: bool) -> None:
     core = coordinator()
     records = list(core.to_records())
-    reach(core, 40)
-    records += core.propose(token(1), LIFE, proposal(0, 5, 32, rank=3, why="rank 3 needs 5")).records
-    back = again(core, None if rewritten else records)
-    assert back.view.cadence == core.view.cadence
-    assert back.view.cadence.earlier
-    by = back.view.cadence_by
+    commit_step(core, 40)
+    records += core.propose(token(1), INSTANCE, proposal(0, 5, 32, rank=3, why="rank 3 needs 5")).records
+    restarted = restart(core, None if compacted else records)
+    assert restarted.view.cadence == core.view.cadence
+    assert restarted.view.cadence.earlier
+    by = restarted.view.cadence_by
     assert by is not None
     assert (by.node, by.every, by.rank, by.why) == ("n0", 5, 3, "rank 3 needs 5")
 
 
 def test_after_a_restart_a_change_begins_beyond_the_highest_step_ever_seen() -> None:
     core = coordinator()
-    reach(core, 40)
-    back = again(core)
-    back.set_cadence(3)
-    assert back.view.cadence.from_step >= 40 + CADENCE_MARGIN
+    commit_step(core, 40)
+    restarted = restart(core)
+    restarted.set_cadence(3)
+    assert restarted.view.cadence.from_step >= 40 + CADENCE_MARGIN
 
 
-def test_a_record_that_makes_no_sense_is_refused() -> None:
+def test_a_cadence_record_with_a_zero_interval_is_refused() -> None:
     agreement = CadenceAgreement(1, fixed=False)
     for wrong in ({"every": 0}, {"every": 2, "earlier": [[0, 0, 0]]}):
         with pytest.raises(FormatError):
@@ -276,39 +276,39 @@ def test_a_record_that_makes_no_sense_is_refused() -> None:
     assert agreement.cadence == SnapshotCadence(0, 1)
 
 
-def test_many_changes_at_once_wait_for_those_before_them() -> None:
+def test_excess_changes_are_deferred_until_pending_ones_take_effect() -> None:
     core = coordinator()
-    reach(core, 40)
+    commit_step(core, 40)
     for every in range(2, 9):
-        core.propose(token(1), LIFE, proposal(0, every, step=39 + every))
+        core.propose(token(1), INSTANCE, proposal(0, every, step=39 + every))
     assert core.view.cadence.every == 5
     assert len(core.view.cadence.earlier) <= 6
-    reach(core, core.view.cadence.from_step + 1)
+    commit_step(core, core.view.cadence.from_step + 1)
     assert core.view.cadence.every == 8, "the last word comes into force without being said again"
 
 
 @given(st.integers(0, 2**32), st.integers(2, 60), st.sampled_from([0.1, 0.4, 1.0]))
 @example(3034, 56, 0.4)
-def test_ranks_that_hear_within_the_margin_agree_about_every_step(seed: int, steps: int, changes: float) -> None:
-    """Views come out of order, some steps late, or (but for the newest) not at all."""
+def test_ranks_that_receive_views_within_the_margin_agree_on_every_step(seed: int, steps: int, changes: float) -> None:
+    """Views arrive several steps late and out of order. A rank ignores those older than its own."""
     rng = random.Random(seed)
     core = coordinator(interval=rng.choice([1, 1, 7]))
     known = [core.view] * 3
-    mail: list[tuple[int, int, JobView]] = []
+    in_flight: list[tuple[int, int, JobView]] = []
     for step in range(1, steps + 1):
-        said = set()
+        decisions = set()
         for rank in range(3):
-            for _, _, view in [one for one in mail if one[0] == rank and one[1] <= step]:
+            for _, _, view in [one for one in in_flight if one[0] == rank and one[1] <= step]:
                 if view.version > known[rank].version:  # as a node does
                     known[rank] = view
-            said.add(known[rank].cadence.is_due(step))
-        assert len(said) == 1, f"ranks disagree about step {step}"
-        mail = [one for one in mail if one[1] > step]
+            decisions.add(known[rank].cadence.is_due(step))
+        assert len(decisions) == 1, f"ranks disagree about step {step}"
+        in_flight = [one for one in in_flight if one[1] > step]
         published = []
         if rng.random() < changes:
-            say = proposal(rng.randrange(2), rng.randint(1, 9), rng.choice([0, 0, 3]), step=step)
-            published += views(core.propose(token(1), LIFE, say))
+            proposed = proposal(rng.randrange(2), rng.randint(1, 9), rng.choice([0, 0, 3]), step=step)
+            published += views(core.propose(token(1), INSTANCE, proposed))
         if rng.random() < 0.3:
-            published += reach(core, step)
+            published += commit_step(core, step)
         for view in published:
-            mail += [(rank, step + rng.randint(1, CADENCE_MARGIN - 1), view) for rank in range(3)]
+            in_flight += [(rank, step + rng.randint(1, CADENCE_MARGIN - 1), view) for rank in range(3)]

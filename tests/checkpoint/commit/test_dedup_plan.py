@@ -43,16 +43,16 @@ def report(rank: int, step: int, plan: bytes, *held: int) -> ShardReport:
     return ShardReport(STORE, "n0", NODE, shard(rank, step, plan), "memory", step, held or (step,))
 
 
-def test_a_step_of_two_plans_is_dead_at_once() -> None:
+def test_a_step_saved_under_two_plans_is_aborted_immediately() -> None:
     core = coordinator()
     assert verdict(core.report(report(0, 1, PLAN), 0.0)) is Verdict.PENDING
-    ready = core.report(report(1, 1, OTHER), 0.0)
-    assert verdict(ready) is Verdict.DEAD
-    (dead,) = [order for order in ready.actions if isinstance(order, StepAborted)]
-    assert dead.reason == "ranks 0 and 1 saved it under different plans"
+    effects = core.report(report(1, 1, OTHER), 0.0)
+    assert verdict(effects) is Verdict.DEAD
+    (aborted,) = [event for event in effects.actions if isinstance(event, StepAborted)]
+    assert aborted.reason == "ranks 0 and 1 saved it under different plans"
     assert core.view.aborted == (1,)
     assert verdict(core.report(report(0, 1, PLAN), 0.0)) is Verdict.DEAD
-    # The next step under one of them is whole.
+    # The next step commits, because both ranks use the same plan.
     core.report(report(0, 2, OTHER, 2), 0.0)
     assert verdict(core.report(report(1, 2, OTHER, 2), 0.0)) is Verdict.COMMITTED
     assert core.committed == CheckpointId(1, 2)
@@ -60,7 +60,7 @@ def test_a_step_of_two_plans_is_dead_at_once() -> None:
 
 @given(plans=st.lists(st.tuples(*[st.sampled_from([b"", PLAN, OTHER])] * 2), min_size=1, max_size=6))
 @settings(max_examples=60, deadline=None)
-def test_what_is_committed_and_restored_has_one_plan(plans: list[tuple[bytes, bytes]]) -> None:
+def test_only_steps_with_a_single_plan_are_committed_and_restored(plans: list[tuple[bytes, bytes]]) -> None:
     core = coordinator()
     for step, pair in enumerate(plans, 1):
         for rank, plan in enumerate(pair):
@@ -78,8 +78,8 @@ def test_what_is_committed_and_restored_has_one_plan(plans: list[tuple[bytes, by
     found = plan_restore(core.history, [ShardInventory("n0", NODE, tuple(held))], world=2)
     assert found.checkpoint == wanted
     assert found.is_deduplicated == bool(plans[wanted.step - 1][0])
-    for said in found.passed_over:
-        assert "ranks 0 and 1 saved it under different deduplication plans" in said
+    for reason in found.passed_over:
+        assert "ranks 0 and 1 saved it under different deduplication plans" in reason
 
 
 A, B, C = (node_plan_id(2, letter * 16) for letter in (b"a", b"b", b"c"))
@@ -102,7 +102,7 @@ def test_the_stored_form_of_a_node_plan_id() -> None:
         ((A, A, PLAN, PLAN), False),
     ],
 )
-def test_nodes_may_differ_but_not_the_ranks_of_a_node(plans: tuple[bytes, ...], complete: bool) -> None:
+def test_node_plans_may_differ_between_nodes_but_not_within_a_node(plans: tuple[bytes, ...], complete: bool) -> None:
     core = JobCoordinator("job", store=STORE, policy=CommitPolicy())
     core.open_epoch(TOKEN.incarnation, plan_restore(core.history, []), world=4, expected=0, now=0.0)
     for node in ("n0", "n1"):
@@ -119,7 +119,7 @@ def test_a_rank_needs_only_the_shards_with_its_plan() -> None:
     assert [shards_to_load(plans, [rank]) for rank in (0, 1, 4)] == [[0, 2], [1, 3], [4]]
 
 
-def test_facts_of_former_versions_are_not_divided() -> None:
+def test_the_plan_is_optional_in_stored_metadata_and_round_trips() -> None:
     old = shard(0, 1, b"").to_record()
     assert "plan" not in old
     assert ShardMetadata.from_record(old).plan == b""
@@ -132,7 +132,7 @@ def test_facts_of_former_versions_are_not_divided() -> None:
         ShardRecord.from_fields({**fields, "plan": b"short"})
 
 
-# ---------------------------------------------------------------------------------------------- images
+# ---------------------------------------------------------------------------------------------- headers
 
 W = TensorEntry("w", "F32", (4, 2), 32, global_shape=(4, 2), ranges=((0, 4), (0, 2)))
 PART = TensorEntry("w", "F32", (1, 2), 8, global_shape=(4, 2), ranges=((1, 2), (0, 2)))
@@ -144,18 +144,18 @@ def header(layout: ShardLayout) -> bytes:
 
 @settings(max_examples=40, deadline=None)
 @given(held=entry_lists())
-def test_an_image_says_what_its_rank_held(held: list[TensorEntry]) -> None:
+def test_a_shard_header_records_the_plan_and_all_registered_tensors(held: list[TensorEntry]) -> None:
     saved = [one for i, one in enumerate(held) if i % 2]
     try:
         layout = plan_shard(saved, 64, job="j", rank=0, world=2, plan=PLAN, held=held)
-    except UsageError:  # a name of several ranges, one of which is left
+    except UsageError:  # only one of a tensor's several ranges is saved
         return
     found = parse_shard_header(header(layout) + bytes(64))
     assert (found.plan, found.held, found.tree_digest) == (PLAN, tuple(held), layout.tree_digest)
     assert found.registered == layout.registered == tuple(held)
 
 
-def test_the_tree_tells_plans_and_holdings_apart() -> None:
+def test_the_tree_digest_depends_on_the_plan_and_the_held_tensors() -> None:
     def tree(**more: object) -> bytes:
         return plan_shard([PART], 64, job="j", rank=0, world=2, **more).tree_digest  # type: ignore[arg-type]
 
@@ -167,7 +167,7 @@ def test_the_tree_tells_plans_and_holdings_apart() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "says"),
+    ("old", "new", "message"),
     [
         (b"70" * 16, b"7x" * 16, "baft.plan"),
         (b'\\"nbytes\\":32', b'\\"nbytes\\":-1', "nbytes"),
@@ -176,17 +176,17 @@ def test_the_tree_tells_plans_and_holdings_apart() -> None:
         (b"baft.held", b"baft.hold", "baft.held"),
     ],
 )
-def test_what_contradicts_itself_is_refused(old: bytes, new: bytes, says: str) -> None:
+def test_a_header_with_corrupt_plan_or_held_fields_is_refused(old: bytes, new: bytes, message: str) -> None:
     data = header(plan_shard([PART], 64, job="j", rank=0, world=2, plan=PLAN, held=[W]))
     assert data.count(old) == 1, json.dumps(data.decode())
-    with pytest.raises(FormatError, match=says):
+    with pytest.raises(FormatError, match=message):
         parse_shard_header(data.replace(old, new) + bytes(64))
 
 
-def test_history_alone_decides_nothing() -> None:
-    """The shards of a step that was never committed may be of one plan all the same: it is restored."""
+def test_an_uncommitted_step_with_a_single_plan_is_restorable() -> None:
+    """The history has no record of the step, so the planner relies on the shards."""
     history = History()
     history.open_epoch(TOKEN, world=2, parent=None, expected=0)
-    place = ShardAddress("memory", "n0", {})
-    held = tuple(StoredShard(shard(rank, 4, PLAN), place) for rank in range(2))
+    address = ShardAddress("memory", "n0", {})
+    held = tuple(StoredShard(shard(rank, 4, PLAN), address) for rank in range(2))
     assert plan_restore(history, [ShardInventory("n0", next_incarnation(None, 7), held)]).step == 4

@@ -28,8 +28,8 @@ def token(epoch: int) -> FencingToken:
 
 
 def shard(epoch: int, rank: int, step: int, **changes: object) -> ShardMetadata:
-    facts = {"updates": step, "tree_digest": b"tree", "root_digest": b"%d.%d.%d" % (epoch, rank, step)}
-    return ShardMetadata(token=token(epoch), rank=rank, world=2, step=step, image_length=1, **{**facts, **changes})  # type: ignore[arg-type]
+    metadata = {"updates": step, "tree_digest": b"tree", "root_digest": b"%d.%d.%d" % (epoch, rank, step)}
+    return ShardMetadata(token=token(epoch), rank=rank, world=2, step=step, image_length=1, **{**metadata, **changes})  # type: ignore[arg-type]
 
 
 def inventory(*shards: ShardMetadata, tier: str = "memory", node: str = "n0") -> ShardInventory:
@@ -72,9 +72,9 @@ def test_a_new_epoch_takes_over_an_unfinished_durable_write_or_request(wanted, i
     assert core.view.persist == ((4,) if is_repeated else ())
 
 
-def test_what_is_beyond_the_branching_point_is_abandoned() -> None:
+def test_steps_after_the_branching_point_are_abandoned() -> None:
     found = history(None, (1, 5), (1, 3))
-    assert [facts.token.epoch for facts in found.lineage] == [3, 1]
+    assert [metadata.token.epoch for metadata in found.lineage] == [3, 1]
     assert not found.is_abandoned(CheckpointId(1, 3))
     assert found.is_abandoned(CheckpointId(1, 4))
     assert found.is_abandoned(CheckpointId(2, 6))
@@ -110,7 +110,7 @@ def test_an_epoch_is_opened_by_compare_and_set() -> None:
         found.open_epoch(FencingToken(2, token(1).incarnation), world=2, parent=None, expected=1)
 
 
-def test_a_guessed_parent_overrides_nobody() -> None:
+def test_a_merged_parent_replaces_the_known_one_only_with_a_higher_revision() -> None:
     found = history(None, (1, 5))
     assert found.merge([EpochMetadata(token(2), 2, CheckpointId(1, 4), revision=-1)]) == ()
     assert not found.is_abandoned(CheckpointId(1, 5))
@@ -119,26 +119,26 @@ def test_a_guessed_parent_overrides_nobody() -> None:
 
 
 @given(st.lists(st.integers(0, 6), max_size=8), st.lists(st.integers(1, 9), max_size=4))
-def test_a_history_is_what_its_records_say(choices: list[int], bad: list[int]) -> None:
+def test_replaying_full_or_compacted_records_reproduces_the_history(choices: list[int], bad: list[int]) -> None:
     found, records, step = History(), [], 0
-    for epoch, back in enumerate(choices, 1):
-        parents = [facts.token.epoch for facts in found.lineage]
-        parent = CheckpointId(parents[0], step + 3) if parents and back else None
+    for epoch, has_parent in enumerate(choices, 1):
+        parents = [metadata.token.epoch for metadata in found.lineage]
+        parent = CheckpointId(parents[0], step + 3) if parents and has_parent else None
         records += found.open_epoch(token(epoch), world=2, parent=parent, expected=epoch - 1)
         step = parent.step if parent else 0
     for number in bad:
         records += found.quarantine(CheckpointId(1, number), "why")
         records += found.quarantine_source(BadSource(CheckpointId(1, number), 0, "memory", "n0", "bits"))
         records += found.observe_step(number)
-    for again in (History.replay(records), History.replay(found.to_records())):
-        assert again.lineage == found.lineage
-        assert again.epochs() == found.epochs()
-        assert again.quarantined == found.quarantined
-        assert again.bad_sources == found.bad_sources
-        assert again.highest_step == found.highest_step
+    for replayed in (History.replay(records), History.replay(found.to_records())):
+        assert replayed.lineage == found.lineage
+        assert replayed.epochs() == found.epochs()
+        assert replayed.quarantined == found.quarantined
+        assert replayed.bad_sources == found.bad_sources
+        assert replayed.highest_step == found.highest_step
 
 
-def test_the_newest_whole_step_mixes_tiers_and_says_what_it_passed_over() -> None:
+def test_a_restore_plan_combines_tiers_and_reports_skipped_steps() -> None:
     plan = plan_restore(
         history(None),
         [inventory(shard(1, 0, 4), shard(1, 0, 5)), inventory(shard(1, 0, 4), shard(1, 1, 4), tier="durable", node="")],
@@ -149,7 +149,7 @@ def test_the_newest_whole_step_mixes_tiers_and_says_what_it_passed_over() -> Non
     assert plan.lost_steps == 1
 
 
-def test_copies_that_differ_and_bad_sources_are_passed_over() -> None:
+def test_conflicting_copies_block_a_restore_until_the_bad_source_is_quarantined() -> None:
     found = history(None)
     other = inventory(shard(1, 0, 4, root_digest=b"other"), tier="durable", node="")
     with pytest.raises(NothingRestorable, match="copies differ"):
@@ -167,28 +167,28 @@ def test_nothing_restorable_names_the_highest_step() -> None:
     assert plan_restore(History(), []).checkpoint is None
 
 
-def test_a_report_to_an_earlier_coordinator_counts_for_nothing() -> None:
+def test_a_report_addressed_to_an_earlier_coordinator_gets_the_unknown_verdict() -> None:
     core = coordinator()
     assert verdict(core.report(report(0, 1, store=next_incarnation(None, 0)), 0.0)) is Verdict.UNKNOWN
     assert verdict(core.report(report(0, 1), 0.0)) is Verdict.PENDING
     assert verdict(core.report(report(0, 1), 0.0)) is Verdict.PENDING
-    ready = core.report(report(1, 1), 0.0)
-    assert verdict(ready) is Verdict.COMMITTED
-    assert any(isinstance(order, CheckpointCommitted) for order in ready.actions)
+    effects = core.report(report(1, 1), 0.0)
+    assert verdict(effects) is Verdict.COMMITTED
+    assert any(isinstance(event, CheckpointCommitted) for event in effects.actions)
 
 
-def test_replicas_that_differ_are_quarantined_and_named() -> None:
+def test_differing_replicas_quarantine_the_step_and_identify_the_ranks() -> None:
     core = coordinator()
     core.report(report(0, 1, replicas=((b"key", b"one"),)), 0.0)
-    ready = core.report(report(1, 1, replicas=((b"key", b"two"),)), 0.0)
-    assert verdict(ready) is Verdict.QUARANTINED
+    effects = core.report(report(1, 1, replicas=((b"key", b"two"),)), 0.0)
+    assert verdict(effects) is Verdict.QUARANTINED
     assert core.committed is None
     assert "rank 0 on node n0 and rank 1" in core.history.quarantined[CheckpointId(1, 1)]
     assert JobCoordinator.replay("job", core.to_records(), store=STORE, policy=CommitPolicy()).history.quarantined
 
 
 @given(st.lists(st.integers(0, (1 << 64) - 1), min_size=2, max_size=5))
-def test_incarnations_sort(bits: list[int]) -> None:
+def test_each_instance_id_is_newer_than_its_predecessor(bits: list[int]) -> None:
     before: str | None = None
     for value in bits:
         after = next_incarnation(before, value)

@@ -26,7 +26,7 @@ def test_an_optimizer_with_per_rank_state_may_gain_more():
 
 
 @pytest.mark.parametrize("sampled", [False, True])
-def test_doubt_covers_the_steps_since_all_bytes_were_equal(sampled):
+def test_a_difference_marks_earlier_steps_only_if_their_comparison_was_sampled(sampled):
     state = EqualityState()
     state.record_equal(10, all_bytes=True)
     state.record_equal(20, all_bytes=not sampled)

@@ -22,10 +22,10 @@ from baftd.checkpoint.model.view import JobView
 
 
 def view(committed: int | None, peer: int | None = None, durable: int | None = None, *, epoch: int = 1) -> JobView:
-    """Of a job in `epoch`; the copies and the durable step are of epoch 1."""
-    line = tuple(EpochMetadata(FencingToken(number, f"{number:032x}"), 4, None) for number in range(epoch, 0, -1))
+    """Build the view of a job in fencing epoch `epoch`. Its replicated and durable steps are from epoch 1."""
+    lineage = tuple(EpochMetadata(FencingToken(number, f"{number:032x}"), 4, None) for number in range(epoch, 0, -1))
     return JobView(
-        "store", 1, line,
+        "store", 1, lineage,
         committed=None if committed is None else CheckpointId(epoch, committed),
         durable=None if durable is None else CheckpointId(1, durable),
         aborted=(), persist=(), quarantined=(), cadence=SnapshotCadence(0, 1),
@@ -33,46 +33,48 @@ def view(committed: int | None, peer: int | None = None, durable: int | None = N
     )  # fmt: skip
 
 
-def cost(seen: JobView, watch: ReplicationMonitor, **changes: Any) -> NodeLoss:
-    return node_loss_cost(seen, watch, **{"reached": 100, "now": 0.0, "copies": True, "durable": True, **changes})
+def cost(job_view: JobView, monitor: ReplicationMonitor, **changes: Any) -> NodeLoss:
+    return node_loss_cost(job_view, monitor, **{"reached": 100, "now": 0.0, "copies": True, "durable": True, **changes})
 
 
-def test_the_newest_step_that_is_whole_without_a_node_counts() -> None:
-    watch = ReplicationMonitor()
-    assert cost(view(99, 94, 40), watch) == NodeLoss(6, 94, "peer")
-    assert cost(view(99, 94, 96), watch) == NodeLoss(4, 96, "durable")
-    assert cost(view(99, None, 40), watch) == NodeLoss(60, 40, "durable")
-    assert cost(view(99), watch) == NodeLoss(100, 0, None)
-    assert cost(view(99, None, 40), watch, durable=False) == NodeLoss(100, 0, None)  # a part lies on that node's disk
-    assert cost(view(99, 94, 40), watch, reached=90).steps == 0
+def test_the_cost_is_measured_from_the_newest_step_that_survives_a_node_loss() -> None:
+    monitor = ReplicationMonitor()
+    assert cost(view(99, 94, 40), monitor) == NodeLoss(6, 94, "peer")
+    assert cost(view(99, 94, 96), monitor) == NodeLoss(4, 96, "durable")
+    assert cost(view(99, None, 40), monitor) == NodeLoss(60, 40, "durable")
+    assert cost(view(99), monitor) == NodeLoss(100, 0, None)
+    assert cost(view(99, None, 40), monitor, durable=False) == NodeLoss(100, 0, None)  # the durable tier is node-local
+    assert cost(view(99, 94, 40), monitor, reached=90).steps == 0
 
 
-def test_copies_of_an_earlier_start_may_be_gone() -> None:
+def test_replicas_from_an_earlier_attempt_do_not_reduce_the_cost() -> None:
     assert cost(view(99, 94, 40, epoch=2), ReplicationMonitor()) == NodeLoss(60, 40, "durable")
 
 
-def test_copies_that_a_start_has_made_of_what_it_began_from_count() -> None:
-    """The new nodes hold some of them. What another start had made may be gone, however often the job began there."""
-    seen = replace(view(94, 94, 40, epoch=3), committed=CheckpointId(1, 94))
-    before, now = (replace(seen, replicated=ReplicatedCheckpoint(CheckpointId(1, 94), start)) for start in (2, 3))
+def test_replicas_of_the_restored_step_count_only_if_the_current_attempt_made_them() -> None:
+    """An earlier attempt may have stored its replicas of the same step on nodes that have since been replaced."""
+    job_view = replace(view(94, 94, 40, epoch=3), committed=CheckpointId(1, 94))
+    before, now = (
+        replace(job_view, replicated=ReplicatedCheckpoint(CheckpointId(1, 94), attempt)) for attempt in (2, 3)
+    )
     assert cost(before, ReplicationMonitor()) == NodeLoss(60, 40, "durable")
     assert cost(now, ReplicationMonitor(), reached=94) == NodeLoss(0, 94, "peer")
 
 
-def test_why_there_were_no_copies_is_forgotten_once_they_are_made_anew() -> None:
-    watch, seen = ReplicationMonitor(), view(None, 94, epoch=2)
-    watch.observe(seen, 0.0)
-    watch.record_failure("no room")
-    watch.observe(replace(seen, replicated=ReplicatedCheckpoint(CheckpointId(1, 94), 2)), 1.0)
-    assert not watch.problem
+def test_a_successful_replication_clears_the_recorded_failure() -> None:
+    monitor, job_view = ReplicationMonitor(), view(None, 94, epoch=2)
+    monitor.observe(job_view, 0.0)
+    monitor.record_failure("no room")
+    monitor.observe(replace(job_view, replicated=ReplicatedCheckpoint(CheckpointId(1, 94), 2)), 1.0)
+    assert not monitor.problem
 
 
-def test_a_start_that_has_nothing_to_copy_yet_is_not_late() -> None:
-    watch = ReplicationMonitor()
-    watch.observe(view(None, 94, epoch=2), 0.0)
-    assert watch.lag_seconds(1e6) == 0.0
-    watch.observe(view(95, 94, epoch=2), 1e6)
-    assert watch.lag_seconds(1e6 + 3) == 3.0
+def test_replication_lag_starts_at_the_first_commit_of_an_attempt() -> None:
+    monitor = ReplicationMonitor()
+    monitor.observe(view(None, 94, epoch=2), 0.0)
+    assert monitor.lag_seconds(1e6) == 0.0
+    monitor.observe(view(95, 94, epoch=2), 1e6)
+    assert monitor.lag_seconds(1e6 + 3) == 3.0
 
 
 @pytest.mark.parametrize(
@@ -86,14 +88,16 @@ def test_a_start_that_has_nothing_to_copy_yet_is_not_late() -> None:
         ("", MAX_LAG_SECONDS + 1, 100, True),
     ],
 )
-def test_when_somebody_must_look(problem: str, seconds: float, reached: int, late: bool) -> None:
-    watch, seen = ReplicationMonitor(), view(99, 50)
-    watch.observe(seen, 10.0)
+def test_replication_is_late_after_failing_or_lagging_for_too_long(
+    problem: str, seconds: float, reached: int, late: bool
+) -> None:
+    monitor, job_view = ReplicationMonitor(), view(99, 50)
+    monitor.observe(job_view, 10.0)
     if problem:
-        watch.record_failure(problem)
-    watch.observe(seen, 20.0)  # nothing has changed
-    found = cost(seen, watch, now=10.0 + seconds, reached=reached)
+        monitor.record_failure(problem)
+    monitor.observe(job_view, 20.0)  # nothing has changed
+    found = cost(job_view, monitor, now=10.0 + seconds, reached=reached)
     assert (found.late, found.why, found.waited) == (late, problem, seconds)
-    assert cost(seen, watch, now=10.0 + seconds, reached=reached, copies=False).late is False
-    watch.observe(view(100, 99), 10.0 + seconds)  # the next step is safe
-    assert cost(view(100, 99), watch, now=11.0 + seconds, reached=reached) == NodeLoss(reached - 99, 99, "peer", 1.0)
+    assert cost(job_view, monitor, now=10.0 + seconds, reached=reached, copies=False).late is False
+    monitor.observe(view(100, 99), 10.0 + seconds)  # a newer step is replicated
+    assert cost(view(100, 99), monitor, now=11.0 + seconds, reached=reached) == NodeLoss(reached - 99, 99, "peer", 1.0)

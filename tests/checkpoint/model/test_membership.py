@@ -9,7 +9,7 @@ def lease(name: str, policy: str, *, alive: bool = True) -> NodeLease:
     return NodeLease(NodeInfo(name, "0" * 32, policy=policy), alive, 0.0)
 
 
-def test_disagreement() -> None:
+def test_a_mismatch_lists_the_live_nodes_with_other_settings() -> None:
     many = [lease(f"n{i}", "interval 1 step") for i in range(6)]
     assert describe_settings_mismatch("n0", many) == ""
     assert (
@@ -26,7 +26,7 @@ def test_disagreement() -> None:
     assert describe_settings_mismatch("unknown", other) == ""
 
 
-def test_only_what_differs_is_said() -> None:
+def test_a_mismatch_lists_only_the_settings_that_differ() -> None:
     nodes = [
         lease("a", "interval auto, redundancy parity, bulk_tls false"),
         lease("b", "interval auto, redundancy peer, bulk_tls false"),

@@ -1,4 +1,4 @@
-"""What a node gives up for memory. `tests/simulation/test_liveness.py` covers whole clusters."""
+"""Which buffers a node evicts to free memory. `tests/simulation/test_liveness.py` covers whole clusters."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def select(machine: NodeMachine, missing: int, purpose: Purpose, running: list[i
 
 
 @pytest.mark.parametrize("purpose", Purpose)
-def test_a_rank_that_is_gone_keeps_only_the_newest_commit(purpose: Purpose) -> None:
+def test_eviction_keeps_only_the_newest_commit_of_a_dead_rank(purpose: Purpose) -> None:
     machine = NodeMachine()
     machine.begin_job(4)
-    machine.steps_everywhere(2)
+    machine.run_steps(2)
     committed = [slot.index for slot in machine.core.tables[0].verified_slots()]
     assert not select(machine, 1, purpose, [0])
     machine.process_dies(0)
@@ -36,7 +36,7 @@ def test_a_rank_that_is_gone_keeps_only_the_newest_commit(purpose: Purpose) -> N
 def test_replicas_beyond_the_balanced_share_yield_to_required_slots() -> None:
     machine = NodeMachine()
     machine.begin_job(4)
-    machine.steps_everywhere(2)
+    machine.run_steps(2)
     leftovers, view = machine.core.leftovers, machine.core.last_view
     replicated = ReplicatedCheckpoint(view.committed, view.token.epoch)
     machine.core.apply_view(replace(view, version=view.version + 1, replicated=replicated))

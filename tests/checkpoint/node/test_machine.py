@@ -23,28 +23,28 @@ TestNode.settings = settings(
 )
 
 
-def test_a_rank_is_claimed_once() -> None:
+def test_a_second_process_can_claim_a_rank_only_after_the_first_dies() -> None:
     machine = NodeMachine()
     machine.begin_job(3)
     rival = replace(machine.processes[0], writer=WriterId(7, 7))
     with pytest.raises(RankError, match="rank 0 of job job is claimed by both pid 7 and pid 100"):
-        machine.declare(rival)
+        machine.register(rival)
     machine.process_dies(0)
     machine.processes.append(rival)
-    machine.declare(rival)
+    machine.register(rival)
     assert rival.grant is not None
 
 
-def test_a_late_message_does_not_fit_a_slot_that_was_made_anew() -> None:
-    """It named slot 0 under a generation that the new file began again with."""
+def test_a_late_seal_for_a_recreated_slot_is_ignored() -> None:
+    """The seal would match the new file of slot 0 if that file restarted the generation count."""
     machine = NodeMachine()
     machine.begin_job(3)
-    machine.steps_everywhere(1)
+    machine.run_steps(1)
     process = machine.processes[0]
     for slots in ((3, 4, 5), (0, 1, 2)):
         process.slots, process.grant = slots, None
-        machine.declare(process)
-        machine.steps_everywhere(1)
+        machine.register(process)
+        machine.run_steps(1)
     machine.restart()
     seal = next(sent for sent in machine.sent if sent[0] == "seal")
     before = machine.journal[:]
@@ -52,11 +52,11 @@ def test_a_late_message_does_not_fit_a_slot_that_was_made_anew() -> None:
     assert machine.journal == before
 
 
-def test_slots_of_a_layout_that_is_left_make_room() -> None:
-    """All but those in which something is wanted, and those that the next layout has a use for."""
+def test_shrinking_removes_the_unneeded_slots_of_the_old_layout() -> None:
+    """The slot with the committed step stays, as do the slots that the next layout reuses."""
     machine = NodeMachine()
     machine.begin_job(4)
-    machine.steps_everywhere(2)
+    machine.run_steps(2)
     table, process = machine.core.tables[0], machine.processes[0]
     committed = [slot.index for slot in table.verified_slots()]
     free = [slot.index for slot in table if slot.state is SlotState.FREE]
@@ -65,14 +65,14 @@ def test_slots_of_a_layout_that_is_left_make_room() -> None:
     machine.do("shrink_slots", 0, process.writer, free[:1], actor=process.writer)
     assert sorted(machine.headers) == sorted(committed + free[:1])
     process.slots = (*free[:1], 5)
-    machine.declare(process)
-    machine.steps_everywhere(1)
+    machine.register(process)
+    machine.run_steps(1)
     assert sorted(machine.headers) == sorted(process.slots)
 
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("seal_lost", [False, True])
-def test_busy_slot_goes_to_nobody_else_until_its_process_exits(restart: bool, seal_lost: bool) -> None:
+def test_a_busy_slot_is_not_granted_to_a_successor_until_its_process_exits(restart: bool, seal_lost: bool) -> None:
     machine = NodeMachine()
     machine.begin_job(3, device=True)
     machine.process_begins(0, False)
@@ -85,58 +85,58 @@ def test_busy_slot_goes_to_nobody_else_until_its_process_exits(restart: bool, se
     machine.digested(good=True)
     machine.open_epoch(None)
     machine.do("resend")
-    machine.all_arrives()
+    machine.deliver_all()
     machine.process_starts()
     successor = machine.processes[1]
-    machine.steps_everywhere(3)
+    machine.run_steps(3)
     assert successor.used
     assert busy not in {slot for slot, _ in successor.used}
     machine.departed_process_exits()
-    machine.steps_everywhere(3)
+    machine.run_steps(3)
     assert busy in {slot for slot, _ in successor.used}
 
 
 def seal_next(machine: NodeMachine) -> int:
-    """The process takes a snapshot of its next step, and so does rank 1; which step that is."""
+    """Snapshot the next step on both ranks, and return that step."""
     machine.process_begins(0, False)
     machine.process_seals(0, True, False)
     machine.other_rank(True)
     return machine.processes[0].step
 
 
-def test_the_newest_step_waits_for_a_coordinator_that_has_lost_everything() -> None:
-    """No slot is free, and the one that was sealed last is the only one that nobody has heard of."""
+def test_the_newest_unreported_step_is_kept_until_a_wiped_coordinator_commits_it() -> None:
+    """No slot is free, and the only unreported one holds the newest step."""
     machine = NodeMachine()
     machine.begin_job(3)
-    machine.steps_everywhere(1)
+    machine.run_steps(1)
     seal_next(machine)  # reported, and not answered
     machine.do("coordinator_unreachable")
     newest = seal_next(machine)
     assert machine.processes[0].grant is None, "what a process waits for is not given up for the step after it"
     machine.coordinator_restarts(wiped=True)
     machine.do("resend")
-    machine.all_arrives()
+    machine.deliver_all()
     machine.other_rank(True)
-    machine.all_arrives()
-    assert machine.truth.committed is not None
-    assert machine.truth.committed.step == newest
+    machine.deliver_all()
+    assert machine.coordinator.committed is not None
+    assert machine.coordinator.committed.step == newest
     assert machine.processes[0].grant is not None
 
 
-def test_an_answer_from_before_the_node_was_lost_does_not_count_afterwards() -> None:
-    """The coordinator heard of the shard, then took the node for lost; the node hears both the other way round."""
+def test_a_reply_from_before_a_node_loss_does_not_prevent_a_new_report() -> None:
+    """The coordinator acknowledges the shard, then declares the node lost. The node learns this in reverse order."""
     machine = NodeMachine()
     machine.begin_job(3)
     machine.process_begins(0, False)
     machine.process_seals(0, True, False)
-    said, machine.to_truth = machine.to_truth, []
-    for order in said:
-        machine.tell_truth(order)
+    outgoing, machine.to_coordinator = machine.to_coordinator, []
+    for command in outgoing:
+        machine.deliver_to_coordinator(command)
     late, machine.to_node = machine.to_node, []
-    machine.hear(machine.truth.node_lost("n0", NODE, "it was silent"))
+    machine.route_effects(machine.coordinator.node_lost("n0", NODE, "it was silent"))
     machine.do("not_joined")
     for method, value in late:
-        machine.tell_node(method, value)
-    machine.all_arrives()
+        machine.deliver_to_node(method, value)
+    machine.deliver_all()
     machine.other_rank(True)
-    assert machine.truth.committed is not None, "the shard is reported again"
+    assert machine.coordinator.committed is not None, "the shard is reported again"

@@ -27,25 +27,25 @@ class SparseRank(NodeMachine):
             kwargs |= {"unbacked": kwargs["slots"], "minimum": MIN_SLOTS, "pinned": self.pinned}
         return super().do(method, *args, **kwargs)
 
-    def carry_out(self, order: Any) -> None:
-        if isinstance(order, commands.BackSlot | commands.ReleaseSlot):
-            self.pending.append(order)
-        elif isinstance(order, commands.RefuseGrant):
-            self.refusals.append(order)
-        elif isinstance(order, commands.GrantSlot):
-            assert order.slot in self.memory
-        super().carry_out(order)
+    def execute(self, command: Any) -> None:
+        if isinstance(command, commands.BackSlot | commands.ReleaseSlot):
+            self.pending.append(command)
+        elif isinstance(command, commands.RefuseGrant):
+            self.refusals.append(command)
+        elif isinstance(command, commands.GrantSlot):
+            assert command.slot in self.memory
+        super().execute(command)
 
     def finish_backing(self) -> None:
         while self.pending:
-            order = self.pending.pop(0)
-            key = (order.rank, order.slot, order.generation)
-            if isinstance(order, commands.ReleaseSlot):
-                assert self.headers[order.slot].state is FREE.state
-                self.memory.remove(order.slot)
+            command = self.pending.pop(0)
+            key = (command.rank, command.slot, command.generation)
+            if isinstance(command, commands.ReleaseSlot):
+                assert self.headers[command.slot].state is FREE.state
+                self.memory.remove(command.slot)
                 self.do("released", *key)
             elif len(self.memory) < self.affordable:
-                self.memory.add(order.slot)
+                self.memory.add(command.slot)
                 self.allocations += 1
                 self.do("backed", *key)
             else:
@@ -53,7 +53,7 @@ class SparseRank(NodeMachine):
 
     def train(self, steps: int) -> None:
         for _ in range(steps):
-            self.steps_everywhere(1)
+            self.run_steps(1)
             self.finish_backing()
 
     def wait(self, ticks: int, *, idle: bool = False) -> None:
@@ -130,7 +130,7 @@ def test_pinned_slots_are_never_released() -> None:
     assert (len(rank.memory), rank.pending) == (3, [])
 
 
-def test_recurring_need_stops_the_releases() -> None:
+def test_a_slot_that_is_needed_repeatedly_is_no_longer_released() -> None:
     rank = started()
     for _ in range(10):
         rank.miss()
@@ -177,7 +177,7 @@ def test_denied_slot_is_reported_and_retried() -> None:
     assert (len(rank.memory), rank.core.allocator.denial(0), rank.core.allocator.ranks_short_of_memory()) == (3, "", [])
 
 
-def test_rank_without_a_process_keeps_only_its_contents() -> None:
+def test_rank_without_a_process_keeps_only_its_verified_slots() -> None:
     rank = started()
     rank.process_dies(0)
     rank.wait(2 * IDLE_LINGER_TICKS)

@@ -29,48 +29,54 @@ from baftd.wire.records import inventory_record, read_inventory
 from tests.checkpoint.replication_harness import NODE, STORE, WRITER, Job, reports
 
 
-def test_a_late_answer_about_older_copies_answers_nothing_else() -> None:
+def test_a_duplicate_reply_does_not_acknowledge_a_newer_replication_report() -> None:
     job = Job()
     first = job.step(1)
-    (said,) = reports(job.node.copied(0, first, {}).actions)
-    answer = job.say(said)
-    job.node.apply_reply(answer)
+    (first_report,) = reports(job.node.copied(0, first, {}).actions)
+    reply = job.deliver(first_report)
+    job.node.apply_reply(reply)
     second = job.step(2)
     (lost,) = reports(job.node.copied(0, second, {}).actions)
-    job.node.apply_reply(answer)
-    again = [report for report in reports(job.node.resend().actions) if report.tier == "peer"]
-    assert [report.shard.checkpoint for report in again] == [lost.shard.checkpoint] == [second]
+    job.node.apply_reply(reply)
+    resent = [report for report in reports(job.node.resend().actions) if report.tier == "peer"]
+    assert [report.shard.checkpoint for report in resent] == [lost.shard.checkpoint] == [second]
 
 
-def test_copies_of_an_earlier_start_count_for_nothing() -> None:
+def test_replication_reports_of_an_earlier_attempt_are_fenced() -> None:
     job = Job()
     (late,) = reports(job.node.copied(0, job.step(1), {}).actions)
     job.start()
-    copying = job.step(2)
+    replicating = job.step(2)
     for step in (1, 2):
         old = replace(late, shard=replace(late.shard, step=step))
-        assert job.say(old).verdict is Verdict.FENCED
-    assert (job.coordinator.peer, job.coordinator.view.replicating) == (None, copying)
+        assert job.deliver(old).verdict is Verdict.FENCED
+    assert (job.coordinator.peer, job.coordinator.view.replicating) == (None, replicating)
 
 
-def test_what_a_start_begins_from_is_copied_until_it_has_a_step_of_its_own() -> None:
-    """A node that is new holds no copies of the others' shards: one of them may be the next that is lost."""
+def test_the_restored_step_is_replicated_until_the_attempt_commits_a_new_one() -> None:
+    """A replacement node holds no replicas of the other nodes' shards, and one of those nodes may fail next."""
     job = Job()
     first = job.step(1)
-    for ends in (True, False):
+    for completes in (True, False):
         job.start()
-        (said,) = [order for order in job.node.restored(0, job.token).actions if isinstance(order, SendRestored)]
-        job.coordinator.restored(said.restored, 0.0)
-        (order,) = [o for o in job.node.apply_view(job.coordinator.view).actions if isinstance(o, StartReplication)]
-        assert (order.token, order.checkpoint, [one.checkpoint for one in order.shards]) == (job.token, first, [first])
-        if ends:
+        (message,) = [
+            command for command in job.node.restored(0, job.token).actions if isinstance(command, SendRestored)
+        ]
+        job.coordinator.restored(message.restored, 0.0)
+        (command,) = [o for o in job.node.apply_view(job.coordinator.view).actions if isinstance(o, StartReplication)]
+        assert (command.token, command.checkpoint, [one.checkpoint for one in command.shards]) == (
+            job.token,
+            first,
+            [first],
+        )
+        if completes:
             (report,) = reports(job.node.copied(0, first, {}).actions)
-            assert (job.say(report).verdict, job.coordinator.peer) == (Verdict.COMMITTED, first)
+            assert (job.deliver(report).verdict, job.coordinator.peer) == (Verdict.COMMITTED, first)
     assert job.step(2) == job.coordinator.view.replicating
 
 
-def test_what_a_start_begins_from_is_tried_again() -> None:
-    """The first step of its own may take minutes."""
+def test_a_failed_replication_of_the_restored_step_is_retried() -> None:
+    """The attempt's first new step may take minutes."""
     job = Job()
     first = job.step(1)
     job.start()
@@ -89,27 +95,27 @@ def test_what_a_start_begins_from_is_tried_again() -> None:
     assert core.view.replicating == first
 
 
-def test_an_older_step_that_a_start_begins_from_is_copied() -> None:
-    """Somebody has gone back by hand: what was safe before counts for nothing."""
+def test_the_restored_step_is_replicated_again_after_a_rollback() -> None:
+    """A manual rollback abandons the newer step that was already replicated."""
     job = Job()
     first = job.step(1)
-    (said,) = reports(job.node.copied(0, first, {}).actions)
-    job.say(said)
+    (report,) = reports(job.node.copied(0, first, {}).actions)
+    job.deliver(report)
     second = job.step(2)
-    (said,) = reports(job.node.copied(0, second, {}).actions)
-    job.say(said)
+    (report,) = reports(job.node.copied(0, second, {}).actions)
+    job.deliver(report)
     assert job.coordinator.peer == second
     job.start(first)
     job.load()
     assert (job.coordinator.peer, job.coordinator.view.replicating) == (None, first)
-    (said,) = reports(job.node.copied(0, first, {}).actions)
-    job.say(said)
+    (report,) = reports(job.node.copied(0, first, {}).actions)
+    job.deliver(report)
     job.node.apply_view(job.coordinator.view)
     assert job.node.newest_replicated == job.coordinator.view.replicated == ReplicatedCheckpoint(first, 2)
 
 
-def test_a_node_that_was_away_answers_for_what_the_start_begins_from_again() -> None:
-    """It was taken for lost while that was being copied, and has kept its memory."""
+def test_replication_of_the_restored_step_resumes_when_a_lost_node_rejoins() -> None:
+    """The node was declared lost during the replication, but has kept its memory."""
     core, first = JobCoordinator("job", store=STORE, policy=CommitPolicy(copies=True)), CheckpointId(1, 1)
     for epoch, parent in enumerate((None, first)):
         plan = RestorePlan(parent, None, 0, 2, {}, (), 1)
@@ -134,9 +140,8 @@ def test_a_node_that_was_away_answers_for_what_the_start_begins_from_again() -> 
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
-def test_what_a_start_begins_from_is_copied_whoever_has_it_from_before(order: tuple[int, ...]) -> None:
-    """Ranks have moved to other nodes. Those they have left still hold their shards, and say so before or after the
-    nodes on which they are now."""
+def test_the_restored_step_is_replicated_from_the_current_node_of_each_rank(order: tuple[int, ...]) -> None:
+    """Ranks have moved. Their former nodes still hold their shards, and report before or after the current nodes."""
     core, first = JobCoordinator("job", store=STORE, policy=CommitPolicy(copies=True)), CheckpointId(1, 1)
     for epoch, parent in enumerate((None, first)):
         plan = RestorePlan(parent, None, 0, 3, {}, (), 1)
@@ -151,8 +156,8 @@ def test_what_a_start_begins_from_is_copied_whoever_has_it_from_before(order: tu
     assert CommitWithdrawn(first, (1,), "node n1 is lost: silent") in core.node_lost("n1", NODE, "silent").actions
 
 
-def test_everybody_learns_which_start_had_the_copies_made() -> None:
-    """A coordinator that comes back, one that was wiped, and a daemon that comes back; older word changes nothing."""
+def test_the_replicated_step_and_its_attempt_survive_restarts() -> None:
+    """Covers a restarted coordinator, a wiped coordinator and a restarted daemon. Outdated updates are ignored."""
     job = Job()
     first = job.step(1)
     for epoch in (1, 2, 3):
@@ -161,7 +166,7 @@ def test_everybody_learns_which_start_had_the_copies_made() -> None:
             job.load()
         (report,) = reports(job.node.copied(0, first, {}).actions)
         before = job.coordinator.view
-        job.say(report)
+        job.deliver(report)
         view = job.coordinator.view
         assert (view.replicated, view.is_replicated_by_current_attempt, before.is_replicated_by_current_attempt) == (
             ReplicatedCheckpoint(first, epoch),
@@ -181,60 +186,64 @@ def test_everybody_learns_which_start_had_the_copies_made() -> None:
         wiped.join("n0", NODE, read_inventory(msgpack.packb(inventory_record(inventory))), 0.0)
         assert wiped.view.replicated == view.replicated
         journal = [job.node.replicated_record()]
-        again, _ = NodeStateMachine.rebuild("job", "n0", NODE, history=job.node.history, records=journal, headers={})
-        assert again.newest_replicated == view.replicated
+        rebuilt, _ = NodeStateMachine.rebuild("job", "n0", NODE, history=job.node.history, records=journal, headers={})
+        assert rebuilt.newest_replicated == view.replicated
 
 
-def test_a_daemon_that_comes_back_knows_who_has_loaded() -> None:
-    """Its process says so once, and the first step may take minutes: until then nobody else has that rank's shard."""
+def test_a_restarted_daemon_remembers_which_ranks_restored_in_this_attempt() -> None:
+    """A trainer reports its restore only once. Without that, its shard has no replica until the first new step."""
     job = Job()
     first = job.step(1)
     journals = []
     for _ in range(2):
         job.start()
-        (said,) = [order for order in job.node.restored(0, job.token).actions if isinstance(order, SendRestored)]
-        job.coordinator.restored(said.restored, 0.0)
+        (message,) = [
+            command for command in job.node.restored(0, job.token).actions if isinstance(command, SendRestored)
+        ]
+        job.coordinator.restored(message.restored, 0.0)
         journals.append(job.node.loaded_records())
     table = job.node.tables[0]
     headers = {(0, one.index): SlotHeaderInfo(one.state, one.generation, one.shard, WRITER) for one in table}
-    for journal, ranks in zip(journals, (0, 1), strict=True):  # the first is of the start before
+    for journal, ranks in zip(journals, (0, 1), strict=True):  # the first is from the previous attempt
         records = [*journal, *table_records(table)]
-        again, _ = NodeStateMachine.rebuild(
+        rebuilt, _ = NodeStateMachine.rebuild(
             "job", "n0", NODE, history=job.node.history, records=records, headers=headers
         )
-        assert again.participates_in(job.token) == bool(ranks)
-        told = again.joined(job.coordinator.view).actions
-        assert [order.restored.checkpoint for order in told if isinstance(order, SendRestored)] == [first] * ranks
-        (order,) = [order for order in told if isinstance(order, StartReplication)]
-        assert [shard.checkpoint for shard in order.shards] == [first] * ranks
+        assert rebuilt.participates_in(job.token) == bool(ranks)
+        actions = rebuilt.joined(job.coordinator.view).actions
+        assert [command.restored.checkpoint for command in actions if isinstance(command, SendRestored)] == [
+            first
+        ] * ranks
+        (command,) = [command for command in actions if isinstance(command, StartReplication)]
+        assert [shard.checkpoint for shard in command.shards] == [first] * ranks
 
 
-def test_a_shard_that_is_lost_while_it_is_copied_gives_the_step_up() -> None:
-    """Else the step would be waited for, and its slots kept, for as long as the start trains."""
+def test_a_shard_damaged_during_replication_is_reported_as_a_failed_replication() -> None:
+    """Otherwise the job would wait for the step, and keep its slots, for the rest of the attempt."""
     job = Job()
     checkpoint = job.step(1)
     job.node.damaged(0, checkpoint, "a bit flipped")
     job.step(2)
-    ready = job.node.resend()
-    assert [order.step for order in ready.actions if isinstance(order, SendReplicationFailed)] == [1]
+    effects = job.node.resend()
+    assert [command.step for command in effects.actions if isinstance(command, SendReplicationFailed)] == [1]
 
 
-def test_who_keeps_copies_is_told_which_count() -> None:
+def test_a_replica_holder_learns_the_replicated_step_with_or_without_a_view() -> None:
     job = Job()
     first = job.step(1)
-    (said,) = reports(job.node.copied(0, first, {}).actions)
-    job.node.apply_reply(job.say(said))
+    (report,) = reports(job.node.copied(0, first, {}).actions)
+    job.node.apply_reply(job.deliver(report))
     job.step(2)
-    for heard in (True, False):  # or its daemon has just started
-        keeper = NodeStateMachine("job", "n1", NODE, history=History.replay(job.coordinator.history.to_records()))
-        if heard:
-            keeper.joined(replace(job.coordinator.view, replicated=None))
-        keeper.learn_replicated(ReplicatedCheckpoint(first, 1))
-        assert keeper.newest_replicated == ReplicatedCheckpoint(first, 1)
+    for has_joined in (True, False):  # False: its daemon has just started
+        holder = NodeStateMachine("job", "n1", NODE, history=History.replay(job.coordinator.history.to_records()))
+        if has_joined:
+            holder.joined(replace(job.coordinator.view, replicated=None))
+        holder.learn_replicated(ReplicatedCheckpoint(first, 1))
+        assert holder.newest_replicated == ReplicatedCheckpoint(first, 1)
 
 
-def test_what_was_copied_when_the_coordinator_was_lost_is_kept() -> None:
-    """It may have become safe, and other nodes may have heard that and have given up what was before."""
+def test_a_replicating_step_is_kept_until_a_new_coordinator_publishes_a_commit() -> None:
+    """The replication may have completed, and other nodes may already have dropped the previous replicated step."""
     job = Job()
     checkpoint = job.step(1)
     job.step(2)
@@ -243,12 +252,12 @@ def test_what_was_copied_when_the_coordinator_was_lost_is_kept() -> None:
     new = replace(view, store=next_incarnation(STORE, 3), replicating=None, committed=None)
     job.node.apply_view(new)
     assert job.node.find_slot(0, checkpoint) is not None
-    job.node.apply_view(replace(new, version=new.version + 1, committed=view.committed))  # nobody has heard so
+    job.node.apply_view(replace(new, version=new.version + 1, committed=view.committed))  # still not replicated
     assert job.node.find_slot(0, checkpoint) is None
 
 
 @pytest.mark.parametrize(
-    ("held", "safe", "place"),
+    ("held", "replicated_id", "expected"),
     [
         ({}, None, 0),
         ({0: (2, 4)}, (2, 4), 1),
@@ -259,8 +268,8 @@ def test_what_was_copied_when_the_coordinator_was_lost_is_kept() -> None:
     ],
     ids=["empty", "beside", "newer than safe", "the other way", "the oldest", "abandoned first"],
 )
-def test_a_new_copy_never_takes_the_place_of_what_counts(
-    held: dict[int, tuple[int, int]], safe: tuple[int, int] | None, place: int
+def test_a_new_replica_never_overwrites_the_newest_replicated_step(
+    held: dict[int, tuple[int, int]], replicated_id: tuple[int, int] | None, expected: int
 ) -> None:
     history = History()
     history.merge(
@@ -269,13 +278,13 @@ def test_a_new_copy_never_takes_the_place_of_what_counts(
             EpochMetadata(FencingToken(2, "2" * 32), 1, CheckpointId(1, 3)),
         ]
     )
-    lying = {at: CheckpointId(*one) for at, one in held.items()}
-    counts = ReplicatedCheckpoint(CheckpointId(*safe), 2) if safe is not None else None
-    assert choose_buffer(lying, (), counts, history) == place
-    assert choose_buffer(lying, (1 - place,), counts, history) is None
+    stored = {at: CheckpointId(*one) for at, one in held.items()}
+    replicated = ReplicatedCheckpoint(CheckpointId(*replicated_id), 2) if replicated_id is not None else None
+    assert choose_buffer(stored, (), replicated, history) == expected
+    assert choose_buffer(stored, (1 - expected,), replicated, history) is None
 
 
-def test_copies_go_when_the_newest_ones_lie_elsewhere() -> None:
+def test_replicas_are_obsolete_once_a_newer_step_is_replicated_elsewhere() -> None:
     old, new = CheckpointId(1, 3), CheckpointId(1, 5)
     assert are_obsolete([old], new)
     assert not are_obsolete([old, new], new)

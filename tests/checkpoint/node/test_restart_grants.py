@@ -9,7 +9,7 @@ from tests.checkpoint.node_machine import NodeMachine
 def started() -> NodeMachine:
     rank = NodeMachine()
     rank.begin_job(2)
-    rank.steps_everywhere(3)
+    rank.run_steps(3)
     return rank
 
 
@@ -22,7 +22,7 @@ def test_staged_slot_is_granted_again() -> None:
     rank.write(process, staged, process.step + 1, SlotState.FILLING)
     rank.restart()
     process.grant = None  # The reply to a registration replaces the trainer's grants.
-    rank.declare(process)
+    rank.register(process)
     assert process.grant == staged
 
 
@@ -36,5 +36,5 @@ def test_seal_of_an_unregistered_rank_frees_its_slot() -> None:
     rank.restart()
     rank.do("begin", 0, process.writer, process.token, process.step, slot, generation)
     rank.process_seals(0, digested=True, message_lost=False)
-    rank.declare(process)
+    rank.register(process)
     assert process.grant == (slot, generation + 1)

@@ -26,15 +26,17 @@ from baftd.checkpoint.sharding.overlap import tiling_problem
 from baftd.checkpoint.sharding.ranges import Box, contains, volume
 from baftd.errors import UsageError
 from tests.checkpoint import random_layouts
-from tests.checkpoint.random_layouts import put_together
+from tests.checkpoint.random_layouts import build_layout
 
 ITEMSIZE = {"BF16": 2, "F32": 4}
 
 
 @st.composite
 def layouts(draw: st.DrawFn, rows: tuple[int, int] = (1, 40), columns: tuple[int, int] = (1, 9)) -> Layout:
-    """Tensors cut along their first dimension into uneven parts, each held by any ranks; some are held whole by
-    others as well, some are volatile, some belong to one rank alone."""
+    """Draw tensors sharded unevenly along their first dimension, with each part on arbitrary ranks.
+
+    Some are also held in full by other ranks, some are volatile and some are rank-local.
+    """
     world = draw(st.integers(1, 6))
     ranks = st.sets(st.integers(0, world - 1), min_size=1)
     builder = LayoutBuilder(world)
@@ -61,26 +63,28 @@ def capacities(world: int) -> st.SearchStrategy[dict[int, int]]:
     return st.lists(one, min_size=world, max_size=world).map(lambda some: dict(enumerate(some)))
 
 
-def check_cover(layout: Layout, made: Assignment) -> None:
-    """From the shares alone: each is held by its saver; replicated tensors are tiled, all others saved by all."""
-    assert coverage_problem(layout, made) == ""
+def check_cover(layout: Layout, assignment: Assignment) -> None:
+    """Check that ranks save only ranges they hold: deduplicated tensors exactly once, the others on every holder."""
+    assert coverage_problem(layout, assignment) == ""
     saved: dict[int, dict[int, list[Box]]] = {}
     for rank in range(layout.world):
-        shares = made.ranges_of(rank)
+        shares = assignment.ranges_of(rank)
         assert list(shares) == sorted(shares)
         for tensor, box in shares:
             saved.setdefault(tensor, {}).setdefault(rank, []).append(box)
             assert any(contains(held, box) for held in layout.tensors[tensor].held[rank])
         total = sum(volume(box) * layout.tensors[tensor].itemsize for tensor, box in shares)
-        assert total == made.bytes_of(rank)
-        # The JSON header of the rank's slot is as long as these two say.
-        assert made.entries[rank] == len(shares)
-        assert made.name_bytes[rank] == sum(header_name_bytes(layout.tensors[tensor].name) for tensor, _ in shares)
+        assert total == assignment.bytes_of(rank)
+        # These two counts determine the size of the JSON header in the rank's slot.
+        assert assignment.entries[rank] == len(shares)
+        assert assignment.name_bytes[rank] == sum(
+            header_name_bytes(layout.tensors[tensor].name) for tensor, _ in shares
+        )
         held = [tensor for tensor in layout.tensors for _ in tensor.held.get(rank, ())]
-        assert made.held[rank] == (len(held), sum(header_name_bytes(tensor.name) for tensor in held))
+        assert assignment.held[rank] == (len(held), sum(header_name_bytes(tensor.name) for tensor in held))
     for number, tensor in enumerate(layout.tensors):
         by_rank = saved.get(number, {})
-        if made.mode == "divided" and tensor.replicated:
+        if assignment.mode == "divided" and tensor.replicated:
             assert tiling_problem([box for boxes in by_rank.values() for box in boxes], tensor.shape) == ""
         else:
             assert {rank: tuple(boxes) for rank, boxes in by_rank.items()} == {
@@ -91,10 +95,10 @@ def check_cover(layout: Layout, made: Assignment) -> None:
 # ---------------------------------------------------------------- the reference: maximum flow and binary search
 
 
-def goes_in(jobs: Sequence[tuple[Sequence[int], int]], room: Mapping[int, float]) -> bool:
-    """Whether all jobs fit into the ranks' room, by breadth-first augmenting paths on an adjacency matrix."""
-    ranks = sorted(room)
-    if min(room.values()) < 0:
+def jobs_fit(jobs: Sequence[tuple[Sequence[int], int]], free_space: Mapping[int, float]) -> bool:
+    """Whether all jobs fit into the free space, by breadth-first augmenting paths on an adjacency matrix."""
+    ranks = sorted(free_space)
+    if min(free_space.values()) < 0:
         return False
     size = len(jobs) + len(ranks) + 2
     source, sink = size - 2, size - 1
@@ -104,22 +108,22 @@ def goes_in(jobs: Sequence[tuple[Sequence[int], int]], room: Mapping[int, float]
         for rank in holders:
             capacity[number][len(jobs) + ranks.index(rank)] = float("inf")
     for at, rank in enumerate(ranks):
-        capacity[len(jobs) + at][sink] = room[rank]
+        capacity[len(jobs) + at][sink] = free_space[rank]
     sent = 0.0
     while True:
-        came: dict[int, int] = {source: source}
+        predecessor: dict[int, int] = {source: source}
         queue = deque([source])
-        while queue and sink not in came:
+        while queue and sink not in predecessor:
             here = queue.popleft()
             for there in range(size):
-                if there not in came and capacity[here][there] > 1e-9:
-                    came[there] = here
+                if there not in predecessor and capacity[here][there] > 1e-9:
+                    predecessor[there] = here
                     queue.append(there)
-        if sink not in came:
+        if sink not in predecessor:
             return sent >= sum(nbytes for _, nbytes in jobs) - 1e-3
         path = [sink]
         while path[-1] != source:
-            path.append(came[path[-1]])
+            path.append(predecessor[path[-1]])
         part = min(capacity[after][before] for before, after in pairwise(path))
         for before, after in pairwise(path):
             capacity[after][before] -= part
@@ -128,8 +132,10 @@ def goes_in(jobs: Sequence[tuple[Sequence[int], int]], room: Mapping[int, float]
 
 
 def lowest_fill(layout: Layout, capacity: Mapping[int, int]) -> float:
-    """The smallest possible max(load / capacity) over ranks that have a window, bytes cut at will. What nobody with
-    a window holds does not count."""
+    """Return the smallest possible max(load / capacity) over ranks with a window, if data can be split anywhere.
+
+    Ranges held only by ranks without a window are ignored.
+    """
     load = dict.fromkeys((rank for rank in capacity if capacity[rank]), 0)
     jobs = []
     for tensor in layout.tensors:
@@ -147,7 +153,7 @@ def lowest_fill(layout: Layout, capacity: Mapping[int, int]) -> float:
     low, high = 0.0, (sum(load.values()) + sum(nbytes for _, nbytes in jobs)) / min(capacity[rank] for rank in load)
     while high - low > 1e-6 * high:
         middle = (low + high) / 2
-        if goes_in(jobs, {rank: middle * capacity[rank] - load[rank] for rank in load}):
+        if jobs_fit(jobs, {rank: middle * capacity[rank] - load[rank] for rank in load}):
             high = middle
         else:
             low = middle
@@ -163,19 +169,19 @@ def coverage_problem(layout: Layout, assignment: Assignment) -> str:
 
 @given(st.data())
 @settings(max_examples=40, deadline=None)
-def test_every_byte_has_one_saver_who_holds_it(data: st.DataObject) -> None:
+def test_every_byte_is_saved_by_exactly_one_of_its_holders(data: st.DataObject) -> None:
     layout = data.draw(layouts())
-    made = assign_deduplicated(layout, data.draw(st.one_of(st.none(), capacities(layout.world))))
-    check_cover(layout, made)
-    assert made.total == layout.unique_bytes
-    assert sum(sum(one.taken.values()) for one in made.classes) == made.total
+    assignment = assign_deduplicated(layout, data.draw(st.one_of(st.none(), capacities(layout.world))))
+    check_cover(layout, assignment)
+    assert assignment.total == layout.unique_bytes
+    assert sum(sum(one.taken.values()) for one in assignment.classes) == assignment.total
 
 
 @given(st.data())
 @settings(max_examples=60, deadline=None)
 def test_any_layout_is_covered(data: st.DataObject) -> None:
     """Flattened, nested, crossing, empty and scalar ranges, too."""
-    layout = put_together(data.draw(random_layouts.layouts()))
+    layout = build_layout(data.draw(random_layouts.layouts()))
     capacity = data.draw(st.one_of(st.none(), capacities(layout.world)))
     check_cover(layout, assign_deduplicated(layout, capacity))
     check_cover(layout, assign_to_all_holders(layout, capacity))
@@ -183,32 +189,32 @@ def test_any_layout_is_covered(data: st.DataObject) -> None:
 
 @given(layouts())
 @settings(max_examples=20, deadline=None)
-def test_in_the_other_mode_every_holder_saves_all(layout: Layout) -> None:
-    made = assign_to_all_holders(layout)
-    check_cover(layout, made)
-    assert made.loads == tuple(layout.bytes_of(rank) for rank in range(layout.world))
-    divided = {one.holders: one.nbytes for one in assign_deduplicated(layout).classes}
-    assert {one.holders: one.nbytes for one in made.classes} == divided
+def test_without_deduplication_every_rank_saves_all_it_holds(layout: Layout) -> None:
+    assignment = assign_to_all_holders(layout)
+    check_cover(layout, assignment)
+    assert assignment.loads == tuple(layout.bytes_of(rank) for rank in range(layout.world))
+    deduplicated = {one.holders: one.nbytes for one in assign_deduplicated(layout).classes}
+    assert {one.holders: one.nbytes for one in assignment.classes} == deduplicated
 
 
 @given(st.data())
 @settings(max_examples=50, deadline=None)
-def test_near_the_optimum(data: st.DataObject) -> None:
-    """Within 5 % of the fractional optimum wherever 5 % of a load is more than the elements that cannot be cut."""
+def test_loads_are_near_the_fractional_optimum(data: st.DataObject) -> None:
+    """A load may exceed the optimum by 5 %, or by the rounding to whole elements if that is larger."""
     layout = data.draw(layouts())
     capacity = data.draw(capacities(layout.world))
-    made = assign_deduplicated(layout, capacity)
+    assignment = assign_deduplicated(layout, capacity)
     best = lowest_fill(layout, capacity)
-    assert made.optimum == pytest.approx(best, rel=1e-3, abs=0.01)
+    assert assignment.optimum == pytest.approx(best, rel=1e-3, abs=0.01)
     for rank in range(layout.world):
         if capacity[rank]:
-            uncut = sum(4 for one in made.classes if rank in one.taken)
-            assert made.bytes_of(rank) <= max(1.05 * best * capacity[rank], best * capacity[rank] + uncut)
+            rounding = sum(4 for one in assignment.classes if rank in one.taken)
+            assert assignment.bytes_of(rank) <= max(1.05 * best * capacity[rank], best * capacity[rank] + rounding)
 
 
 @given(st.data())
 @settings(max_examples=30, deadline=None)
-def test_within_five_percent_for_tensors_of_real_sizes(data: st.DataObject) -> None:
+def test_the_peak_is_within_five_percent_of_the_optimum_for_realistic_sizes(data: st.DataObject) -> None:
     layout = data.draw(layouts(rows=(100, 5000), columns=(30, 4096)))
     capacity = data.draw(capacities(layout.world))
     assert assign_deduplicated(layout, capacity).peak <= 1.05 * lowest_fill(layout, capacity)
@@ -216,7 +222,7 @@ def test_within_five_percent_for_tensors_of_real_sizes(data: st.DataObject) -> N
 
 @given(st.data())
 @settings(max_examples=20, deadline=None)
-def test_deterministic(data: st.DataObject) -> None:
+def test_the_assignment_is_deterministic(data: st.DataObject) -> None:
     layout = data.draw(layouts())
     capacity = data.draw(capacities(layout.world))
     one, other = (
@@ -241,73 +247,76 @@ def replicated(shape: tuple[int, ...], ranks: Sequence[int], world: int | None =
     return builder.build()
 
 
-def test_whole_tensors_stay_whole_where_they_can() -> None:
+def test_tensors_are_not_split_if_the_loads_balance_without_it() -> None:
     layout = replicated((64, 64), range(4), count=8)
-    made = assign_deduplicated(layout)
-    assert made.loads == (2 * 64 * 64 * 4,) * 4
-    assert all(box == ((0, 64), (0, 64)) for rank in range(4) for _, box in made.ranges_of(rank))
+    assignment = assign_deduplicated(layout)
+    assert assignment.loads == (2 * 64 * 64 * 4,) * 4
+    assert all(box == ((0, 64), (0, 64)) for rank in range(4) for _, box in assignment.ranges_of(rank))
 
 
-def test_a_tensor_is_cut_between_rows() -> None:
-    made = assign_deduplicated(replicated((4096, 1000), range(3)))
-    shares = [share for rank in range(3) for share in made.ranges_of(rank)]
+def test_a_tensor_is_split_at_row_boundaries() -> None:
+    assignment = assign_deduplicated(replicated((4096, 1000), range(3)))
+    shares = [share for rank in range(3) for share in assignment.ranges_of(rank)]
     assert len(shares) == 3
     assert all(box[1] == (0, 1000) for _, box in shares)
-    assert made.peak <= 1.02 * made.optimum
+    assert assignment.peak <= 1.02 * assignment.optimum
 
 
-def test_a_row_that_is_too_large_is_cut_in_itself() -> None:
+def test_an_oversized_row_is_split() -> None:
     layout = replicated((2, 1_000_000), range(8))
-    made = assign_deduplicated(layout)
-    check_cover(layout, made)
-    assert made.peak <= 1.02 * made.optimum
+    assignment = assign_deduplicated(layout)
+    check_cover(layout, assignment)
+    assert assignment.peak <= 1.02 * assignment.optimum
     layout = replicated((1, 3, 700), range(2))
     check_cover(layout, assign_deduplicated(layout))
 
 
 def test_more_ranks_than_elements() -> None:
     layout = replicated((3,), range(5))
-    made = assign_deduplicated(layout)
-    check_cover(layout, made)
-    assert sorted(made.loads) == [0, 0, 4, 4, 4]
+    assignment = assign_deduplicated(layout)
+    check_cover(layout, assignment)
+    assert sorted(assignment.loads) == [0, 0, 4, 4, 4]
     scalar = replicated((), range(5))
     check_cover(scalar, assign_deduplicated(scalar))
     assert assign_deduplicated(scalar).ranges_of(0) == (SavedRange(0, ()),)
 
 
-def test_by_capacity_and_none_for_those_without_a_window() -> None:
+def test_loads_follow_capacity_and_ranks_without_a_window_save_nothing() -> None:
     layout = replicated((4000,), range(4), world=6)
-    made = assign_deduplicated(layout, {0: 0, 1: 100, 2: 100, 3: 200, 4: 0, 5: 5})
-    assert made.loads[0] == made.loads[4] == made.loads[5] == 0
-    assert made.loads[3] == pytest.approx(2 * made.loads[1], rel=0.05)
-    assert made.windowless == ()
-    assert made.fill(0) == 0.0
-    assert made.fill(3) == made.loads[3] / 200
+    assignment = assign_deduplicated(layout, {0: 0, 1: 100, 2: 100, 3: 200, 4: 0, 5: 5})
+    assert assignment.loads[0] == assignment.loads[4] == assignment.loads[5] == 0
+    assert assignment.loads[3] == pytest.approx(2 * assignment.loads[1], rel=0.05)
+    assert assignment.windowless == ()
+    assert assignment.fill(0) == 0.0
+    assert assignment.fill(3) == assignment.loads[3] / 200
 
 
-def test_holders_without_any_window_divide_evenly_and_are_named() -> None:
+def test_holders_that_all_lack_a_window_share_evenly_and_are_reported() -> None:
     builder = LayoutBuilder(3)
     builder.add("w", "F32", (1000,), {0: [((0, 1000),)], 1: [((0, 1000),)]})
     builder.add_local("mine", "F32", (10,), 2)
-    made = assign_deduplicated(builder.build(), {0: 0, 1: 0, 2: 100})
-    assert made.loads == (2000, 2000, 40)
-    assert made.windowless == (0, 1)
-    assert made.fill(0) is None
-    assert made.most_loaded_rank == 0
-    assert made.peak == made.optimum == 0.4
+    assignment = assign_deduplicated(builder.build(), {0: 0, 1: 0, 2: 100})
+    assert assignment.loads == (2000, 2000, 40)
+    assert assignment.windowless == (0, 1)
+    assert assignment.fill(0) is None
+    assert assignment.most_loaded_rank == 0
+    assert assignment.peak == assignment.optimum == 0.4
 
 
-def test_what_a_rank_saves_anyway_counts() -> None:
+def test_local_and_volatile_tensors_count_toward_the_load() -> None:
     """Rank 0 has a shard of its own and volatile buffers: the others take more of what is shared."""
     builder = LayoutBuilder(3)
-    everybody = {rank: [((0, 3000),)] for rank in range(3)}
-    builder.add("w", "F32", (3000,), everybody)
+    all_ranks = {rank: [((0, 3000),)] for rank in range(3)}
+    builder.add("w", "F32", (3000,), all_ranks)
     builder.add_local("moments", "F32", (1000,), 0)
     builder.add("running_mean", "F32", (500,), {0: [((0, 500),)], 1: [((0, 500),)]}, kind="volatile")
-    made = assign_deduplicated(builder.build())
-    assert made.total == 4 * (3000 + 1000 + 1000)
-    assert max(made.loads) <= 1.02 * made.total / 3
-    assert sum(1 for share in made.ranges_of(1) if made.layout.tensors[share.tensor].name == "running_mean") == 1
+    assignment = assign_deduplicated(builder.build())
+    assert assignment.total == 4 * (3000 + 1000 + 1000)
+    assert max(assignment.loads) <= 1.02 * assignment.total / 3
+    assert (
+        sum(1 for share in assignment.ranges_of(1) if assignment.layout.tensors[share.tensor].name == "running_mean")
+        == 1
+    )
 
 
 def test_stages_with_different_replica_counts_and_a_tied_embedding() -> None:
@@ -318,11 +327,11 @@ def test_stages_with_different_replica_counts_and_a_tied_embedding() -> None:
     builder.add("stage1", "F32", (1500, 4), {rank: [((0, 1500), (0, 4))] for rank in (1, 2, 3)})
     builder.add("both", "F32", (1000, 4), {rank: [((0, 1000), (0, 4))] for rank in (4, 5)})
     layout = builder.build()
-    made = assign_deduplicated(layout)
-    check_cover(layout, made)
-    assert made.loads[0] == 16_000  # the embedding goes to the other end: rank 0 is full
-    assert made.peak <= 1.02 * made.optimum
-    assert made.loads[4] == pytest.approx(made.loads[5], rel=0.02)
+    assignment = assign_deduplicated(layout)
+    check_cover(layout, assignment)
+    assert assignment.loads[0] == 16_000  # the embedding goes to the other end: rank 0 is full
+    assert assignment.peak <= 1.02 * assignment.optimum
+    assert assignment.loads[4] == pytest.approx(assignment.loads[5], rel=0.02)
 
 
 def test_experts_stay_with_their_ranks() -> None:
@@ -341,13 +350,13 @@ def test_empty_shards_and_tensors_cost_nothing() -> None:
     builder.add("w", "F32", (2, 8), {0: [((0, 1), (0, 8))], 1: [((1, 2), (0, 8))], 2: []})
     builder.add("empty", "F32", (0, 8), {0: [], 1: [], 2: []})
     layout = builder.build()
-    made = assign_deduplicated(layout)
-    check_cover(layout, made)
-    assert made.ranges_of(2) == ()
-    assert made.loads == (32, 32, 0)
+    assignment = assign_deduplicated(layout)
+    check_cover(layout, assignment)
+    assert assignment.ranges_of(2) == ()
+    assert assignment.loads == (32, 32, 0)
 
 
-def test_capacities_must_make_sense() -> None:
+def test_missing_and_negative_capacities_are_refused() -> None:
     layout = replicated((8,), range(3))
     with pytest.raises(UsageError, match="capacity of rank 1 is missing"):
         assign_deduplicated(layout, {0: 1, 2: 1})
@@ -355,14 +364,14 @@ def test_capacities_must_make_sense() -> None:
         assign_deduplicated(layout, {0: 1, 1: 1, 2: -5})
 
 
-def test_what_is_wrong_with_an_assignment_is_named() -> None:
+def test_gaps_duplicates_and_invalid_pieces_are_reported() -> None:
     layout = replicated((40, 100), range(2), world=3)
-    made = assign_deduplicated(layout)
-    first, second = made._pieces[0][0], made._pieces[1][0]
+    assignment = assign_deduplicated(layout)
+    first, second = assignment._pieces[0][0], assignment._pieces[1][0]
     assert first == CellPiece(0, 0, 0, 2000)
 
     def problem(pieces: Mapping[int, tuple[CellPiece, ...]]) -> str:
-        return coverage_problem(layout, replace(made, _pieces=pieces))
+        return coverage_problem(layout, replace(assignment, _pieces=pieces))
 
     assert problem({0: (first,)}) == "tensor 'w0': [20:40, 0:100] is not saved by any rank"
     assert problem({1: (second,)}) == "tensor 'w0': [0:20, 0:100] is not saved by any rank"
@@ -373,11 +382,11 @@ def test_what_is_wrong_with_an_assignment_is_named() -> None:
     )
     assert "a range that is not deduplicated" in problem({0: (first, CellPiece(0, 1, 0, 1)), 1: (second,)})
     with pytest.raises(UsageError, match="made for a different layout"):
-        coverage_problem(replicated((41, 100), range(2)), made)
+        coverage_problem(replicated((41, 100), range(2)), assignment)
 
 
 def test_ten_thousand_tensors_on_a_thousand_ranks() -> None:
-    """Data-parallel groups of 16, optimizers cut among them: pieces are made for what is shared alone."""
+    """Each data-parallel group of 16 replicates its weights and shards its optimizer state."""
     world, shape = 1024, (4096, 64)
     builder = LayoutBuilder(world)
     for stage in range(8):
@@ -394,9 +403,12 @@ def test_ten_thousand_tensors_on_a_thousand_ranks() -> None:
                 builder.add(f"optim.{moment}.stage{stage}.{number}", "F32", shape, moments)
     layout = builder.build()
     assert len(layout.tensors) == 10_000
-    made = assign_deduplicated(layout)
-    assert coverage_problem(layout, made) == ""
-    assert made.total == layout.unique_bytes
-    assert made.peak <= 1.02 * made.optimum
-    assert sum(volume(box) * layout.tensors[tensor].itemsize for tensor, box in made.ranges_of(77)) == made.loads[77]
-    assert prod(shape) * 2000 * (2 + 16) == made.total
+    assignment = assign_deduplicated(layout)
+    assert coverage_problem(layout, assignment) == ""
+    assert assignment.total == layout.unique_bytes
+    assert assignment.peak <= 1.02 * assignment.optimum
+    assert (
+        sum(volume(box) * layout.tensors[tensor].itemsize for tensor, box in assignment.ranges_of(77))
+        == assignment.loads[77]
+    )
+    assert prod(shape) * 2000 * (2 + 16) == assignment.total

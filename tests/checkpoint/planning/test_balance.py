@@ -25,7 +25,7 @@ def problems(draw: st.DrawFn) -> tuple[Amounts, dict[int, int], dict[int, int]]:
 
 
 def loads_after(amounts: Amounts, load: dict[int, int], taken: list[dict[int, int]]) -> dict[int, int]:
-    """What each holder carries in the end; checks that everything was taken by those who may."""
+    """Return each holder's final load, and check that every amount went in full to its own holders."""
     total = dict(load)
     for (holders, amount), parts in zip(amounts, taken, strict=True):
         assert sum(parts.values()) == amount
@@ -37,47 +37,50 @@ def loads_after(amounts: Amounts, load: dict[int, int], taken: list[dict[int, in
 
 
 def lowest_peak(amounts: Amounts, load: dict[int, int], capacity: dict[int, int]) -> Fraction:
-    """What the fullest holder carries at best: the fullest set of holders, with all that only they may take."""
-    everyone = sorted(capacity)
+    """Return the optimal peak: the highest fill of any subset of holders, given the amounts confined to it."""
+    all_ranks = sorted(capacity)
     return max(
         Fraction(
-            sum(load[rank] for rank in some) + sum(amount for holders, amount in amounts if set(holders) <= set(some)),
-            sum(capacity[rank] for rank in some),
+            sum(load[rank] for rank in subset)
+            + sum(amount for holders, amount in amounts if set(holders) <= set(subset)),
+            sum(capacity[rank] for rank in subset),
         )
-        for some in chain.from_iterable(combinations(everyone, size) for size in range(1, len(everyone) + 1))
+        for subset in chain.from_iterable(combinations(all_ranks, size) for size in range(1, len(all_ranks) + 1))
     )
 
 
 @given(problems())
 @settings(max_examples=150, deadline=None)
-def test_the_fullest_is_as_low_as_it_can_be(problem: tuple[Amounts, dict[int, int], dict[int, int]]) -> None:
+def test_the_peak_fill_is_minimal(problem: tuple[Amounts, dict[int, int], dict[int, int]]) -> None:
     amounts, load, capacity = problem
     total = loads_after(amounts, load, balance_loads(amounts, load, capacity))
     peak = max(Fraction(total[rank], capacity[rank]) for rank in capacity)
-    assert peak <= lowest_peak(amounts, load, capacity) + len(amounts)  # less than 1 is lost by rounding, each time
+    assert peak <= lowest_peak(amounts, load, capacity) + len(amounts)  # each amount is rounded by less than 1
 
 
 @given(problems())
 @settings(max_examples=150, deadline=None)
-def test_nothing_can_be_moved_to_somebody_less_filled(
+def test_no_load_can_be_moved_to_a_less_filled_holder(
     problem: tuple[Amounts, dict[int, int], dict[int, int]],
 ) -> None:
     amounts, load, capacity = problem
     taken = balance_loads(amounts, load, capacity)
     total = loads_after(amounts, load, taken)
-    lost = len(amounts) + 1
+    rounding = len(amounts) + 1
     for (holders, _), parts in zip(amounts, taken, strict=True):
         for giver in parts:
             for other in holders:
-                assert Fraction(total[giver] - lost, capacity[giver]) <= Fraction(total[other] + lost, capacity[other])
+                assert Fraction(total[giver] - rounding, capacity[giver]) <= Fraction(
+                    total[other] + rounding, capacity[other]
+                )
 
 
 @given(problems())
 @settings(max_examples=30, deadline=None)
 def test_order_of_holders_changes_nothing(problem: tuple[Amounts, dict[int, int], dict[int, int]]) -> None:
     amounts, load, capacity = problem
-    turned = [(holders[::-1], amount) for holders, amount in amounts]
-    assert balance_loads(amounts, load, capacity) == balance_loads(turned, load, capacity)
+    reordered = [(holders[::-1], amount) for holders, amount in amounts]
+    assert balance_loads(amounts, load, capacity) == balance_loads(reordered, load, capacity)
 
 
 def test_a_holder_without_capacity_takes_only_what_nobody_else_can() -> None:
@@ -85,14 +88,14 @@ def test_a_holder_without_capacity_takes_only_what_nobody_else_can() -> None:
     assert taken == [{0: 100}, {1: 15, 2: 15}]
 
 
-def test_water_fills_from_below() -> None:
+def test_water_fill_serves_the_least_filled_holders_first() -> None:
     assert water_fill(10, [0, 1, 2], {0: 100, 1: 4}, {0: 1, 1: 1, 2: 1}) == {1: 3, 2: 7}
     assert water_fill(9, [0, 1], {}, {0: 1, 1: 2}) == {0: 3, 1: 6}
     assert water_fill(1, [3, 4], {}, {3: 1, 4: 1}) == {3: 1}  # a tie goes to the lower number
 
 
-def test_a_long_chain_of_neighbours() -> None:
-    """Each amount may go to two neighbours only: what lies at one end must be handed on through all of them."""
+def test_load_is_balanced_along_a_long_chain_of_neighbours() -> None:
+    """Each amount has two neighbouring holders, so an excess at one end shifts load along the whole chain."""
     count = 300
     amounts: Amounts = [([rank, rank + 1], 1000) for rank in range(count)]
     amounts.append(([0], 300_000))
@@ -105,8 +108,8 @@ def test_a_long_chain_of_neighbours() -> None:
     assert max(total[rank] for rank in range(1, count + 1)) - min(total[rank] for rank in range(1, count + 1)) <= 2
 
 
-def test_chained_stages_of_four_thousand_ranks_take_no_time() -> None:
-    """Tied ends, amounts that a whole stage and the whole job hold, and no two ranks alike."""
+def test_chained_stages_of_four_thousand_ranks_are_balanced_optimally() -> None:
+    """The first and last stages share an amount, as do each stage and the whole job. All capacities differ."""
     capacity = {rank: 10**9 + rank * 7919 for rank in range(4096)}
     load = {rank: 10**8 + rank * 104_729 % 10**8 for rank in range(4096)}
     amounts: Amounts = []
@@ -119,10 +122,10 @@ def test_chained_stages_of_four_thousand_ranks_take_no_time() -> None:
     sets = [range(first, first + 32) for first in range(0, 4096, 32)] + [range(s, s + 256) for s in range(0, 4096, 256)]
     confined = max(
         Fraction(
-            sum(load[rank] for rank in some)
-            + sum(amount for holders, amount in amounts if holders[0] in some and holders[-1] in some),
-            sum(capacity[rank] for rank in some),
+            sum(load[rank] for rank in subset)
+            + sum(amount for holders, amount in amounts if holders[0] in subset and holders[-1] in subset),
+            sum(capacity[rank] for rank in subset),
         )
-        for some in sets
+        for subset in sets
     )
     assert 0 <= max(Fraction(total[rank], capacity[rank]) for rank in capacity) - confined < Fraction(1, 10**6)

@@ -13,12 +13,17 @@ from baftd.errors import LayoutError
 
 
 def layout(experts: int = 2, world: int = 4, rows: int = 400, moved: bool = False) -> Layout:
-    """A model on all ranks, moments cut among them, experts on two ranks each."""
+    """A model on all ranks, moments sharded among them, experts on two ranks each."""
     builder = LayoutBuilder(world)
     builder.add("model", "F32", (rows, 8), {rank: [((0, rows), (0, 8))] for rank in range(world)})
-    cut = rows // world
+    shard_rows = rows // world
     order = list(range(world))[:: -1 if moved else 1]
-    builder.add("moments", "F32", (rows, 8), {r: [((n * cut, n * cut + cut), (0, 8))] for n, r in enumerate(order)})
+    builder.add(
+        "moments",
+        "F32",
+        (rows, 8),
+        {r: [((n * shard_rows, n * shard_rows + shard_rows), (0, 8))] for n, r in enumerate(order)},
+    )
     for expert in range(experts):
         ranks = (expert % 2, expert % 2 + 2)
         builder.add(f"expert{expert}", "F32", (100,), {rank: [((0, 100),)] for rank in ranks})
@@ -26,12 +31,12 @@ def layout(experts: int = 2, world: int = 4, rows: int = 400, moved: bool = Fals
     return builder.build()
 
 
-def test_divided_every_rank_has_a_part() -> None:
+def test_with_deduplication_each_rank_has_a_part() -> None:
     plan = CommitPlan.of(assign_deduplicated(layout()))
     assert (plan.range_parts, plan.aux_parts) == (4, 4)
 
 
-def test_saved_by_all_each_set_of_holders_has_a_part() -> None:
+def test_without_deduplication_each_set_of_holders_has_a_part() -> None:
     plan = CommitPlan.of(assign_to_all_holders(layout()))
     assert (plan.range_parts, plan.aux_parts) == (7, 4)  # each rank, two pairs, and all four
 
@@ -49,18 +54,18 @@ def test_every_change_gives_another_digest() -> None:
     assert len({CommitPlan.of(one).digest for one in assignments}) == len(assignments)
 
 
-def test_a_gap_is_refused_and_named() -> None:
-    made = assign_deduplicated(layout(experts=0))
-    number = made.layout.index("model")
+def test_a_gap_or_duplicate_is_refused_with_its_range() -> None:
+    assignment = assign_deduplicated(layout(experts=0))
+    number = assignment.layout.index("model")
     broken = {
-        rank: tuple(p for p in pieces if p.tensor != number or rank != 2) for rank, pieces in made._pieces.items()
+        rank: tuple(p for p in pieces if p.tensor != number or rank != 2) for rank, pieces in assignment._pieces.items()
     }
     with pytest.raises(
         LayoutError, match=r"does not cover the layout: tensor 'model': .* is not saved by any rank"
     ) as caught:
-        CommitPlan.of(replace(made, _pieces=broken))
+        CommitPlan.of(replace(assignment, _pieces=broken))
     assert caught.value.tensor == "model"
     assert caught.value.ranges.startswith("[")
-    stolen = {**made._pieces, 2: (*made._pieces[2], CellPiece(number, 0, 0, 8))}
+    duplicated = {**assignment._pieces, 2: (*assignment._pieces[2], CellPiece(number, 0, 0, 8))}
     with pytest.raises(LayoutError, match=r"\[0:1, 0:8\] is saved twice"):
-        CommitPlan.of(replace(made, _pieces=stolen))
+        CommitPlan.of(replace(assignment, _pieces=duplicated))

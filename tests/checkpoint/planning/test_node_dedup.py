@@ -73,6 +73,8 @@ def test_the_id_depends_on_the_ranks_and_their_tensors() -> None:
         pytest.param(100, 100, False, id="no replicas"),
     ],
 )
-def test_when_a_node_deduplicates(available: int, deduplicated: int, expected: bool) -> None:
+def test_a_node_deduplicates_only_if_memory_is_short_and_the_gain_matters(
+    available: int, deduplicated: int, expected: bool
+) -> None:
     policy = MemoryPolicy(slot_counts("auto", nodes=1, durable=True), "auto", nodes=1)
     assert policy.should_deduplicate(available, 100, 0, deduplicated) == expected

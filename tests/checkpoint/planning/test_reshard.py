@@ -27,7 +27,7 @@ from baftd.errors import LayoutError
 from tests.checkpoint.reshard_cases import (
     ITEMSIZES,
     Held,
-    Images,
+    SavedShards,
     Tensor,
     dtypes,
     layouts,
@@ -37,21 +37,21 @@ from tests.checkpoint.reshard_cases import (
 )
 from tests.support.byte_runs import byte_runs
 
-Side = dict[int, list[tuple[Tensor, Held]]]
+Holdings = dict[int, list[tuple[Tensor, Held]]]
 """What each rank holds."""
 
 
 @st.composite
-def states(draw: st.DrawFn) -> tuple[list[Tensor], Side, Side]:
-    """Tensors, and who holds what of them before and after, with other numbers of ranks."""
+def states(draw: st.DrawFn) -> tuple[list[Tensor], Holdings, Holdings]:
+    """Draw tensors and each rank's ranges before and after resharding, with independent world sizes."""
     before, after = draw(st.integers(1, 5)), draw(st.integers(1, 5))
     tensors = [
         tensor_of(f"t{number}", draw(dtypes), draw(shapes), draw(st.integers(0, 1000)))
         for number in range(draw(st.integers(1, 2)))
     ]
-    sides: list[Side] = []
+    sides: list[Holdings] = []
     for world in (before, after):
-        side: Side = {rank: [] for rank in range(world)}
+        side: Holdings = {rank: [] for rank in range(world)}
         for tensor in tensors:
             for rank, held in draw(layouts(tensor.shape, world)).items():
                 side[rank] += [(tensor, one) for one in held]
@@ -59,38 +59,40 @@ def states(draw: st.DrawFn) -> tuple[list[Tensor], Side, Side]:
     return tensors, sides[0], sides[1]
 
 
-def cut_anew(images: Images, tensors: Sequence[Tensor], after: Side) -> dict[int, tuple[ReadPlan, ...]]:
-    """Read all that the ranks of `after` hold, and compare it with the whole tensors."""
-    saved = SavedSet.of(images.entries)
+def check_reshard(shards: SavedShards, tensors: Sequence[Tensor], after: Holdings) -> dict[int, tuple[ReadPlan, ...]]:
+    """Read all that the ranks of `after` hold, and compare it with the global tensors."""
+    saved = SavedSet.of(shards.entries)
     by_name = {tensor.name: tensor for tensor in tensors}
     found = {}
     for rank, holdings in after.items():
         wanted = [one for tensor, held in holdings for one in wanted_of(tensor, [held])]
-        fills = found[rank] = plan_reads(saved, wanted, rank=rank)
-        assert [fill.request for fill in fills] == wanted
-        for fill in fills:
-            assert images.read(fill) == by_name[fill.request.name].cut(fill.request.box).tobytes()
+        plans = found[rank] = plan_reads(saved, wanted, rank=rank)
+        assert [plan.request for plan in plans] == wanted
+        for plan in plans:
+            assert shards.read(plan) == by_name[plan.request.name].cut(plan.request.box).tobytes()
     return found
 
 
 @given(states())
 @settings(max_examples=100, deadline=None)
-def test_every_element_arrives_once_and_is_the_right_one(state: tuple[list[Tensor], Side, Side]) -> None:
+def test_resharding_reads_every_element_once_with_the_right_value(
+    state: tuple[list[Tensor], Holdings, Holdings],
+) -> None:
     tensors, before, after = state
-    images = Images.of(before)
-    fills = cut_anew(images, tensors, after)
-    again = cut_anew(Images.of({rank: before[rank] for rank in sorted(before, reverse=True)}), tensors, after)
-    assert again == fills, "the same reads, whatever the order of the images"
-    for rank, planned in fills.items():
-        for fill in planned:
+    shards = SavedShards.of(before)
+    plans = check_reshard(shards, tensors, after)
+    again = check_reshard(SavedShards.of({rank: before[rank] for rank in sorted(before, reverse=True)}), tensors, after)
+    assert again == plans, "the same reads, whatever the order of the images"
+    for rank, planned in plans.items():
+        for plan in planned:
             assert (
-                sum(run.nbytes for read in fill.reads for run in byte_runs(read, fill.request)) == fill.request.nbytes
+                sum(run.nbytes for read in plan.reads for run in byte_runs(read, plan.request)) == plan.request.nbytes
             )
-            held = [one for tensor, one in before.get(rank, []) if tensor.name == fill.request.name]
-            if any(not one.flat and _within(fill.request.box, one.ranges) for one in held):
-                assert {read.source.rank for read in fill.reads} == {rank}, "what a rank has it reads from itself"
-    # Saved by the new ranks and read by the old ones, everything is as it was.
-    cut_anew(Images.of(after), tensors, before)
+            held = [one for tensor, one in before.get(rank, []) if tensor.name == plan.request.name]
+            if any(not one.flat and _within(plan.request.box, one.ranges) for one in held):
+                assert {read.source.rank for read in plan.reads} == {rank}, "what a rank has it reads from itself"
+    # Resharding back to the old layout gives the original data.
+    check_reshard(SavedShards.of(after), tensors, before)
 
 
 def _within(inner: Sequence[tuple[int, int]], outer: Sequence[tuple[int, int]]) -> bool:
@@ -99,70 +101,72 @@ def _within(inner: Sequence[tuple[int, int]], outer: Sequence[tuple[int, int]]) 
 
 @given(states())
 @settings(max_examples=30, deadline=None)
-def test_strided_views_are_the_runs(state: tuple[list[Tensor], Side, Side]) -> None:
+def test_strided_views_copy_the_same_bytes_as_byte_runs(state: tuple[list[Tensor], Holdings, Holdings]) -> None:
     _, before, after = state
-    images = Images.of(before)
-    saved = SavedSet.of(images.entries)
+    shards = SavedShards.of(before)
+    saved = SavedSet.of(shards.entries)
     for rank, holdings in after.items():
         wanted = [one for tensor, held in holdings for one in wanted_of(tensor, [held])]
-        for fill in plan_reads(saved, wanted, rank=rank):
-            out = bytearray(fill.request.nbytes)
-            item = np.dtype((np.void, fill.request.itemsize))
-            for read in fill.reads:
-                g = read_geometry(read, fill.request)
-                data = images.data[read.source.rank, read.source.stored_name]
+        for plan in plan_reads(saved, wanted, rank=rank):
+            out = bytearray(plan.request.nbytes)
+            item = np.dtype((np.void, plan.request.itemsize))
+            for read in plan.reads:
+                g = read_geometry(read, plan.request)
+                data = shards.data[read.source.rank, read.source.stored_name]
                 source = np.ndarray(g.shape, item, data, g.source_offset, g.source_strides)
                 np.ndarray(g.shape, item, out, g.target_offset, g.target_strides)[...] = source
-            assert bytes(out) == images.read(fill)
+            assert bytes(out) == shards.read(plan)
 
 
 @given(states(), st.randoms(use_true_random=False))
 @settings(max_examples=50, deadline=None)
-def test_exactly_what_nobody_saved_is_missing(state: tuple[list[Tensor], Side, Side], chance: random.Random) -> None:
+def test_exactly_the_unsaved_ranges_are_reported_missing(
+    state: tuple[list[Tensor], Holdings, Holdings], rng: random.Random
+) -> None:
     """Some parts are lost: the problems name the boxes that lack an element, and the ranges that are gone."""
     tensors, before, after = state
-    left = {rank: [one for one in held if chance.random() < 0.7] for rank, held in before.items()}
-    images = Images.of(left)
-    there = {tensor.name: np.zeros(tensor.shape, dtype=bool) for tensor in tensors}
-    for tensor, held in (one for holdings in left.values() for one in holdings):
-        mask = there[tensor.name].reshape(-1) if held.flat else there[tensor.name]
+    remaining = {rank: [one for one in held if rng.random() < 0.7] for rank, held in before.items()}
+    shards = SavedShards.of(remaining)
+    is_saved = {tensor.name: np.zeros(tensor.shape, dtype=bool) for tensor in tensors}
+    for tensor, held in (one for holdings in remaining.values() for one in holdings):
+        mask = is_saved[tensor.name].reshape(-1) if held.flat else is_saved[tensor.name]
         mask[tuple(slice(start, stop) for start, stop in held.ranges)] = True
     for rank, holdings in after.items():
         wanted = [one for tensor, held in holdings for one in wanted_of(tensor, [held])]
-        fills, problems = find_reads(SavedSet.of(images.entries), wanted, rank=rank)
-        lacking = [one for one in wanted if not there[one.name][_slices(one.box)].all()]
+        plans, problems = find_reads(SavedSet.of(shards.entries), wanted, rank=rank)
+        lacking = [one for one in wanted if not is_saved[one.name][_slices(one.box)].all()]
         assert [(problem.tensor, problem.rank) for problem in problems] == [(one.name, rank) for one in lacking]
-        assert [fill.request for fill in fills] == [one for one in wanted if one not in lacking]
+        assert [plan.request for plan in plans] == [one for one in wanted if one not in lacking]
         for problem, one in zip(problems, lacking, strict=True):
             if " and " in problem.ranges:
                 continue  # only some of the ranges are spelled out
-            gone = np.zeros(one.shape, dtype=bool)
+            missing = np.zeros(one.shape, dtype=bool)
             for box in re.findall(r"\[[^]]*\]", problem.ranges):
-                gone[tuple(slice(int(a), int(b)) for a, b in re.findall(r"(\d+):(\d+)", box))] = True
+                missing[tuple(slice(int(a), int(b)) for a, b in re.findall(r"(\d+):(\d+)", box))] = True
             asked = np.zeros(one.shape, dtype=bool)
             asked[_slices(one.box)] = True
-            nothing = not any(held for held in left.values() if any(t.name == one.name for t, _ in held))
-            assert (gone == (asked if nothing else asked & ~there[one.name])).all()
+            is_absent = not any(held for held in remaining.values() if any(t.name == one.name for t, _ in held))
+            assert (missing == (asked if is_absent else asked & ~is_saved[one.name])).all()
 
 
 def _slices(box: Sequence[tuple[int, int]]) -> tuple[slice, ...]:
     return tuple(slice(start, stop) for start, stop in box)
 
 
-# ---------------------------------------------------------------------------------------------- choice
+# ---------------------------------------------------------------------------------------------- choice of source
 
 
 def part(
     name: str, shape: tuple[int, ...], *ranges: tuple[int, int], dtype: str = "F32", kind: str = "stable"
 ) -> tuple[str, TensorEntry]:
-    """A declared part of a tensor, and the name it is stored under."""
+    """A registered part of a tensor, and the name it is stored under."""
     lengths = tuple(stop - start for start, stop in ranges)
     nbytes = int(np.prod(lengths, dtype=np.int64)) * ITEMSIZES[dtype]
     entry = TensorEntry(name, dtype, lengths, nbytes, kind, shape, ranges)  # type: ignore[arg-type]
     return f"{name}@{','.join(f'{a}:{b}' for a, b in ranges)}", entry
 
 
-def own(name: str, *shape: int, dtype: str = "F32") -> tuple[str, TensorEntry]:
+def local_entry(name: str, *shape: int, dtype: str = "F32") -> tuple[str, TensorEntry]:
     """A tensor without ranges."""
     return name, TensorEntry(name, dtype, shape, int(np.prod(shape, dtype=np.int64)) * ITEMSIZES[dtype])
 
@@ -171,11 +175,11 @@ def want(name: str, *shape: int, box: tuple[tuple[int, int], ...] | None = None,
     return ReadRequest(name, dtype, shape, full_box(shape) if box is None else box, ITEMSIZES[dtype])
 
 
-def sources(fills: Sequence[ReadPlan]) -> list[list[int]]:
-    return [[read.source.rank for read in fill.reads] for fill in fills]
+def sources(plans: Sequence[ReadPlan]) -> list[list[int]]:
+    return [[read.source.rank for read in plan.reads] for plan in plans]
 
 
-def test_neighbouring_parts_come_from_one_image() -> None:
+def test_neighbouring_parts_are_read_from_one_shard() -> None:
     rows = [part("w", (8, 4), (start, start + 2), (0, 4)) for start in range(0, 8, 2)]
     saved = SavedSet.of({0: rows, 1: rows, 2: rows[:2]})
     (ranks,) = sources(plan_reads(saved, [want("w", 8, 4)], rank=7))
@@ -197,19 +201,19 @@ def test_replicas_share_the_load() -> None:
     assert sources(plan_reads(saved, [want("t3", 100)], rank=2)) == [[2]]
 
 
-def test_a_part_beside_the_whole_is_not_read_twice() -> None:
+def test_a_range_that_overlaps_a_full_copy_is_read_once() -> None:
     saved = SavedSet.of({0: [part("w", (6, 4), (0, 6), (0, 4))], 1: [part("w", (6, 4), (2, 4), (0, 4))]})
-    (fill,) = plan_reads(saved, [want("w", 6, 4)], rank=0)
-    assert sources([fill]) == [[0]]
-    (fill,) = plan_reads(saved, [want("w", 6, 4)], rank=1)
-    assert [(read.source.rank, read.box) for read in fill.reads] == [
+    (plan,) = plan_reads(saved, [want("w", 6, 4)], rank=0)
+    assert sources([plan]) == [[0]]
+    (plan,) = plan_reads(saved, [want("w", 6, 4)], rank=1)
+    assert [(read.source.rank, read.box) for read in plan.reads] == [
         (0, ((0, 2), (0, 4))),
         (1, ((2, 4), (0, 4))),
         (0, ((4, 6), (0, 4))),
     ]
 
 
-def test_runs_are_as_long_as_they_can_be() -> None:
+def test_contiguous_bytes_are_read_in_one_run() -> None:
     cases = [
         (part("w", (8, 4), (0, 8), (0, 4)), want("w", 8, 4, box=((2, 6), (0, 4))), [(32, 0, 64)]),
         (part("w", (8, 4), (0, 8), (0, 4)), want("w", 8, 4, box=((2, 4), (1, 3))), [(36, 0, 8), (52, 8, 8)]),
@@ -220,23 +224,23 @@ def test_runs_are_as_long_as_they_can_be() -> None:
         (part("w", ()), want("w"), [(0, 0, 4)]),
     ]  # fmt: skip
     for saved, wanted, expected in cases:
-        (fill,) = plan_reads(SavedSet.of({0: [saved]}), [wanted])
-        assert [run for read in fill.reads for run in byte_runs(read, wanted)] == expected
+        (plan,) = plan_reads(SavedSet.of({0: [saved]}), [wanted])
+        assert [run for read in plan.reads for run in byte_runs(read, wanted)] == expected
 
 
-def test_many_parts_are_searched_quickly() -> None:
+def test_the_right_sources_are_found_among_thousands_of_parts() -> None:
     rows = 4096
     saved = SavedSet.of({rank: [part("w", (rows, 64), (rank, rank + 1), (0, 64))] for rank in range(rows)})
-    (fill,) = plan_reads(saved, [want("w", rows, 64, box=((1000, 1003), (5, 6)))])
-    assert sources([fill]) == [[1000, 1001, 1002]]
-    (fill,) = plan_reads(saved, [want("w", rows, 64)])
-    assert sources([fill]) == [list(range(rows))]
+    (plan,) = plan_reads(saved, [want("w", rows, 64, box=((1000, 1003), (5, 6)))])
+    assert sources([plan]) == [[1000, 1001, 1002]]
+    (plan,) = plan_reads(saved, [want("w", rows, 64)])
+    assert sources([plan]) == [list(range(rows))]
 
 
 # ---------------------------------------------------------------------------------------------- names
 
 
-def test_other_names_of_a_tensor_count() -> None:
+def test_a_tensor_can_be_read_by_its_alias() -> None:
     name, entry = part("wte", (4, 2), (0, 4), (0, 2))
     tied = TensorEntry(entry.name, "F32", entry.shape, entry.nbytes, "stable", (4, 2), entry.ranges, ("head",))
     saved = SavedSet.of({0: [(name, tied)], 1: [part("norm", (2,), (0, 2))]})
@@ -259,7 +263,7 @@ def staged(equal: bool, *, exact: bool = False) -> SavedSet:
     )  # fmt: skip
 
 
-def test_stages_are_told_apart_by_name_only() -> None:
+def test_a_tensor_is_found_in_another_stage_unless_its_name_is_ambiguous() -> None:
     moved = [want("model.stage0.only0", 2), want("model.stage0.only1", 2)]
     assert sources(plan_reads(staged(False), moved, rank=9)) == [[0], [1]]
     with pytest.raises(LayoutError, match=r"model\.stage0\.layer0, model\.stage1\.layer0 of ranks 0, 1") as caught:
@@ -268,32 +272,32 @@ def test_stages_are_told_apart_by_name_only() -> None:
     assert (caught.value.tensor, caught.value.rank) == ("model.stage1.layer0", 1)
     # Tied embeddings: both stages have the same bytes.
     assert sources(plan_reads(staged(True), [want("model.stage1.layer0", 4)], rank=0)) == [[0]]
-    # As many stages as before: a name means what it meant.
+    # With an unchanged number of stages, the exact name takes precedence.
     assert sources(plan_reads(staged(False, exact=True), [want("model.stage1.layer0", 4)], rank=0)) == [[1]]
     assert sources(plan_reads(staged(False, exact=True), [want("model.stage1.only0", 2)], rank=1)) == [[0]]
 
 
-def test_own_tensors_need_one_holder_or_equal_bytes() -> None:
+def test_local_tensors_need_one_holder_or_equal_bytes() -> None:
     def same(a: SavedTensor, b: SavedTensor, box: object) -> bool:
         return a.entry.name == "step"
 
-    both = [own("step"), own("rng", 3)]
-    saved = SavedSet.of({0: both, 1: [*both, own("last", 2)], 2: both}, same)
+    both = [local_entry("step"), local_entry("rng", 3)]
+    saved = SavedSet.of({0: both, 1: [*both, local_entry("last", 2)], 2: both}, same)
     assert sources(plan_reads(saved, [want("step"), want("last", 2)], rank=2)) == [[2], [1]]
     with pytest.raises(LayoutError, match=r"'rng' \[0:3\] of rank 5: the rank-local copies of ranks 0, 1, 2 differ"):
         plan_reads(saved, [want("rng", 3)], rank=5)
     as_saved = ReadRequest("rng", "F32", (3,), ((0, 3),), 4, from_rank=1)
     assert sources(plan_reads(saved, [as_saved], rank=5)) == [[1]]
-    unknown = SavedSet.of({0: [own("a", 2)], 1: [own("a", 2)]})
+    unknown = SavedSet.of({0: [local_entry("a", 2)], 1: [local_entry("a", 2)]})
     assert "could not be compared, so no other rank can load it" in str(find_reads(unknown, [want("a", 2)])[1][0])
 
 
-def test_what_changes_on_each_rank_alone_is_no_replica() -> None:
+def test_volatile_replicas_are_readable_only_if_their_bytes_are_equal() -> None:
     mean = part("bn.mean", (3,), (0, 3), kind="volatile")
     for equal in (True, False):
         saved = SavedSet.of({0: [mean], 1: [mean]}, lambda a, b, box, equal=equal: equal)  # type: ignore[misc]
-        fills, problems = find_reads(saved, [want("bn.mean", 3)], rank=1)
-        assert sources(fills) == ([[1]] if equal else [])
+        plans, problems = find_reads(saved, [want("bn.mean", 3)], rank=1)
+        assert sources(plans) == ([[1]] if equal else [])
         assert [str(problem) for problem in problems] == (
             [] if equal else ["tensor 'bn.mean' [0:3] of rank 1: the replicas of ranks 0 and 1 differ"]
         )
@@ -302,11 +306,11 @@ def test_what_changes_on_each_rank_alone_is_no_replica() -> None:
 # ---------------------------------------------------------------------------------------------- refusals
 
 
-def test_all_that_is_missing_is_named_at_once() -> None:
+def test_one_error_lists_every_unreadable_range() -> None:
     saved = SavedSet.of(
         {
             0: [part("w", (8, 4), (0, 3), (0, 4)), part("flat", (4, 4), (0, 5)), part("mixed", (2,), (0, 2))],
-            1: [part("w", (8, 4), (5, 8), (0, 4)), part("flat", (4, 4), (9, 16)), own("mixed", 2)],
+            1: [part("w", (8, 4), (5, 8), (0, 4)), part("flat", (4, 4), (9, 16)), local_entry("mixed", 2)],
             2: [part("u", (2,), (0, 1)), part("odd", (2,), (0, 2))],
             3: [part("u", (3,), (1, 3)), part("odd", (2,), (0, 2), dtype="F64")],
         }
@@ -324,8 +328,8 @@ def test_all_that_is_missing_is_named_at_once() -> None:
         want("nowhere", 5, box=((2, 2),)),
         want("w", 8, 4, box=((5, 7), (0, 4))),
     ]
-    fills, problems = find_reads(saved, wanted, rank=6)
-    assert [fill.request for fill in fills] == wanted[-3:], "nothing is needed for no element"
+    plans, problems = find_reads(saved, wanted, rank=6)
+    assert [plan.request for plan in plans] == wanted[-3:], "nothing is needed for no element"
     assert [str(problem) for problem in problems] == [
         "tensor 'w' [3:5, 1:3] of rank 6: no rank saved this range",
         "tensor 'flat' [1:2, 1:4], [2:3, 0:1] of rank 6: no rank saved this range",
@@ -342,7 +346,7 @@ def test_all_that_is_missing_is_named_at_once() -> None:
     assert (caught.value.tensor, caught.value.rank, caught.value.ranges) == ("w", 6, "[3:5, 1:3]")
 
 
-def test_a_long_list_is_capped() -> None:
+def test_a_long_list_of_problems_is_truncated() -> None:
     with pytest.raises(LayoutError, match=r"'t19' .*; and 30 more\.$") as caught:
         plan_reads(SavedSet.of({0: []}), [want(f"t{n:02}", 4) for n in range(50)], rank=0)
     assert "t20" not in str(caught.value)
@@ -358,7 +362,7 @@ def test_elements_of_another_size_are_refused() -> None:
         plan_reads(saved, [ReadRequest("q", "F4_X3", (3,), ((0, 3),), 1)])
 
 
-def test_wanted_ranges_of_a_flattened_tensor_follow_each_other() -> None:
+def test_requests_for_a_flat_range_cover_it_in_order() -> None:
     tensor = tensor_of("w", "F32", (3, 4), 1)
     cuts = [0, 3, 9, 12]
     for start, stop in pairwise(cuts):

@@ -33,7 +33,7 @@ def layout_of(shape: TransformerShape, degrees: str) -> Layout:
 
 
 class Job:
-    """A layout, its whole tensors, and the shards that an assignment of savers makes of them."""
+    """A layout, its global tensors and the shards that an assignment produces."""
 
     def __init__(self, layout: Layout, tensors: dict[str, Tensor]) -> None:
         self.layout, self.tensors = layout, tensors
@@ -48,16 +48,16 @@ class Job:
         return found
 
 
-def moved(shards: dict[tuple[int, str, object], bytes], fill: ReadPlan) -> bytes:
-    """What a fill reads, run by run."""
-    out = bytearray(fill.request.nbytes)
+def read_bytes(shards: dict[tuple[int, str, object], bytes], plan: ReadPlan) -> bytes:
+    """Execute a read plan, one byte run at a time."""
+    out = bytearray(plan.request.nbytes)
     done = 0
-    for read in fill.reads:
+    for read in plan.reads:
         source = shards[read.source.rank, read.source.entry.name, read.source.entry.ranges]
-        for run in byte_runs(read, fill.request):
+        for run in byte_runs(read, plan.request):
             out[run.target : run.target + run.nbytes] = source[run.source : run.source + run.nbytes]
             done += run.nbytes
-    assert done == fill.request.nbytes, "not one byte more than is wanted"
+    assert done == plan.request.nbytes, "not one byte more than is wanted"
     return bytes(out)
 
 
@@ -72,24 +72,26 @@ def check(old: Layout, savers: Assignment, new: Layout) -> dict[int, tuple[ReadP
     """Every rank of the new layout gets the elements that it holds, and nothing else."""
     job = Job(old, {t.name: tensor_of(t.name, t.dtype, t.shape, n) for n, t in enumerate(old.tensors)})
     shards = job.shards(savers)
-    fills = plan_reshard(old, savers, new)
-    assert sorted(fills) == list(range(new.world))
-    for rank, mine in fills.items():
-        assert sum(fill.request.nbytes for fill in mine) == new.bytes_of(rank)
+    plans = plan_reshard(old, savers, new)
+    assert sorted(plans) == list(range(new.world))
+    for rank, rank_plans in plans.items():
+        assert sum(plan.request.nbytes for plan in rank_plans) == new.bytes_of(rank)
         held = [(tensor.name, box) for tensor in new.tensors for box in tensor.held.get(rank, ())]
-        assert [(fill.request.name, fill.request.box) for fill in mine] == held
-        for fill in mine:
-            assert moved(shards, fill) == job.tensors[fill.request.name].cut(fill.request.box).tobytes()
-    return fills
+        assert [(plan.request.name, plan.request.box) for plan in rank_plans] == held
+        for plan in rank_plans:
+            assert read_bytes(shards, plan) == job.tensors[plan.request.name].cut(plan.request.box).tobytes()
+    return plans
 
 
 @given(st.sampled_from(DEGREES), st.sampled_from(DEGREES), st.booleans())
 @settings(max_examples=12, deadline=None)
-def test_dense_models_move_between_all_degrees(before: str, after: str, divided: bool) -> None:
+def test_dense_models_move_between_all_degrees(before: str, after: str, deduplicated: bool) -> None:
     old, new = layout_of(DENSE, before), layout_of(DENSE, after)
-    fills = check(old, assign_deduplicated(old) if divided else assign_to_all_holders(old), new)
-    if before == after and not divided:
-        own = {read.source.rank == rank for rank, mine in fills.items() for fill in mine for read in fill.reads}
+    plans = check(old, assign_deduplicated(old) if deduplicated else assign_to_all_holders(old), new)
+    if before == after and not deduplicated:
+        own = {
+            read.source.rank == rank for rank, rank_plans in plans.items() for plan in rank_plans for read in plan.reads
+        }
         assert own <= {True}, "where nothing changes each rank reads its own image"
     check(new, assign_deduplicated(new), old)
 
@@ -103,29 +105,29 @@ def test_experts_move_between_ranks(before: str, after: str) -> None:
 
 def test_moments_follow_their_parameters() -> None:
     old, new = layout_of(DENSE, "pp=4,dp=2"), layout_of(DENSE, "pp=2,dp=2")
-    fills = plan_reshard(old, assign_to_all_holders(old), new)
-    for mine in fills.values():
-        names = {fill.request.name for fill in mine}
+    plans = plan_reshard(old, assign_to_all_holders(old), new)
+    for rank_plans in plans.values():
+        names = {plan.request.name for plan in rank_plans}
         params = {name.removeprefix("model.") for name in names if name.startswith("model.")}
         for state in ("master", "exp_avg", "exp_avg_sq"):
             moments = {name.removeprefix("optim.0.") for name in names if name.endswith(f".{state}")}
             assert moments == {f"{param}.{state}" for param in params}
 
 
-def test_images_share_the_load() -> None:
+def test_reads_are_spread_evenly_over_the_saved_shards() -> None:
     old, new = layout_of(DENSE, "dp=4"), layout_of(DENSE, "dp=8")
-    fills = plan_reshard(old, assign_to_all_holders(old), new)
+    plans = plan_reshard(old, assign_to_all_holders(old), new)
     load = dict.fromkeys(range(4), 0)
-    for rank, mine in fills.items():
-        for fill in mine:
-            for read in fill.reads:
+    for rank, rank_plans in plans.items():
+        for plan in rank_plans:
+            for read in plan.reads:
                 if rank < 4:
                     assert read.source.rank == rank
-                load[read.source.rank] += volume(read.box) * fill.request.itemsize
+                load[read.source.rank] += volume(read.box) * plan.request.itemsize
     assert max(load.values()) < 1.05 * sum(load.values()) / 4
 
 
-def test_what_nobody_saved_is_named_with_rank_and_range() -> None:
+def test_unreadable_tensors_are_reported_with_rank_and_range() -> None:
     old = LayoutBuilder(2)
     old.add("w", "F32", (4, 4), {0: [((0, 2), (0, 4))], 1: [((2, 4), (0, 4))]})
     for rank in range(2):
@@ -137,15 +139,15 @@ def test_what_nobody_saved_is_named_with_rank_and_range() -> None:
     new.add_local("rng", "U8", (8,), 2)
     with pytest.raises(LayoutError) as caught:
         plan_reshard(saved, assign_to_all_holders(saved), new.build())
-    for words in (
+    for message in (
         "'head' [0:3] of rank 1: not found in the checkpoint",
         "'head' [3:5] of rank 2: not found in the checkpoint",
         "'rng' [0:8] of rank 2: the rank-local copies of ranks 0, 1 could not be compared",
     ):
-        assert words in str(caught.value)
+        assert message in str(caught.value)
     assert (caught.value.tensor, caught.value.rank, caught.value.ranges) == ("head", 1, "[0:3]")
     alike = plan_reshard(saved, assign_to_all_holders(saved), new_without_head(), same_bytes=lambda a, b, box: True)
-    assert [read.source.rank for fill in alike[2] for read in fill.reads] == [0]
+    assert [read.source.rank for plan in alike[2] for read in plan.reads] == [0]
 
 
 def new_without_head() -> Layout:
@@ -159,6 +161,8 @@ def test_a_rank_reads_few_pieces_of_a_large_job() -> None:
     shape = TransformerShape(layers=8, hidden=512, heads=16, vocab=1024, sequence=128)
     old = megatron_layout(shape, ParallelDescription.parse("tp=4,pp=4,dp=16,zero=1"), vocabulary_multiple=8)
     new = megatron_layout(shape, ParallelDescription.parse("tp=8,pp=2,dp=4,zero=1"), vocabulary_multiple=8)
-    fills = plan_reshard(old, assign_deduplicated(old), new)
-    assert all(sum(fill.request.nbytes for fill in mine) == new.bytes_of(rank) for rank, mine in fills.items())
-    assert np.mean([len(fill.reads) for mine in fills.values() for fill in mine]) < 8
+    plans = plan_reshard(old, assign_deduplicated(old), new)
+    assert all(
+        sum(plan.request.nbytes for plan in rank_plans) == new.bytes_of(rank) for rank, rank_plans in plans.items()
+    )
+    assert np.mean([len(plan.reads) for rank_plans in plans.values() for plan in rank_plans]) < 8

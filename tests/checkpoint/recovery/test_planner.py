@@ -20,28 +20,28 @@ from baftd.errors import NothingRestorable, UsageError
 
 PROFILE = settings(max_examples=120, deadline=None, derandomize=True)
 WORLD, STEPS = 2, 5
-PLACES = (("memory", "n0"), ("memory", "n1"), ("durable", ""))
+SOURCES = (("memory", "n0"), ("memory", "n1"), ("durable", ""))
 
 
-def token(epoch: int, life: int = 0) -> FencingToken:
-    return FencingToken(epoch, f"{life * 256 + epoch:032x}")
+def token(epoch: int, variant: int = 0) -> FencingToken:
+    return FencingToken(epoch, f"{variant * 256 + epoch:032x}")
 
 
-def shard(epoch: int, rank: int, step: int, life: int = 0) -> ShardMetadata:
-    root = b"%d.%d.%d.%d" % (epoch, rank, step, life)
-    return ShardMetadata(token(epoch, life), rank, WORLD, step, step, b"tree", root, 1)
+def shard(epoch: int, rank: int, step: int, variant: int = 0) -> ShardMetadata:
+    root = b"%d.%d.%d.%d" % (epoch, rank, step, variant)
+    return ShardMetadata(token(epoch, variant), rank, WORLD, step, step, b"tree", root, 1)
 
 
 @dataclass
 class Case:
     history: History
     inventories: list[ShardInventory]
-    whole: set[CheckpointId]
+    restorable: set[CheckpointId]
     """Checkpoints that may be chosen, found without the code under test."""
     seen: set[CheckpointId]
-    line: set[CheckpointId]
+    in_lineage: set[CheckpointId]
     abandoned: set[CheckpointId]
-    """Complete, but not on the line."""
+    """Complete, but outside the lineage."""
 
 
 @st.composite
@@ -50,36 +50,36 @@ def cases(draw: st.DrawFn) -> Case:
     for epoch in range(1, draw(st.integers(1, 4)) + 1):
         parent = None
         if epoch > 1 and draw(st.integers(0, 3)):
-            old = draw(st.sampled_from([facts.token.epoch for facts in history.lineage]))
+            old = draw(st.sampled_from([metadata.token.epoch for metadata in history.lineage]))
             limit = STEPS
-            for facts in history.lineage:
-                if facts.token.epoch != old and facts.parent is not None and facts.parent.epoch == old:
-                    limit = facts.parent.step
+            for metadata in history.lineage:
+                if metadata.token.epoch != old and metadata.parent is not None and metadata.parent.epoch == old:
+                    limit = metadata.parent.step
             parent = CheckpointId(old, draw(st.integers(1, limit)))
         history.open_epoch(token(epoch), world=WORLD, parent=parent, expected=epoch - 1)
         parents[epoch] = parent
-    line: set[CheckpointId] = set()
+    in_lineage: set[CheckpointId] = set()
     at: tuple[int, int] | None = (max(parents), STEPS)
     while at is not None:
-        line |= {CheckpointId(at[0], step) for step in range(1, at[1] + 1)}
+        in_lineage |= {CheckpointId(at[0], step) for step in range(1, at[1] + 1)}
         parent = parents[at[0]]
         at = (parent.epoch, parent.step) if parent is not None else None
     names = st.tuples(st.integers(1, max(parents)), st.integers(0, WORLD - 1), st.integers(1, STEPS))
-    held = draw(st.sets(st.tuples(names, st.sampled_from(PLACES)), max_size=24))
-    # Whole checkpoints are rare among single shards: some are put in at once.
+    held = draw(st.sets(st.tuples(names, st.sampled_from(SOURCES)), max_size=24))
+    # Random shards rarely form a complete checkpoint, so add a few complete ones.
     for epoch, _, step in draw(st.lists(names, max_size=4)):
-        place = draw(st.sampled_from(PLACES))
-        held |= {((epoch, rank, step), place) for rank in range(WORLD)}
+        location = draw(st.sampled_from(SOURCES))
+        held |= {((epoch, rank, step), location) for rank in range(WORLD)}
     foreign = draw(st.sets(names, max_size=2))
     inventories = []
-    for tier, node in PLACES:
-        found = [shard(*name) for name, place in sorted(held) if place == (tier, node)]
+    for tier, node in SOURCES:
+        found = [shard(*name) for name, location in sorted(held) if location == (tier, node)]
         if tier == "durable":
-            found += [shard(*name, life=1) for name in sorted(foreign)]
-        shards = tuple(StoredShard(facts, ShardAddress(tier, node, {})) for facts in found)  # type: ignore[arg-type]
+            found += [shard(*name, variant=1) for name in sorted(foreign)]
+        shards = tuple(StoredShard(metadata, ShardAddress(tier, node, {})) for metadata in found)  # type: ignore[arg-type]
         inventories.append(ShardInventory(node, next_incarnation(None, 1), shards))
     for epoch, rank, step in draw(st.sets(names, max_size=2)):
-        tier, node = draw(st.sampled_from(PLACES))
+        tier, node = draw(st.sampled_from(SOURCES))
         history.quarantine_source(BadSource(CheckpointId(epoch, step), rank, tier, node, "bits"))
         held.discard(((epoch, rank, step), (tier, node)))
     quarantined = {CheckpointId(epoch, step) for epoch, _, step in draw(st.sets(names, max_size=1))}
@@ -90,7 +90,7 @@ def cases(draw: st.DrawFn) -> Case:
         ranks.setdefault(CheckpointId(epoch, step), set()).add(rank)
     complete = {c for c, have in ranks.items() if len(have) == WORLD and c not in quarantined}
     seen = {held.shard.checkpoint for inventory in inventories for held in inventory.shards}
-    return Case(history, inventories, complete & line, seen, line, complete - line)
+    return Case(history, inventories, complete & in_lineage, seen, in_lineage, complete - in_lineage)
 
 
 bounds = st.one_of(
@@ -100,21 +100,21 @@ bounds = st.one_of(
 )
 
 
-def newness(checkpoint: CheckpointId) -> tuple[int, int]:
+def recency(checkpoint: CheckpointId) -> tuple[int, int]:
     return (checkpoint.step, checkpoint.epoch)
 
 
 @PROFILE
 @given(cases(), bounds, st.sampled_from(["n0", "n1"]))
-def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: dict[str, int], node: str) -> None:
+def test_the_newest_complete_checkpoint_of_the_lineage_is_chosen(case: Case, bound: dict[str, int], node: str) -> None:
     def within(checkpoint: CheckpointId) -> bool:
         return checkpoint.step <= bound.get("at_most", STEPS) and checkpoint.step == bound.get("step", checkpoint.step)
 
     prefer = dict.fromkeys(range(WORLD), node)
-    expected = max(filter(within, case.whole), key=newness, default=None)
-    asked = sorted(filter(within, case.seen), key=newness, reverse=True)
+    expected = max(filter(within, case.restorable), key=recency, default=None)
+    candidates = sorted(filter(within, case.seen), key=recency, reverse=True)
     highest = max([case.history.highest_step, *(c.step for c in case.seen)])
-    if "step" in bound and case.line.isdisjoint(asked):
+    if "step" in bound and case.in_lineage.isdisjoint(candidates):
         branches = list(filter(within, case.abandoned))
         if len(branches) > 1:
             with pytest.raises(UsageError, match="several fencing epochs"):
@@ -127,19 +127,19 @@ def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: di
             return
         with pytest.raises(NothingRestorable, match=f"had reached step {highest}") as caught:
             plan_restore(case.history, case.inventories, prefer=prefer, **bound)  # type: ignore[arg-type]
-        said = str(caught.value).lower()
-        assert all(f"step {c.step} (fencing epoch {c.epoch}): " in said for c in asked)
+        message = str(caught.value).lower()
+        assert all(f"step {c.step} (fencing epoch {c.epoch}): " in message for c in candidates)
         return
     plan = plan_restore(case.history, case.inventories, prefer=prefer, **bound)  # type: ignore[arg-type]
     assert plan.checkpoint == expected
     assert plan.token == token(expected.epoch)
     assert (plan.step, plan.world, plan.highest_step) == (expected.step, WORLD, highest)
-    # Each newer candidate has its sentence, newest first, unless it was abandoned before the chosen one was saved.
-    relevant = [c for c in asked if c in case.line or c > expected]
-    newer = [f"step {c.step} (fencing epoch {c.epoch})" for c in relevant if newness(c) > newness(expected)]
+    # Each newer candidate is explained, newest first, unless it was abandoned before the chosen one was saved.
+    relevant = [c for c in candidates if c in case.in_lineage or c > expected]
+    newer = [f"step {c.step} (fencing epoch {c.epoch})" for c in relevant if recency(c) > recency(expected)]
     assert [text.partition(":")[0] for text in plan.passed_over] == newer
     assert all(re.fullmatch(r"step \d+ \(fencing epoch \d+\): \S.*\S", text) for text in plan.passed_over)
-    # Each source is there, is of this start, is not known to be bad, and is the rank's own memory where that has it.
+    # Each source exists, is from the chosen attempt and is not quarantined. Local memory is preferred.
     assert sorted(plan.sources) == list(range(WORLD))
     for rank, chosen in plan.sources.items():
         offered = [
@@ -172,27 +172,27 @@ def test_a_plan_does_not_depend_on_the_order_of_inventories(case: Case) -> None:
 
 @PROFILE
 @given(cases())
-def test_what_remains_is_what_plans_without_each_node_say(case: Case) -> None:
+def test_recovery_points_match_the_plans_made_without_each_node(case: Case) -> None:
     def newest(without: str) -> CheckpointId | None:
         try:
             return plan_restore(case.history, [one for one in case.inventories if one.node != without]).checkpoint
         except NothingRestorable:
             return None
 
-    remains = recovery_points(case.history, case.inventories)
-    assert remains.newest == newest("nobody")
+    points = recovery_points(case.history, case.inventories)
+    assert points.newest == newest("nobody")
     left = [newest(node) for node in ("n0", "n1")]
-    safe = None if None in left else min((one for one in left if one is not None), key=newness)
-    assert remains.safe == safe
-    assert (remains.tier is None) == (safe is None)
+    safe = None if None in left else min((one for one in left if one is not None), key=recency)
+    assert points.safe == safe
+    assert (points.tier is None) == (safe is None)
 
 
 def memory(*shards: ShardMetadata, **more: object) -> ShardInventory:
-    held = tuple(StoredShard(facts, ShardAddress("memory", "n0", {})) for facts in shards)
+    held = tuple(StoredShard(metadata, ShardAddress("memory", "n0", {})) for metadata in shards)
     return ShardInventory("n0", next_incarnation(None, 1), held, **more)  # type: ignore[arg-type]
 
 
-def begun() -> History:
+def initial_history() -> History:
     history = History()
     history.open_epoch(token(1), world=WORLD, parent=None, expected=0)
     return history
@@ -216,27 +216,27 @@ def test_has_newest_commit(committed: int | None, durable: int | None, highest: 
         durable=CheckpointId(1, durable) if durable else None,
     )
     shards = [shard(1, rank, 4) for rank in range(WORLD)]
-    assert has_newest_commit(begun(), view, [memory(*shards, highest_step=highest)]) is expected
-    assert not has_newest_commit(begun(), view, [memory(*shards[1:], highest_step=highest)])
+    assert has_newest_commit(initial_history(), view, [memory(*shards, highest_step=highest)]) is expected
+    assert not has_newest_commit(initial_history(), view, [memory(*shards[1:], highest_step=highest)])
 
 
-def test_what_is_missing_is_named_with_its_rank_and_reason() -> None:
+def test_a_missing_shard_is_reported_with_its_rank_and_reason() -> None:
     bad = (CheckpointId(1, 4), 1, "its header is torn")
     with pytest.raises(NothingRestorable) as caught:
-        plan_restore(begun(), [memory(shard(1, 0, 4), bad=(bad,), highest_step=7)])
+        plan_restore(initial_history(), [memory(shard(1, 0, 4), bad=(bad,), highest_step=7)])
     assert str(caught.value).startswith(
         "no step can be restored: the job had reached step 7. "
         "Step 4 (fencing epoch 1): no verified shard of rank 1 (rank 1: its header is torn)."
     )
 
 
-def test_another_world_is_refused_and_resharded_only_when_asked() -> None:
-    history = begun()
+def test_a_different_world_size_is_refused_unless_resharding_is_requested() -> None:
+    history = initial_history()
     history.open_epoch(token(2), world=4, parent=CheckpointId(1, 2), expected=1)
     grown = [ShardMetadata(token(2), rank, 4, 3, 3, b"tree", b"%d" % rank, 1) for rank in range(4)]
     found = [memory(shard(1, 0, 2), shard(1, 1, 2), *grown)]
     assert plan_restore(history, found, world=4).step == 3
-    # No silent way back to step 2, which has the right world.
+    # The planner must not silently fall back to step 2, although its world size matches.
     with pytest.raises(
         UsageError, match=r"step 3 \(fencing epoch 2\) was saved by 4 ranks, but the job now has 2 ranks"
     ) as caught:
@@ -245,36 +245,36 @@ def test_another_world_is_refused_and_resharded_only_when_asked() -> None:
     assert not isinstance(caught.value, NothingRestorable)
     plan = plan_restore(history, found, world=2, reshard=True)
     assert (plan.step, plan.world, sorted(plan.sources)) == (3, 4, [0, 1, 2, 3])
-    # Equal worlds need no leave, and what is damaged is passed over as ever, whoever saved it.
+    # `reshard` has no effect on equal world sizes. A quarantined step is skipped regardless of its world size.
     assert plan_restore(history, found, world=4, reshard=True) == plan_restore(history, found, world=4)
     history.quarantine(CheckpointId(2, 3), "bits")
-    back = plan_restore(history, found, world=2)
-    assert (back.step, back.world) == (2, 2)
-    assert back.passed_over == ("step 3 (fencing epoch 2): quarantined: bits",)
+    fallback = plan_restore(history, found, world=2)
+    assert (fallback.step, fallback.world) == (2, 2)
+    assert fallback.passed_over == ("step 3 (fencing epoch 2): quarantined: bits",)
     with pytest.raises(UsageError, match="was saved by 2 ranks, but the job now has 1 rank"):
         plan_restore(history, found, world=1)
 
 
-def test_a_checkpoint_of_an_unknown_epoch_is_no_candidate() -> None:
-    whole = memory(shard(1, 0, 4), shard(1, 1, 4))
+def test_a_checkpoint_of_an_unknown_fencing_epoch_is_not_restorable() -> None:
+    complete = memory(shard(1, 0, 4), shard(1, 1, 4))
     with pytest.raises(NothingRestorable, match="epoch 1"):
-        plan_restore(History(), [whole])
+        plan_restore(History(), [complete])
 
 
 @pytest.mark.parametrize(
     "wrong",
     [{"fresh": True, "step": 1}, {"fresh": True, "at_most": 1}, {"step": 1, "at_most": 1}],
 )
-def test_arguments_that_contradict_each_other(wrong: dict[str, int]) -> None:
+def test_contradictory_arguments_are_refused(wrong: dict[str, int]) -> None:
     with pytest.raises(UsageError):
-        plan_restore(begun(), [], **wrong)  # type: ignore[arg-type]
+        plan_restore(initial_history(), [], **wrong)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     ("ranks", "name"),
     [([3], "rank 3"), ([7, 0, 1, 2, 3], "ranks 0-3, 7"), ([0, 1], "ranks 0-1"), (range(0, 20, 2), " and 2 more")],
 )
-def test_ranks_are_named_in_spans(ranks: list[int], name: str) -> None:
+def test_consecutive_ranks_are_formatted_as_ranges(ranks: list[int], name: str) -> None:
     assert format_ranks(ranks).endswith(name)
 
 

@@ -19,17 +19,17 @@ def part(name: str, start: int = 0, stop: int = SIZE) -> TensorEntry:
 
 
 def layout(*entries: TensorEntry, rank: int = 0, plan: bytes = b"") -> ShardLayout:
-    """The image of a rank."""
+    """Plan the serialized shard of a rank."""
     return plan_shard(entries, 4096, job="job", rank=rank, world=4, plan=plan, held=entries if plan else ())
 
 
-OWN = TensorEntry("own", "U8", (10,), 10)
+LOCAL = TensorEntry("own", "U8", (10,), 10)
 BUFFER = TensorEntry("buffer", "U8", (10,), 10, "volatile", (10,), ((0, 10),))
 
 
-def test_replicas_are_taken_wherever_they_lie_and_from_as_few_ranks_as_will_do() -> None:
+def test_each_tensor_is_read_from_the_first_rank_with_a_replica() -> None:
     dead = layout(part("a"), part("b"), part("c", 0, 50), BUFFER)
-    half, other = layout(OWN, part("b"), rank=1), layout(part("c", 0, 50), part("a"), part("b"), BUFFER, rank=2)
+    half, other = layout(LOCAL, part("b"), rank=1), layout(part("c", 0, 50), part("a"), part("b"), BUFFER, rank=2)
     found = plan_salvage(dead, {1: half, 2: other})
     assert {(one.rank, one.target.entry.name) for one in found.reads} == {(1, "b"), (2, "a"), (2, "c")}
     assert found.unique == ()
@@ -52,22 +52,24 @@ def test_replicas_are_taken_wherever_they_lie_and_from_as_few_ranks_as_will_do()
     ],
     ids=["range", "name", "type", "volatile", "own", "whole"],
 )
-def test_what_differs_in_anything_is_no_replica(held: TensorEntry) -> None:
-    assert [place.entry.name for place in plan_salvage(layout(part("a")), {1: layout(held, rank=1)}).unique] == ["a"]
+def test_an_entry_with_different_metadata_is_not_a_replica(held: TensorEntry) -> None:
+    assert [
+        placement.entry.name for placement in plan_salvage(layout(part("a")), {1: layout(held, rank=1)}).unique
+    ] == ["a"]
 
 
-def test_a_rank_s_own_tensors_and_divided_ones_have_no_replica() -> None:
-    assert [place.entry for place in plan_salvage(layout(OWN), {1: layout(OWN, rank=1)}).unique] == [OWN]
-    divided = layout(part("a"), plan=bytes(16))
-    assert plan_salvage(divided, {1: layout(part("a"), rank=1)}).unique
-    assert plan_salvage(layout(part("a")), {1: divided}).unique
+def test_local_and_deduplicated_tensors_have_no_replica() -> None:
+    assert [placement.entry for placement in plan_salvage(layout(LOCAL), {1: layout(LOCAL, rank=1)}).unique] == [LOCAL]
+    deduplicated = layout(part("a"), plan=bytes(16))
+    assert plan_salvage(deduplicated, {1: layout(part("a"), rank=1)}).unique
+    assert plan_salvage(layout(part("a")), {1: deduplicated}).unique
 
 
-def test_the_mark_covers_all_that_is_written_at_the_boundary() -> None:
-    image = layout(part("a"), BUFFER, part("b", 0, 50))
-    chunks, there = image.chunks(5000), boundary_chunks(image, 5000)
-    rest = [chunk for number, chunk in enumerate(chunks) if number not in there]
-    stable = [place for place in image.placements if place.entry.kind == "stable"]
-    assert sum(chunk.length for chunk in rest) == sum(place.nbytes for place in stable)
+def test_boundary_chunks_cover_everything_but_stable_tensors() -> None:
+    shard = layout(part("a"), BUFFER, part("b", 0, 50))
+    chunks, boundary = shard.chunks(5000), boundary_chunks(shard, 5000)
+    rest = [chunk for number, chunk in enumerate(chunks) if number not in boundary]
+    stable = [placement for placement in shard.placements if placement.entry.kind == "stable"]
+    assert sum(chunk.length for chunk in rest) == sum(placement.nbytes for placement in stable)
     for chunk in rest:
-        assert any(place.offset <= chunk.offset < place.offset + place.nbytes for place in stable)
+        assert any(placement.offset <= chunk.offset < placement.offset + placement.nbytes for placement in stable)

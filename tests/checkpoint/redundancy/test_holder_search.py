@@ -10,7 +10,7 @@ from baftd.errors import NoRoom, Unreachable
 OUTSIDE = ["far", "x", "y", "z"]
 
 
-def asked(exposure, failing=(), error=NoRoom, *, previous=(), is_resume=False, now=0):
+def run_search(exposure, failing=(), error=NoRoom, *, previous=(), is_resume=False, now=0):
     search = HolderSearch(
         HolderChoice(("far",), ("twin",), ("x", "y", "z")), exposure,
         copies=1, previous=previous, present=["twin", *OUTSIDE], outside=OUTSIDE, is_resume=is_resume, now=now,
@@ -24,8 +24,8 @@ def asked(exposure, failing=(), error=NoRoom, *, previous=(), is_resume=False, n
 
 
 @pytest.mark.parametrize("error", [NoRoom, Unreachable])
-def test_the_twin_follows_two_substitutes_and_reserves_only_for_a_lasting_refusal(error):
-    assert asked(Exposure(), OUTSIDE, error) == [
+def test_the_twin_is_asked_after_two_substitutes_and_reserves_only_if_they_are_full(error):
+    assert run_search(Exposure(), OUTSIDE, error) == [
         ("far", Priority.DISTANT, True),
         ("x", Priority.SUBSTITUTE, True),
         ("y", Priority.SUBSTITUTE, True),
@@ -36,12 +36,12 @@ def test_the_twin_follows_two_substitutes_and_reserves_only_for_a_lasting_refusa
 @pytest.mark.parametrize(
     ("is_resume", "now", "node"), [(False, 1, "twin"), (False, RETRY_SECONDS, "far"), (True, 1, "far")]
 )
-def test_leaving_the_domain_is_retried(is_resume, now, node):
+def test_a_holder_outside_the_failure_domain_is_retried_after_a_delay_or_a_resume(is_resume, now, node):
     exposure = Exposure()
-    asked(exposure, OUTSIDE, is_resume=is_resume)
-    assert [request.node for request in asked(exposure, previous=["twin"], now=now)] == [node]
+    run_search(exposure, OUTSIDE, is_resume=is_resume)
+    assert [request.node for request in run_search(exposure, previous=["twin"], now=now)] == [node]
     assert (exposure.refusal is None) == (node == "far")
 
 
 def test_full_substitutes_are_asked_once_more_as_a_last_resort():
-    assert [one.node for one in asked(Exposure(), ["twin", *OUTSIDE])] == ["far", "x", "y", "twin", "z", "x", "y"]
+    assert [one.node for one in run_search(Exposure(), ["twin", *OUTSIDE])] == ["far", "x", "y", "twin", "z", "x", "y"]

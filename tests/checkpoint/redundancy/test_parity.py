@@ -37,7 +37,7 @@ sizes = st.lists(st.integers(1, 40) | st.just(1), min_size=1, max_size=8)
 
 @st.composite
 def groups(draw: st.DrawFn, most: int = 5) -> dict[str, tuple[ChunkedShard, ...]]:
-    """The shards of each node, whose ranks are in no order."""
+    """Draw the shards of each node, with ranks assigned in random order."""
     nodes = draw(st.permutations(NODES[: draw(st.integers(2, most))]))
     held = [draw(st.lists(sizes, min_size=1, max_size=3)) for _ in nodes]
     ranks = iter(draw(st.permutations(range(sum(map(len, held))))))
@@ -47,11 +47,11 @@ def groups(draw: st.DrawFn, most: int = 5) -> dict[str, tuple[ChunkedShard, ...]
     }
 
 
-def parity_on(keeper: str, held: dict[str, tuple[ChunkedShard, ...]]) -> ParityBlock:
-    return ParityBlock(tuple(held), keeper, {node: shards for node, shards in held.items() if node != keeper}, 1)
+def parity_on(holder: str, held: dict[str, tuple[ChunkedShard, ...]]) -> ParityBlock:
+    return ParityBlock(tuple(held), holder, {node: shards for node, shards in held.items() if node != holder}, 1)
 
 
-def fold(into: bytearray, part: bytes, at: int) -> None:
+def xor_into(into: bytearray, part: bytes, at: int) -> None:
     for number, byte in enumerate(part, at):
         if 0 <= number < len(into):
             into[number] ^= byte
@@ -59,41 +59,43 @@ def fold(into: bytearray, part: bytes, at: int) -> None:
 
 @PROFILE
 @given(groups(), st.integers(0, 4), st.integers(1, 200), st.integers(0, 99))
-def test_any_lost_member_comes_back(held: dict[str, tuple[ChunkedShard, ...]], lost: int, most: int, seed: int) -> None:
-    dice = random.Random(seed)
-    images = {one.shard.rank: dice.randbytes(one.shard.image_length) for shards in held.values() for one in shards}
+def test_any_lost_member_is_rebuilt_bit_for_bit(
+    held: dict[str, tuple[ChunkedShard, ...]], lost: int, max_bytes: int, seed: int
+) -> None:
+    rng = random.Random(seed)
+    shard_bytes = {one.shard.rank: rng.randbytes(one.shard.image_length) for shards in held.values() for one in shards}
 
     def piece(run: ChunkRun) -> bytes:
-        return images[run.rank][run.start : run.start + run.length]
+        return shard_bytes[run.rank][run.start : run.start + run.length]
 
     kept: dict[str, tuple[ParityBlock, bytes]] = {}
     sent = dict.fromkeys(held, 0)
-    for keeper in held:
-        parity = ParityBlock.from_record(parity_on(keeper, held).to_record())
-        folded = bytearray(parity.length)
+    for holder in held:
+        parity = ParityBlock.from_record(parity_on(holder, held).to_record())
+        xored = bytearray(parity.length)
         for node, runs in parity.pieces.items():
             for run in runs:
-                fold(folded, piece(run), run.piece_offset)
+                xor_into(xored, piece(run), run.piece_offset)
                 sent[node] += run.length
-        kept[keeper] = parity, bytes(folded)
+        kept[holder] = parity, bytes(xored)
     assert sent == {node: sum(one.shard.image_length for one in shards) for node, shards in held.items()}
 
-    gone = list(held)[lost % len(held)]
-    for one in held[gone]:
-        image = bytearray(one.shard.image_length)
-        for keeper, (parity, folded) in kept.items():
-            part = parity.rebuildable_run(one.shard.rank, 0, most) if keeper != gone else None
+    lost_node = list(held)[lost % len(held)]
+    for one in held[lost_node]:
+        recovered = bytearray(one.shard.image_length)
+        for holder, (parity, xored) in kept.items():
+            part = parity.rebuildable_run(one.shard.rank, 0, max_bytes) if holder != lost_node else None
             while part is not None:  # in portions
-                assert part.length <= most or part.end == part.first + 1
-                rebuilt = bytearray(folded[part.piece_offset : part.piece_offset + part.length])
+                assert part.length <= max_bytes or part.end == part.first + 1
+                rebuilt = bytearray(xored[part.piece_offset : part.piece_offset + part.length])
                 for node, runs in parity.overlapping_runs(part).items():
-                    assert node not in (gone, keeper)
+                    assert node not in (lost_node, holder)
                     for run in runs:
-                        fold(rebuilt, piece(run), run.piece_offset - part.piece_offset)
+                        xor_into(rebuilt, piece(run), run.piece_offset - part.piece_offset)
                 assert part.start in one.starts
-                image[part.start : part.start + part.length] = rebuilt
-                part = parity.rebuildable_run(one.shard.rank, part.end, most)
-        assert image == images[one.shard.rank]
+                recovered[part.start : part.start + part.length] = rebuilt
+                part = parity.rebuildable_run(one.shard.rank, part.end, max_bytes)
+        assert recovered == shard_bytes[one.shard.rank]
 
 
 @PROFILE
@@ -110,11 +112,11 @@ def test_pieces_are_whole_chunks_and_nearly_equal(lengths: list[list[int]], coun
 
 @PROFILE
 @given(groups(), st.data())
-def test_there_is_no_parity_of_two_steps_or_starts(
+def test_a_parity_block_refuses_shards_of_different_steps_or_attempts(
     held: dict[str, tuple[ChunkedShard, ...]], data: st.DataObject
 ) -> None:
-    keeper, *others = held
-    parity_on(keeper, held)
+    holder, *others = held
+    parity_on(holder, held)
     shards = [one for node in others for one in held[node]]
     if len(shards) < 2:
         return
@@ -124,11 +126,11 @@ def test_there_is_no_parity_of_two_steps_or_starts(
     )
     mixed = {node: tuple(replace(one, shard=other) if one.shard == odd else one for one in held[node]) for node in held}
     with pytest.raises(UsageError, match="the same step and attempt"):
-        parity_on(keeper, mixed)
+        parity_on(holder, mixed)
 
 
 @pytest.mark.parametrize(
-    ("group", "keeper", "shards"),
+    ("group", "holder", "shards"),
     [
         ("a", "a", {}),
         ("ab", "c", {"a": 0, "b": 1}),
@@ -137,11 +139,11 @@ def test_there_is_no_parity_of_two_steps_or_starts(
         ("abc", "a", {"b": 0, "c": 0}),
     ],
 )
-def test_contradictions_are_no_parity(group: str, keeper: str, shards: dict[str, int]) -> None:
+def test_an_inconsistent_parity_block_is_refused(group: str, holder: str, shards: dict[str, int]) -> None:
     with pytest.raises(UsageError):
-        ParityBlock(tuple(group), keeper, {node: (chunked(rank, [3]),) for node, rank in shards.items()}, 1)
+        ParityBlock(tuple(group), holder, {node: (chunked(rank, [3]),) for node, rank in shards.items()}, 1)
     with pytest.raises(FormatError):
-        ParityBlock.from_record({"group": list(group), "keeper": keeper, "shards": {}})
+        ParityBlock.from_record({"group": list(group), "keeper": holder, "shards": {}})
 
 
 # ------------------------------------------------------------------ groups
@@ -149,14 +151,18 @@ def test_contradictions_are_no_parity(group: str, keeper: str, shards: dict[str,
 
 @PROFILE
 @given(st.lists(st.sampled_from(["", "r1", "r2", "r3"]), min_size=2, max_size=24), st.integers(2, 6), st.randoms())
-def test_groups_spread_each_domain(domains: list[str], size: int, dice: random.Random) -> None:
-    seats = [PlacementCandidate(f"n{number}", domain) for number, domain in enumerate(domains)]
-    found = assign_parity_groups(seats, size)
-    shuffled = dice.sample(seats, len(seats))
+def test_each_failure_domain_is_spread_evenly_over_the_groups(
+    domains: list[str], size: int, rng: random.Random
+) -> None:
+    candidates = [PlacementCandidate(f"n{number}", domain) for number, domain in enumerate(domains)]
+    found = assign_parity_groups(candidates, size)
+    shuffled = rng.sample(candidates, len(candidates))
     assert assign_parity_groups(shuffled, size) == found
-    assert sorted(map(len, found)) == sorted(map(len, parity_groups([seat.node for seat in seats], size)))
-    assert sorted(node for group in found for node in group) == sorted(seat.node for seat in seats)
-    domain_of = {seat.node: seat.domain for seat in seats}
+    assert sorted(map(len, found)) == sorted(
+        map(len, parity_groups([candidate.node for candidate in candidates], size))
+    )
+    assert sorted(node for group in found for node in group) == sorted(candidate.node for candidate in candidates)
+    domain_of = {candidate.node: candidate.domain for candidate in candidates}
     for domain in {"r1", "r2", "r3"} & set(domains):
         most = max(sum(domain_of[node] == domain for node in group) for group in found)
         assert most == -(-domains.count(domain) // len(found))
@@ -165,8 +171,10 @@ def test_groups_spread_each_domain(domains: list[str], size: int, dice: random.R
 # ------------------------------------------------------------------ what can be restored
 
 
-def offers(held: dict[str, tuple[ChunkedShard, ...]], parity: set[str], slots: set[str]) -> list[ShardInventory]:
-    """What the nodes say: `parity` of them have that, `slots` their own shards."""
+def inventories_of(
+    held: dict[str, tuple[ChunkedShard, ...]], parity: set[str], slots: set[str]
+) -> list[ShardInventory]:
+    """Build each node's inventory. Nodes in `parity` have their parity block, and those in `slots` their shards."""
     found = []
     for node, shards in held.items():
         mine = [StoredShard(one.shard, ShardAddress("memory", node, {"slot": 1})) for one in shards if node in slots]
@@ -189,51 +197,54 @@ def test_a_step_is_restored_only_with_all_parity_and_all_other_shards_of_it(
     world = sum(map(len, held.values()))
     some = st.sets(st.sampled_from(sorted(held)))
     inventories: list[ShardInventory] = []
-    whole: set[int] = set()
+    restorable: set[int] = set()
     for step in (7, 8):
         of_step = {
             node: tuple(replace(one, shard=replace(one.shard, step=step, world=world)) for one in shards)
             for node, shards in held.items()
         }
         parity, slots = data.draw(some), data.draw(some)
-        inventories += offers(of_step, parity, slots)
+        inventories += inventories_of(of_step, parity, slots)
         lost = set(held) - slots
         if all(set(held) - {node} <= parity for node in lost) and (len(lost) < 2 or len(held) == 2):
-            whole.add(step)
+            restorable.add(step)
     history = History()
     history.open_epoch(TOKEN, world=world, parent=None, expected=0)
     if not any(inventory.shards for inventory in inventories):
         return
-    if not whole:
+    if not restorable:
         with pytest.raises(NothingRestorable):
             plan_restore(history, inventories)
         return
     plan = plan_restore(history, inventories)
-    assert plan.step == max(whole)
+    assert plan.step == max(restorable)
     for source in (one.source for one in plan.sources.values() if one.source.tier == "peer"):
-        way = ParityRebuild.from_source(source)
-        assert way is not None
-        assert source.node in way.holders
+        rebuild = ParityRebuild.from_source(source)
+        assert rebuild is not None
+        assert source.node in rebuild.holders
     left = [[one for one in inventories if one.node != node] for node in held]
     try:
         safe = min(plan_restore(history, one).step for one in left)
     except NothingRestorable:
         safe = 0
-    remains = recovery_points(history, inventories)
-    assert remains.newest == plan.checkpoint
-    assert (remains.safe.step if remains.safe is not None else 0) == safe
+    points = recovery_points(history, inventories)
+    assert points.newest == plan.checkpoint
+    assert (points.safe.step if points.safe is not None else 0) == safe
 
 
-def test_parity_of_two_starts_is_never_mixed() -> None:
-    """The same nodes, and the same step; but the ranks lie on others since."""
+def test_parity_of_two_attempts_is_never_mixed() -> None:
+    """Both attempts have the same nodes and step, but the ranks have moved between the nodes."""
     held = [{node: (chunked(ranks[at], [3]),) for at, node in enumerate("abc")} for ranks in ((0, 1, 2), (2, 0, 1))]
     before, after = (
-        {node: ParityBlock(("a", "b", "c"), node, {n: s for n, s in one.items() if n != node}, start) for node in "abc"}
-        for start, one in enumerate(held, 1)
+        {
+            node: ParityBlock(("a", "b", "c"), node, {n: s for n, s in one.items() if n != node}, attempt)
+            for node in "abc"
+        }
+        for attempt, one in enumerate(held, 1)
     )
 
     def lost(kept: dict[str, list[ParityBlock]]) -> set[int]:
-        """Ranks of which nobody says how they come back, without node b."""
+        """Return the ranks that cannot be recovered without node b."""
         inventories = [
             ShardInventory(node, next_incarnation(None, 1), (
                 *(StoredShard(one.shard, ShardAddress("memory", node, {"slot": 1})) for one in held[1][node]),
@@ -245,33 +256,35 @@ def test_parity_of_two_starts_is_never_mixed() -> None:
             for node in "ac"
         ]  # fmt: skip
         found = [one for inventory in resolve_parity(inventories) for one in inventory.shards]
-        starts = {
-            way.attempt_epoch for one in found if one.shard.rank == 0 and (way := ParityRebuild.from_source(one.source))
+        attempts = {
+            rebuild.attempt_epoch
+            for one in found
+            if one.shard.rank == 0 and (rebuild := ParityRebuild.from_source(one.source))
         }
-        assert starts <= {2}, "node b has parity of the first start that this takes"
+        assert attempts <= {2}, "node b has parity of the first start that this takes"
         return set(range(3)) - {one.shard.rank for one in found}
 
     assert lost({"a": [before["a"], after["a"]], "c": [after["c"], before["c"]]}) == set()
     assert lost({"a": [before["a"]], "c": [after["c"]]}) == {0}
 
 
-@pytest.mark.parametrize(("start", "place"), [(1, 1), (2, 0), (3, 0)])
-def test_the_next_parity_spares_that_which_is_whole_on_all_nodes(start: int, place: int) -> None:
-    """Of the newest safe step, which two starts had protected. (3: here it is not, so that neither counts.)"""
+@pytest.mark.parametrize(("attempt", "expected"), [(1, 1), (2, 0), (3, 0)])
+def test_new_parity_does_not_overwrite_the_block_of_the_last_complete_replication(attempt: int, expected: int) -> None:
+    """The node has parity of one step from attempts 1 and 2. If attempt 3 replicated it last, neither is needed."""
     held = {node: (chunked(rank, [3]),) for rank, node in enumerate("abc")}
     kept = {at: replace(parity_on("a", held), attempt_epoch=at + 1) for at in range(2)}
-    safe = ReplicatedCheckpoint(kept[0].checkpoint, start)
-    assert choose_buffer(relevant_parity(kept, safe), (), safe, History()) == place
-    assert set(relevant_parity(kept, ReplicatedCheckpoint(CheckpointId(1, 8), start))) == {0, 1}
+    replicated = ReplicatedCheckpoint(kept[0].checkpoint, attempt)
+    assert choose_buffer(relevant_parity(kept, replicated), (), replicated, History()) == expected
+    assert set(relevant_parity(kept, ReplicatedCheckpoint(CheckpointId(1, 8), attempt))) == {0, 1}
 
 
-def test_what_is_missing_for_parity_is_named() -> None:
+def test_an_impossible_rebuild_reports_the_nodes_whose_data_is_missing() -> None:
     held = {node: (chunked(rank, [3]),) for rank, node in enumerate("abcd")}
-    found = resolve_parity(offers(held, {"a"}, {"a"}))
+    found = resolve_parity(inventories_of(held, {"a"}, {"a"}))
     assert "the data of c, d is also missing" in next(why for one in found for _, rank, why in one.bad if rank == 1)
-    found = resolve_parity(offers(held, {"a", "b"}, {"a", "b"}))
+    found = resolve_parity(inventories_of(held, {"a", "b"}, {"a", "b"}))
     assert [one.source.tier for inventory in found for one in inventory.shards] == ["memory", "memory"]
-    said = {rank: why for inventory in found for _, rank, why in inventory.bad}
-    assert "it was on node c" in said[2]
-    assert "the data of d is also missing" in said[2]
-    assert "the data of c is also missing" in said[3]
+    reasons = {rank: why for inventory in found for _, rank, why in inventory.bad}
+    assert "it was on node c" in reasons[2]
+    assert "the data of d is also missing" in reasons[2]
+    assert "the data of c is also missing" in reasons[3]

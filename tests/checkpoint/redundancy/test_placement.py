@@ -14,11 +14,11 @@ def place(racks, *, twins=1, overlap=64, copies=1):
     """Return the holders of each node, by index. Each run of `twins` nodes shares `overlap` 64ths of its bytes."""
     holders = []
     for own in range(len(racks)):
-        seats = [
+        candidates = [
             PlacementCandidate(f"n{index}", rack, overlap * (index // twins == own // twins))
             for index, rack in enumerate(racks)
         ]
-        holders.append([int(name[1:]) for name in rank_holders(seats[own], seats, copies)[:copies]])
+        holders.append([int(name[1:]) for name in rank_holders(candidates[own], candidates, copies)[:copies]])
     return holders
 
 
@@ -26,7 +26,7 @@ def loads(holders):
     return Counter(holder for chosen in holders for holder in chosen)
 
 
-def test_a_replica_leaves_every_rack():
+def test_every_labeled_node_has_a_replica_outside_its_rack():
     rng = random.Random(0)
     for _ in range(200):
         racks = ["a", *rng.choices(["", "a", "a", "a", "b", "c"], k=rng.randint(2, 12)), "b"]
@@ -63,8 +63,8 @@ def test_unlabeled_nodes_keep_their_position_among_labeled_ones():
 
 @pytest.mark.parametrize(("racks", "count"), [("aaaabbbb", 4), ("aaabbbccc", 3), ("aabbccdd", 2), ("aaabbcde", 3)])
 def test_parity_groups_shrink_only_as_far_as_the_racks_require(racks, count):
-    seats = [PlacementCandidate(f"{rack}{index}", rack) for index, rack in enumerate(racks)]
-    groups = assign_parity_groups(seats, 4, shrink=True)
+    candidates = [PlacementCandidate(f"{rack}{index}", rack) for index, rack in enumerate(racks)]
+    groups = assign_parity_groups(candidates, 4, shrink=True)
     assert len(groups) == count
     assert all(len({node[0] for node in group}) == len(group) > 1 for group in groups)
 

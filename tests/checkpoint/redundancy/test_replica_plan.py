@@ -17,7 +17,7 @@ HALVES = (((0, 8), (0, 4)), ((8, 16), (0, 4)))
 
 @st.composite
 def jobs(draw: st.DrawFn) -> tuple[dict[int, list[TensorEntry]], dict[int, str]]:
-    """What each rank has: whole tensors, halves, and some of its own; and the node of each."""
+    """Draw each rank's entries (full tensors, halves and local tensors) and its node."""
     world = draw(st.integers(2, 6))
     entries: dict[int, list[TensorEntry]] = {rank: [] for rank in range(world)}
     for number in range(draw(st.integers(1, 4))):
@@ -40,18 +40,29 @@ def ranges_of(entries: list[TensorEntry]) -> Iterator[tuple[str, object]]:
 
 @given(jobs())
 @settings(max_examples=100, deadline=None)
-def test_nodes_hold_what_their_shards_say(job: tuple[dict[int, list[TensorEntry]], dict[int, str]]) -> None:
+def test_predicted_node_sizes_and_overlaps_match_the_shard_entries(
+    job: tuple[dict[int, list[TensorEntry]], dict[int, str]],
+) -> None:
     entries, node_of_rank = job
     world = len(entries)
-    whole = {name for mine in entries.values() for name, ranges in ranges_of(mine) if ranges == ((0, 16), (0, 4))}
+    whole = {
+        name
+        for rank_entries in entries.values()
+        for name, ranges in ranges_of(rank_entries)
+        if ranges == ((0, 16), (0, 4))
+    }
     # No tensor may have holes.
-    entries = {rank: [e for e in mine if e.ranges is None or e.name in whole] for rank, mine in entries.items()}
+    entries = {
+        rank: [e for e in rank_entries if e.ranges is None or e.name in whole] for rank, rank_entries in entries.items()
+    }
     found = NodeRanges(assign_to_all_holders(Layout.of_entries(entries, world=world)), node_of_rank)
     held: dict[str, set[tuple[str, object]]] = {node: set() for node in found.nodes}
-    for rank, mine in entries.items():
-        held[node_of_rank[rank]].update(ranges_of(mine))
+    for rank, rank_entries in entries.items():
+        held[node_of_rank[rank]].update(ranges_of(rank_entries))
     for node in found.nodes:
-        of_node = [entry for rank, mine in entries.items() if node_of_rank[rank] == node for entry in mine]
+        of_node = [
+            entry for rank, rank_entries in entries.items() if node_of_rank[rank] == node for entry in rank_entries
+        ]
         assert found.total_bytes(node) == sum(entry.nbytes for entry in of_node)
         for other in found.nodes:
             if other != node:
@@ -64,7 +75,7 @@ def test_nodes_hold_what_their_shards_say(job: tuple[dict[int, list[TensorEntry]
 
 
 def pipeline() -> NodeRanges:
-    """Two stages of three data-parallel ranks, each rank on a node of its own; 64 bytes a rank alone has."""
+    """Two stages of three data-parallel ranks, each rank on a node of its own; each rank has 64 local bytes."""
     builder = LayoutBuilder(6)
     for stage in range(2):
         held = {stage * 3 + at: [((0, 100),)] for at in range(3)}
@@ -74,7 +85,7 @@ def pipeline() -> NodeRanges:
     return NodeRanges(assign_to_all_holders(builder.build()), {rank: f"n{rank}" for rank in range(6)})
 
 
-def test_copies_go_where_little_must_be_sent() -> None:
+def test_replicas_go_to_the_nodes_that_need_the_fewest_bytes() -> None:
     ranges = pipeline()
     auto = ReplicaPlan.of("auto", ranges)
     assert auto.peers == {
@@ -87,11 +98,11 @@ def test_copies_go_where_little_must_be_sent() -> None:
     assert not ReplicaPlan.of("none", ranges).peers
 
 
-def test_copies_leave_the_failure_domain() -> None:
+def test_replicas_are_placed_outside_the_failure_domain_if_possible() -> None:
     domains = {"n0": "a", "n1": "a", "n2": "b", "n3": "a", "n4": "a", "n5": "a"}
     found = ReplicaPlan.of("auto", pipeline(), domains=domains).peers
     assert list(found["n0"]) == list(found["n1"]) == ["n2"]
     assert domains[next(iter(found["n2"]))] == "a"
-    assert found["n3"] == {"n2": 464}  # all that hold the same are in its domain
+    assert found["n3"] == {"n2": 464}  # all nodes with the same tensors are in its domain
     assert ReplicaPlan.of("auto", pipeline(), domains=domains, refusing={"n2"}).peers["n3"] == {"n4": 64}
     assert ReplicaPlan.of("replicas", pipeline(), domains=domains).peers["n3"] == {"n4": 64}

@@ -23,7 +23,7 @@ values = st.recursive(
 
 
 @given(records=st.lists(values, max_size=6))
-def test_records_come_back(records: list[object]) -> None:
+def test_records_round_trip(records: list[object]) -> None:
     data = b"".join(encode_record(record) for record in records)
     found = replay(data)
     assert (list(found.records), found.good_bytes, found.problem, found.torn) == (records, len(data), None, False)
@@ -31,27 +31,27 @@ def test_records_come_back(records: list[object]) -> None:
 
 @settings(max_examples=60)
 @given(records=st.lists(values, min_size=1, max_size=4), data=st.data())
-def test_a_cut_anywhere_is_a_torn_tail(records: list[object], data: st.DataObject) -> None:
+def test_truncation_at_any_byte_is_a_torn_tail(records: list[object], data: st.DataObject) -> None:
     frames = [encode_record(record) for record in records]
-    whole = b"".join(frames)
-    cut = data.draw(st.integers(0, len(whole) - 1))
+    encoded = b"".join(frames)
+    cut = data.draw(st.integers(0, len(encoded) - 1))
     zeros = data.draw(st.integers(0, 30))
-    left = whole[:cut] + bytes(zeros)
-    complete = [n for n in range(len(frames) + 1) if left.startswith(b"".join(frames[:n]))][-1]
+    truncated = encoded[:cut] + bytes(zeros)
+    complete = [n for n in range(len(frames) + 1) if truncated.startswith(b"".join(frames[:n]))][-1]
     good = len(b"".join(frames[:complete]))
-    found = replay(left)
+    found = replay(truncated)
     assert (list(found.records), found.good_bytes) == (records[:complete], good)
-    if len(left) > good:
+    if len(truncated) > good:
         assert found.problem is not None
-        assert found.torn, f"{cut} of {len(whole)} and {zeros} zeros: {found.problem}"
+        assert found.torn, f"{cut} of {len(encoded)} and {zeros} zeros: {found.problem}"
 
 
-def test_every_flipped_bit_is_seen() -> None:
+def test_every_flipped_bit_is_detected_and_later_records_are_salvaged() -> None:
     frames = [encode_record({"k": "slot", "step": n, "digest": bytes(range(16))}) for n in range(3)]
-    whole = b"".join(frames)
+    encoded = b"".join(frames)
     for position in range(len(frames[0]), len(frames[0]) + len(frames[1])):
         for bit in range(8):
-            damaged = bytearray(whole)
+            damaged = bytearray(encoded)
             damaged[position] ^= 1 << bit
             found = replay(bytes(damaged))
             assert len(found.records) == 1
@@ -71,7 +71,7 @@ def test_garbage_never_raises(data: bytes) -> None:
         salvage(rest, 0)
 
 
-def test_what_cannot_be_data_is_refused() -> None:
+def test_unencodable_values_invalid_payloads_and_unknown_versions_are_refused() -> None:
     for value in (object(), {1, 2}, 1 << 64, "\ud800", [object()]):
         with pytest.raises(FormatError, match="cannot encode"):
             encode_record(value)
@@ -96,7 +96,7 @@ def test_what_cannot_be_data_is_refused() -> None:
     assert not replay(encode_record(random.Random(0).randbytes(100))[: HEADER_BYTES + 5] + b"\xff" * 200).torn
 
 
-def test_a_manifest_holds_what_it_should_and_nothing_else() -> None:
+def test_a_manifest_with_missing_or_extra_data_is_refused() -> None:
     one = encode_record("x")
     assert read_manifest(one, "/m") == ["x"]
     assert read_manifest(one + one, "/m", records=None) == ["x", "x"]

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from safetensors import safe_open
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.serialization import header as image_module
+from baftd.checkpoint.serialization import header as header_module
 from baftd.checkpoint.serialization.header import (
     MAX_HEADER,
     ShardHeader,
@@ -32,20 +32,20 @@ from tests.support.entries import entry_lists
 TOKEN = FencingToken(7, "0123456789abcdef" * 2)
 
 
-def fill(layout: ShardLayout, small: bytes, *, step: int = 5, updates: int = 4, seed: int = 1) -> bytes:
-    """An image with random tensors."""
-    header = layout.render_header(TOKEN, step=step, updates=updates, aux_length=len(small))
-    image = bytearray(layout.total_length(len(small)))
-    image[: len(header)] = header
+def serialize(layout: ShardLayout, aux_state: bytes, *, step: int = 5, updates: int = 4, seed: int = 1) -> bytes:
+    """Return a serialized shard with random tensor data."""
+    header = layout.render_header(TOKEN, step=step, updates=updates, aux_length=len(aux_state))
+    shard = bytearray(layout.total_length(len(aux_state)))
+    shard[: len(header)] = header
     rng = random.Random(seed)
     for placement in layout.placements:
-        image[placement.offset : placement.offset + placement.nbytes] = rng.randbytes(placement.nbytes)
-    image[layout.aux_offset :] = small
-    return bytes(image)
+        shard[placement.offset : placement.offset + placement.nbytes] = rng.randbytes(placement.nbytes)
+    shard[layout.aux_offset :] = aux_state
+    return bytes(shard)
 
 
-def planned(*entries: TensorEntry, room: int = 1 << 20) -> ShardLayout:
-    return plan_shard(entries, room, job="gpt", rank=1, world=4)
+def planned(*entries: TensorEntry, aux_capacity: int = 1 << 20) -> ShardLayout:
+    return plan_shard(entries, aux_capacity, job="gpt", rank=1, world=4)
 
 
 WEIGHT = TensorEntry("w", "F32", (4, 2), 32)
@@ -56,42 +56,42 @@ ODD = TensorEntry("c", "C64", (2,), 16, strides=(1,))
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     entries=entry_lists(),
-    small=st.binary(max_size=3000),
-    room=st.integers(3000, 1 << 40),
+    aux_state=st.binary(max_size=3000),
+    aux_capacity=st.integers(3000, 1 << 40),
     numbers=st.tuples(st.integers(0, 2**60), st.integers(0, 2**60)),
 )
 def test_library_and_parser_read_what_was_written(
-    tmp_path: Path, entries: list[TensorEntry], small: bytes, room: int, numbers: tuple[int, int]
+    tmp_path: Path, entries: list[TensorEntry], aux_state: bytes, aux_capacity: int, numbers: tuple[int, int]
 ) -> None:
-    layout = plan_shard(entries, room, job="gpt", rank=3, world=9)
+    layout = plan_shard(entries, aux_capacity, job="gpt", rank=3, world=9)
     step, updates = numbers
-    image = fill(layout, small, step=step, updates=updates)
+    shard = serialize(layout, aux_state, step=step, updates=updates)
     path = tmp_path / "shard.safetensors"
-    path.write_bytes(image)
+    path.write_bytes(shard)
     with safe_open(str(path), framework="np") as file:
         metadata = file.metadata()
         assert set(file.keys()) == {p.stored_name for p in layout.placements} | {p.name for p in layout.pads} | {
             AUX_STATE_KEY
         }
-        assert file.get_tensor(AUX_STATE_KEY).tobytes() == small
+        assert file.get_tensor(AUX_STATE_KEY).tobytes() == aux_state
         for placement in layout.placements:
             tensor = file.get_slice(placement.stored_name)
             assert tuple(tensor.get_shape()) == placement.entry.stored_shape
             assert tensor.get_dtype() == placement.entry.stored_dtype
             if placement.entry.stored_dtype in ("U8", "I64", "F32", "BOOL"):
                 read = file.get_tensor(placement.stored_name).tobytes()
-                assert read == image[placement.offset : placement.offset + placement.nbytes]
+                assert read == shard[placement.offset : placement.offset + placement.nbytes]
     assert (metadata["baft.step"], metadata["baft.updates"]) == (str(step), str(updates))
 
-    parsed = parse_shard_header(image)
+    parsed = parse_shard_header(shard)
     same_index = [replace(p, index=q.index) for p, q in zip(layout.placements, parsed.placements, strict=True)]
     assert parsed.placements == tuple(same_index)
     assert parsed.pads == layout.pads
     assert parsed.tree_digest == layout.tree_digest
     assert (parsed.token, parsed.step, parsed.updates) == (TOKEN, step, updates)
     assert (parsed.job, parsed.rank, parsed.world) == ("gpt", 3, 9)
-    assert (parsed.aux_offset, parsed.aux_length, parsed.length) == (layout.aux_offset, len(small), len(image))
-    assert parsed.all_chunks() == layout.chunks(len(small))
+    assert (parsed.aux_offset, parsed.aux_length, parsed.length) == (layout.aux_offset, len(aux_state), len(shard))
+    assert parsed.all_chunks() == layout.chunks(len(aux_state))
     assert sorted(parsed.entries, key=repr) == sorted(entries, key=repr)
 
 
@@ -99,7 +99,7 @@ def test_torch_reads_the_file(tmp_path: Path) -> None:
     torch_file = pytest.importorskip("safetensors.torch", reason="PyTorch is not installed")
     layout = planned(WEIGHT, SHARD, TensorEntry("h", "F8_E4M3", (3,), 3), TensorEntry("scalar", "I64", (), 8))
     path = tmp_path / "x.safetensors"
-    path.write_bytes(fill(layout, b"tree"))
+    path.write_bytes(serialize(layout, b"tree"))
     tensors = torch_file.load_file(path)
     assert tensors["w"].shape == (4, 2)
     assert str(tensors["s"].dtype) == "torch.bfloat16"
@@ -108,7 +108,7 @@ def test_torch_reads_the_file(tmp_path: Path) -> None:
     assert bytes(tensors[AUX_STATE_KEY].tolist()) == b"tree"
 
 
-def test_only_numbers_change_from_step_to_step() -> None:
+def test_only_the_start_of_the_header_changes_between_steps() -> None:
     layout = planned(WEIGHT, SHARD)
     first = layout.render_header(TOKEN, step=1, updates=1, aux_length=0)
     last = layout.render_header(
@@ -122,18 +122,18 @@ def test_only_numbers_change_from_step_to_step() -> None:
 
 
 def test_ranks_with_the_same_entries_have_headers_of_one_length() -> None:
-    # Names of so many lengths that some header would cross a page if rank, world or the room counted in it.
+    # With this many name lengths, some header would cross a page if rank, world or capacity affected its size.
     for length in range(220):
         entries = [TensorEntry(f"{i}.{'x' * length}", "F32", (2, 3), 24) for i in range(10, 30)]
-        images = [
-            plan_shard(entries, room, job="job", rank=rank, world=world)
-            for rank, world, room in ((0, 1, 0), (10, 100_000, 1 << 30), (99_999, 1 << 20, 3 << 40))
+        layouts = [
+            plan_shard(entries, aux_capacity, job="job", rank=rank, world=world)
+            for rank, world, aux_capacity in ((0, 1, 0), (10, 100_000, 1 << 30), (99_999, 1 << 20, 3 << 40))
         ]
-        assert len({image.tree_digest for image in images}) == 1
-        assert len({(image.data_offset, image.aux_offset) for image in images}) == 1, length
-        header = images[-1].render_header(TOKEN, step=1, updates=1, aux_length=0)
+        assert len({shard.tree_digest for shard in layouts}) == 1
+        assert len({(shard.data_offset, shard.aux_offset) for shard in layouts}) == 1, length
+        header = layouts[-1].render_header(TOKEN, step=1, updates=1, aux_length=0)
         parsed = parse_shard_header(header)
-        assert (parsed.rank, parsed.world, len(header)) == (99_999, 1 << 20, images[-1].data_offset)
+        assert (parsed.rank, parsed.world, len(header)) == (99_999, 1 << 20, layouts[-1].data_offset)
 
 
 def test_rendering_is_fast() -> None:
@@ -148,7 +148,7 @@ def test_rendering_is_fast() -> None:
 
 
 def test_numbers_out_of_range_are_refused() -> None:
-    layout = planned(WEIGHT, room=100)
+    layout = planned(WEIGHT, aux_capacity=100)
     with pytest.raises(UsageError, match="101 bytes, but only 100 bytes are reserved"):
         layout.render_header(TOKEN, step=0, updates=0, aux_length=101)
     with pytest.raises(UsageError, match="out of range"):
@@ -161,16 +161,16 @@ def test_numbers_out_of_range_are_refused() -> None:
         plan_shard([WEIGHT], -1, job="gpt", rank=0, world=1)
 
 
-def test_a_header_that_safetensors_would_refuse_is_refused_with_sense(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_header_above_the_safetensors_limit_is_refused_with_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
     assert MAX_HEADER == 100_000_000
-    monkeypatch.setattr(image_module, "MAX_HEADER", 1_000_000)
+    monkeypatch.setattr(header_module, "MAX_HEADER", 1_000_000)
     entries = [TensorEntry(f"{'n' * 1000}{i}", "F32", (1,), 4) for i in range(1000)]
     with pytest.raises(UsageError, match=r"1000 tensors of rank 0 need a header of 1 MB; .* at most 1 MB"):
         plan_shard(entries, 0, job="gpt", rank=0, world=1)
     plan_shard(entries[:900], 0, job="gpt", rank=0, world=1)
 
 
-def test_length_bytes_that_look_like_a_template() -> None:
+def test_a_percent_sign_in_the_length_prefix_is_not_a_placeholder() -> None:
     # 0x25 is '%': a header of that length must not be taken for a placeholder.
     entries = [TensorEntry(f"%s%d{'x' * 900}{i:04}", "F32", (1,), 4) for i in range(2530)]
     layout = plan_shard(entries, 0, job="j", rank=0, world=1)
@@ -183,14 +183,14 @@ def test_length_bytes_that_look_like_a_template() -> None:
 # ------------------------------------------------------------------------------------------------ damage
 
 
-def rebuilt(image: bytes, change: object) -> bytes:
-    """The image with its JSON changed by `change(json)`, padded again."""
-    parsed = parse_shard_header(image)
-    root = json.loads(image[8 : parsed.data_offset])
+def with_changed_header(shard: bytes, change: object) -> bytes:
+    """Return the shard with `change` applied to its JSON header, which is padded again."""
+    parsed = parse_shard_header(shard)
+    root = json.loads(shard[8 : parsed.data_offset])
     change(root)  # type: ignore[operator]
     text = json.dumps(root, separators=(",", ":")).encode()
     size = -(-(len(text) + 8) // 4096) * 4096
-    return (size - 8).to_bytes(8, "little") + text.ljust(size - 8) + image[parsed.data_offset :]
+    return (size - 8).to_bytes(8, "little") + text.ljust(size - 8) + shard[parsed.data_offset :]
 
 
 def at(*path: str, value: object = None, delete: bool = False) -> object:
@@ -276,20 +276,20 @@ DAMAGE = [
 
 @pytest.mark.parametrize(("change", "message"), DAMAGE, ids=[str(i) for i in range(len(DAMAGE))])
 def test_every_damaged_field_is_named(change: object, message: str) -> None:
-    image = fill(planned(WEIGHT, SHARD, ODD), b"tree")
-    assert parse_shard_header(image).job == "gpt"
+    shard = serialize(planned(WEIGHT, SHARD, ODD), b"tree")
+    assert parse_shard_header(shard).job == "gpt"
     with pytest.raises(FormatError, match=r"^shard header: ") as caught:
-        parse_shard_header(rebuilt(image, change))
+        parse_shard_header(with_changed_header(shard, change))
     assert message in str(caught.value)
 
 
-def test_places_that_this_format_does_not_use_are_refused() -> None:
+def test_tensors_at_unexpected_offsets_are_refused() -> None:
     def swap(root: dict[str, dict[str, object]]) -> None:
         root["a"]["data_offsets"], root["b"]["data_offsets"] = root["b"]["data_offsets"], root["a"]["data_offsets"]
 
-    image = fill(planned(TensorEntry("a", "F32", (2,), 8), TensorEntry("b", "F32", (2,), 8)), b"")
+    shard = serialize(planned(TensorEntry("a", "F32", (2,), 8), TensorEntry("b", "F32", (2,), 8)), b"")
     with pytest.raises(FormatError, match=r"is at offset \d+, expected \d+"):
-        parse_shard_header(rebuilt(image, swap))
+        parse_shard_header(with_changed_header(shard, swap))
 
 
 @pytest.mark.parametrize(
@@ -310,7 +310,7 @@ def test_places_that_this_format_does_not_use_are_refused() -> None:
         ((4088).to_bytes(8, "little") + b'{"a":1,"a":2}'.ljust(4088), "duplicate key 'a'"),
     ],
 )
-def test_bytes_that_are_no_header(data: bytes, message: str) -> None:
+def test_truncated_and_malformed_headers_are_refused(data: bytes, message: str) -> None:
     with pytest.raises(FormatError) as caught:
         parse_shard_header(data)
     assert message in str(caught.value)
@@ -318,36 +318,36 @@ def test_bytes_that_are_no_header(data: bytes, message: str) -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(where=st.integers(0, 2**20), bit=st.integers(0, 7))
-def test_a_flipped_bit_is_an_error_or_reads_as_what_it_says(where: int, bit: int) -> None:
-    image = bytearray(fill(planned(WEIGHT, SHARD, ODD), b"tree"))
-    image[where % parse_shard_header(image).data_offset] ^= 1 << bit
+def test_a_header_with_a_flipped_bit_parses_or_raises_a_format_error(where: int, bit: int) -> None:
+    shard = bytearray(serialize(planned(WEIGHT, SHARD, ODD), b"tree"))
+    shard[where % parse_shard_header(shard).data_offset] ^= 1 << bit
     try:
-        parsed = parse_shard_header(bytes(image))
+        parsed = parse_shard_header(bytes(shard))
     except FormatError:
         return
-    assert isinstance(parsed, ShardHeader)  # a letter of a name, a digit: digests tell, not the parser
+    assert isinstance(parsed, ShardHeader)  # only the digests detect a changed letter or digit
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.binary(max_size=200))
-def test_garbage_never_raises_anything_else(data: bytes) -> None:
+def test_garbage_raises_a_format_error(data: bytes) -> None:
     padded = (4088).to_bytes(8, "little") + data.ljust(4088)
     for candidate in (data, padded):
         with pytest.raises(FormatError):
             parse_shard_header(candidate)
 
 
-def test_arrays_come_back_from_the_file_alone(tmp_path: Path) -> None:
+def test_a_strided_array_is_reconstructed_from_the_shard_alone(tmp_path: Path) -> None:
     values = np.arange(6, dtype=np.float32).reshape(2, 3).T  # strides (1, 3)
     source = TensorEntry("t", "F32", (3, 2), 24, strides=(1, 3))
     layout = planned(source)
-    image = bytearray(fill(layout, b""))
-    (place,) = layout.placements
-    image[place.offset : place.offset + 24] = values.T.tobytes()
-    parsed = parse_shard_header(bytes(image))
+    shard = bytearray(serialize(layout, b""))
+    (placement,) = layout.placements
+    shard[placement.offset : placement.offset + 24] = values.T.tobytes()
+    parsed = parse_shard_header(bytes(shard))
     (found,) = parsed.placements
     assert found.entry == source
-    raw = np.frombuffer(image, np.float32, count=6, offset=found.offset)
+    raw = np.frombuffer(shard, np.float32, count=6, offset=found.offset)
     assert found.entry.strides is not None
     again = np.lib.stride_tricks.as_strided(raw, found.entry.shape, [4 * stride for stride in found.entry.strides])
     assert (again == values).all()

@@ -65,14 +65,14 @@ def entry(name: str = "w", shape: tuple[int, ...] = (4, 2), **changes: object) -
         (entry(strides=(0, 1)), "holes"),
     ],
 )
-def test_an_entry_that_makes_no_sense_is_named(bad: TensorEntry, message: str) -> None:
+def test_an_invalid_entry_is_refused_with_its_name(bad: TensorEntry, message: str) -> None:
     with pytest.raises(UsageError, match=r"cannot register tensor") as caught:
         check_entries([entry("fine"), bad])
     assert message in str(caught.value)
     assert repr(bad.name) in str(caught.value)
 
 
-def test_strides_of_any_dense_order_are_taken() -> None:
+def test_strides_of_any_dense_order_are_accepted() -> None:
     check_entries([
         entry("transposed", strides=(1, 4)),
         entry("channels_last", (2, 3, 4, 5), strides=(60, 1, 15, 3)),
@@ -94,12 +94,12 @@ def test_names_must_be_unique_aliases_included() -> None:
             check_entries(entries)
 
 
-def test_several_ranges_of_one_tensor_have_names_of_their_own() -> None:
-    whole = (16, 2)
+def test_several_ranges_of_one_tensor_get_distinct_stored_names() -> None:
+    global_shape = (16, 2)
     parts = [
-        entry("w", global_shape=whole, ranges=((0, 4), (0, 2))),
-        entry("w", global_shape=whole, ranges=((8, 12), (0, 2))),
-        entry("v", global_shape=whole, ranges=((8, 12), (0, 2))),
+        entry("w", global_shape=global_shape, ranges=((0, 4), (0, 2))),
+        entry("w", global_shape=global_shape, ranges=((8, 12), (0, 2))),
+        entry("v", global_shape=global_shape, ranges=((8, 12), (0, 2))),
     ]
     assert check_entries(parts) == ["w@0:4,0:2", "w@8:12,0:2", "v"]
     with pytest.raises(UsageError, match="registered twice"):
@@ -115,35 +115,37 @@ def test_large_tensors_begin_on_a_cache_line() -> None:
         entry("c", (1,)),
         entry("d", (LARGE_TENSOR_BYTES // 4 + 1,)),
     ]
-    image = map_shard(entries, check_entries(entries), 4096)
-    for placement in image.placements:
+    shard = map_shard(entries, check_entries(entries), 4096)
+    for placement in shard.placements:
         assert placement.nbytes < LARGE_TENSOR_BYTES or placement.offset % CACHE_LINE == 0
-    assert [pad.nbytes for pad in image.pads] == [CACHE_LINE - 12, CACHE_LINE - 4]
-    assert [image.by_index[i].entry for i in range(4)] == entries
+    assert [pad.nbytes for pad in shard.pads] == [CACHE_LINE - 12, CACHE_LINE - 4]
+    assert [shard.by_index[i].entry for i in range(4)] == entries
 
 
-@given(entries=entry_lists(), small=st.integers(0, 3 * CHUNK))
-def test_chunks_cover_every_byte_once(entries: list[TensorEntry], small: int) -> None:
+@given(entries=entry_lists(), aux_length=st.integers(0, 3 * CHUNK))
+def test_chunks_cover_every_byte_once(entries: list[TensorEntry], aux_length: int) -> None:
     layout = plan_shard(entries, 3 * CHUNK, job="j", rank=0, world=1)
-    chunks = layout.chunks(small)
+    chunks = layout.chunks(aux_length)
     reached = 0
     for chunk in chunks:
         assert chunk.offset == reached
         assert 1 <= chunk.length <= CHUNK
         reached += chunk.length
-    assert reached == layout.total_length(small) <= layout.capacity
+    assert reached == layout.total_length(aux_length) <= layout.capacity
     for placement in layout.placements:
-        mine = chunks[placement.first_chunk : placement.first_chunk + placement.chunk_count]
-        assert sum(chunk.length for chunk in mine) == placement.nbytes
-        assert not mine or mine[0].offset == placement.offset
+        tensor_chunks = chunks[placement.first_chunk : placement.first_chunk + placement.chunk_count]
+        assert sum(chunk.length for chunk in tensor_chunks) == placement.nbytes
+        assert not tensor_chunks or tensor_chunks[0].offset == placement.offset
         assert placement.offset % placement.entry.alignment == 0
     assert sum(chunk.length for chunk in chunks[: layout.header_chunks]) == layout.data_offset
-    assert sum(chunk.length for chunk in chunks[layout.aux_first_chunk :]) == small
-    assert len(layout.digest_table(small)) == DIGEST_BYTES * len(chunks)
+    assert sum(chunk.length for chunk in chunks[layout.aux_first_chunk :]) == aux_length
+    assert len(layout.digest_table(aux_length)) == DIGEST_BYTES * len(chunks)
 
 
 @given(entries=entry_lists(), seed=st.randoms(use_true_random=False))
-def test_the_order_of_declaration_changes_nothing(entries: list[TensorEntry], seed: object) -> None:
+def test_registration_order_does_not_affect_the_digest_or_the_stored_order(
+    entries: list[TensorEntry], seed: object
+) -> None:
     other = list(entries)
     seed.shuffle(other)  # type: ignore[attr-defined]
     first = plan_shard(entries, 4096, job="a", rank=0, world=1)
@@ -152,7 +154,7 @@ def test_the_order_of_declaration_changes_nothing(entries: list[TensorEntry], se
     assert [(p.entry, p.stored_name) for p in first.placements] == [(p.entry, p.stored_name) for p in second.placements]
 
 
-def test_the_tree_digest_sees_every_field() -> None:
+def test_the_tree_digest_depends_on_every_field() -> None:
     base = entry("w", (4, 2), global_shape=(8, 2), ranges=((0, 4), (0, 2)))
     changed = [
         replace(base, name="v"),
@@ -172,8 +174,8 @@ def test_the_tree_digest_sees_every_field() -> None:
 def test_pads_have_their_digest_in_the_table() -> None:
     entries = [entry("a", (3,)), entry("b", (LARGE_TENSOR_BYTES // 4,))]
     layout = plan_shard(entries, 16, job="j", rank=0, world=1)
-    image = bytes(layout.total_length(16))
-    digests = digest_chunks(image, layout.chunks(16))
+    shard = bytes(layout.total_length(16))
+    digests = digest_chunks(shard, layout.chunks(16))
     table = layout.digest_table(16)
     (pad,) = layout.pads
     at = slice(DIGEST_BYTES * pad.first_chunk, DIGEST_BYTES * (pad.first_chunk + 1))
@@ -185,7 +187,7 @@ def test_the_root_digest_covers_digests_and_length() -> None:
     assert len({root_digest(b"a" * 16, 5), root_digest(b"b" * 16, 5), root_digest(b"a" * 16, 6)}) == 3
 
 
-def test_room_for_small_state() -> None:
+def test_auxiliary_state_capacity_is_twice_its_size_and_at_least_one_mib() -> None:
     assert aux_capacity_for(0) == aux_capacity_for(1 << 19) == 1 << 20
     assert aux_capacity_for(1 << 20) == 2 << 20
 

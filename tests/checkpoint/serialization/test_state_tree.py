@@ -43,7 +43,7 @@ class Point(NamedTuple):
 
 
 def bits(value: Any) -> Any:
-    """Something that is equal exactly when type, value and bits are, containers taken apart."""
+    """Return a comparison key that captures type, value and bit pattern, recursing into containers."""
     kind = type(value).__name__
     if isinstance(value, np.ndarray):
         order = value.flags.f_contiguous and not value.flags.c_contiguous
@@ -66,7 +66,7 @@ def bits(value: Any) -> Any:
     return kind, value
 
 
-def same(value: Any) -> Any:
+def check_round_trip(value: Any) -> Any:
     again = decode(encode(value))
     assert bits(again) == bits(value)
     return again
@@ -124,8 +124,8 @@ trees = st.recursive(
 @pytest.mark.slow
 @settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(trees)
-def test_every_tree_comes_back_as_it_was(tree: Any) -> None:
-    same(tree)
+def test_every_tree_round_trips_exactly(tree: Any) -> None:
+    check_round_trip(tree)
 
 
 @settings(max_examples=100, deadline=None)
@@ -159,8 +159,8 @@ def test_a_set_is_written_in_an_order_that_does_not_depend_on_hashes(members: se
     ],
     ids=lambda value: repr(value)[:30].encode("ascii", "replace").decode(),
 )  # fmt: skip
-def test_particular_values(value: Any) -> None:
-    same(value)
+def test_edge_case_values_round_trip_exactly(value: Any) -> None:
+    check_round_trip(value)
 
 
 def test_bits_of_nan_survive() -> None:
@@ -170,7 +170,7 @@ def test_bits_of_nan_survive() -> None:
         assert struct.pack("<d", decode(encode(complex(0, value))).imag) == struct.pack("<Q", pattern)
 
 
-def test_generators_go_on_where_they_were() -> None:
+def test_random_generators_resume_from_their_saved_state() -> None:
     python, numpy = random.Random(5), np.random.default_rng(5)
     saved = encode({"python": python.getstate(), "numpy": numpy.bit_generator.state})
     expected = [python.random(), numpy.random()]
@@ -191,7 +191,7 @@ def test_nothing_decoded_shares_memory_with_the_bytes() -> None:
     assert tree["t"].data == b"abcd"
 
 
-def test_a_buffer_of_any_shape_is_a_tensors_data() -> None:
+def test_tensor_data_may_be_a_strided_scalar_or_empty_buffer() -> None:
     array = np.arange(6, dtype=np.float32).reshape(2, 3).T
     tensor = decode(encode(TreeTensor("F32", (3, 2), memoryview(array))))
     assert tensor.data == array.tobytes()
@@ -202,7 +202,7 @@ def test_a_buffer_of_any_shape_is_a_tensors_data() -> None:
 # ---------------------------------------------------------------------------------------------- enums
 
 
-def test_enum_members_come_back_as_values_unless_their_class_is_named() -> None:
+def test_enum_members_decode_as_values_unless_their_class_is_given() -> None:
     tree = {"c": Color.RED, "p": [Color.PAIR], "l": Level.LOW, "f": Access.READ | Access.WRITE, Color.RED: 1}
     data = encode(tree)
     values = decode(data)
@@ -277,7 +277,7 @@ def deep(levels: int) -> Any:
     ],
     ids=lambda value: str(value)[:40] if isinstance(value, str) else None,
 )
-def test_what_is_not_data_is_refused_with_its_path(value: Any, where: str, what: str) -> None:
+def test_an_unsupported_value_is_refused_with_its_path(value: Any, where: str, what: str) -> None:
     for refuse in (encode, validate):
         with pytest.raises(StateTreeError) as caught:
             refuse(value, "extra.lr")
@@ -293,12 +293,12 @@ def test_without_a_path_the_message_begins_with_the_key() -> None:
         encode(lambda: 1)
 
 
-def test_the_deepest_tree_that_is_taken_can_be_read() -> None:
-    same(deep(MAX_DEPTH))
+def test_a_tree_of_the_maximum_depth_round_trips() -> None:
+    check_round_trip(deep(MAX_DEPTH))
     value: Any = 1
     for _ in range(MAX_DEPTH // 2):
         value = ({"x": value},)
-    same(value)
+    check_round_trip(value)
 
 
 def test_a_tree_that_is_too_large_is_refused_with_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -342,7 +342,7 @@ def ext(code: int, value: Any) -> msgpack.ExtType:
     ],
     ids=range(49),
 )  # fmt: skip
-def test_bytes_that_no_encoder_made_are_format_errors(data: bytes) -> None:
+def test_malformed_bytes_are_format_errors(data: bytes) -> None:
     with pytest.raises(FormatError, match="auxiliary state"):
         decode(data)
 

@@ -45,7 +45,7 @@ def test_stages_with_different_replica_counts() -> None:
 
 
 def test_one_stage_on_two_devices() -> None:
-    """Chimera and DualPipe: rank r holds stages r and p - 1 - r, so that each stage lies on two ranks."""
+    """Chimera and DualPipe: rank r holds stages r and p - 1 - r, so that each stage is stored on two ranks."""
     builder = LayoutBuilder(4)
     for rank in range(4):
         builder.place(RankPosition(rank, (rank, 3 - rank)))
@@ -77,7 +77,7 @@ def test_one_stage_on_two_devices_with_other_tensor_parallel_degrees() -> None:
 
 @pytest.mark.parametrize("count", [1, 3, 4, 5, 40])
 def test_flat_optimizer_shards_uneven_empty_and_padded(count: int) -> None:
-    """Shards of equal size over the flattened tensor; what lies beyond its end is padding and no part of it."""
+    """Equal shards of the flattened tensor. Padding beyond its end is not part of the layout."""
     shape, elements = (5, 7), 35
     each = -(-elements // count)
     held = {r: flat_boxes(shape, min(r * each, elements), min((r + 1) * each, elements)) for r in range(count)}
@@ -89,7 +89,7 @@ def test_flat_optimizer_shards_uneven_empty_and_padded(count: int) -> None:
     assert Layout.decode(layout.encode()).tensor("w").held == tensor.held
 
 
-def test_moments_divided_parameters_replicated() -> None:
+def test_sharded_moments_with_replicated_parameters() -> None:
     """ZeRO 1: the same ranks, other ranges for each tensor."""
     builder = LayoutBuilder(2)
     builder.add("w", "BF16", (8, 4), {0: rows(0, 8), 1: rows(0, 8)})
@@ -99,7 +99,7 @@ def test_moments_divided_parameters_replicated() -> None:
     assert layout.unique_bytes == 64 + 128
 
 
-def test_experts_apart_and_shared_parts_replicated() -> None:
+def test_partitioned_experts_with_a_replicated_router() -> None:
     description = ParallelDescription(tp=1, dp=4, ep=2)
     builder = LayoutBuilder(4)
     everyone = ShardingSpec.of_groups((4, 4), [((full_box((4, 4)),), range(4))])
@@ -114,7 +114,7 @@ def test_experts_apart_and_shared_parts_replicated() -> None:
 
 
 def test_stacked_experts_in_any_combination() -> None:
-    """Experts of one stacked tensor, some of them on two ranks: several boxes a rank."""
+    """Experts of one stacked tensor, some of them on two ranks: several boxes per rank."""
     expert = [((e, e + 1), (0, 4)) for e in range(3)]
     layout = build(2, (3, 4), {0: (expert[0], expert[1]), 1: (expert[2], expert[1])})
     assert [cell.holders for cell in layout.tensor("w").cells()] == [(0,), (0, 1), (1,)]
@@ -135,7 +135,7 @@ def test_tied_embeddings_on_the_first_and_the_last_stage() -> None:
     assert back.place(4) == RankPosition(4, (2,), {"dp": 0, "pp": 2, "tp": 0, "cp": 0})
 
 
-def test_without_information_a_tensor_is_its_ranks_own() -> None:
+def test_local_tensors_with_the_same_name_are_distinct() -> None:
     builder = LayoutBuilder(2)
     for rank in range(2):
         builder.add_local("w", "F32", (8, 4), rank)
@@ -151,7 +151,7 @@ def test_without_information_a_tensor_is_its_ranks_own() -> None:
         layout.tensor("v", 1)
 
 
-def test_volatile_tensors_are_no_replicas() -> None:
+def test_volatile_tensors_are_not_replicas() -> None:
     layout = build(2, (8, 4), {0: rows(0, 8), 1: rows(0, 8)}, kind="volatile")
     assert not layout.tensor("w").replicated
     assert layout.unique_bytes == layout.held_bytes == 256
@@ -174,7 +174,7 @@ def test_scalars_and_tensors_without_elements() -> None:
 
 
 @pytest.mark.parametrize(
-    ("held", "rank", "ranges", "words"),
+    ("held", "rank", "ranges", "message"),
     [
         ({0: rows(0, 5), 1: rows(4, 8)}, 1, "[0:5, 0:4] and [4:8, 0:4]", "neither contains the other"),
         ({0: rows(0, 3), 1: rows(4, 8)}, 0, "[3:4, 0:4]", "no rank holds [3:4, 0:4]; the nearest range is [0:3, 0:4]"),
@@ -190,12 +190,12 @@ def test_scalars_and_tensors_without_elements() -> None:
     ],
 )
 def test_bad_ranges_name_tensor_rank_and_range(
-    held: dict[int, tuple[Box, ...]], rank: int | None, ranges: str, words: str
+    held: dict[int, tuple[Box, ...]], rank: int | None, ranges: str, message: str
 ) -> None:
     with pytest.raises(LayoutError) as caught:
         build(4, (8, 4), held)
     assert (caught.value.tensor, caught.value.rank, caught.value.ranges) == ("w", rank, ranges)
-    assert words in caught.value.message
+    assert message in caught.value.message
     assert "'w'" in caught.value.message
     assert isinstance(caught.value, UsageError)
 
@@ -205,24 +205,24 @@ def test_two_ranks_that_overlap_are_both_named() -> None:
         build(2, (8, 4), {0: rows(0, 5), 1: rows(4, 8)})
 
 
-@pytest.mark.parametrize("place", [None, RankPosition(1), RankPosition(1, (0,), {"dp": 1})])
-def test_a_rank_without_a_mesh_coordinate(place: RankPosition | None) -> None:
+@pytest.mark.parametrize("position", [None, RankPosition(1), RankPosition(1, (0,), {"dp": 1})])
+def test_a_rank_without_a_mesh_coordinate_is_refused(position: RankPosition | None) -> None:
     builder = LayoutBuilder(2)
     builder.add("w", "F32", (8, 4), {0: rows(0, 4), 1: rows(4, 8)})
     builder.place(RankPosition(0, (0,), {"dp": 0, "tp": 0}))
-    if place is not None:
-        builder.place(place)
+    if position is not None:
+        builder.place(position)
     with pytest.raises(LayoutError, match=r"rank 1 has no coordinate .*'tp'.* \[4:8, 0:4\] of tensor 'w'") as caught:
         builder.build()
     assert (caught.value.tensor, caught.value.rank, caught.value.ranges) == ("w", 1, "[4:8, 0:4]")
 
 
-def test_what_is_wrong_by_itself() -> None:
+def test_invalid_builder_arguments_are_refused_immediately() -> None:
     builder = LayoutBuilder(2)
     builder.place(RankPosition(0))
     builder.add("w", "F32", (8, 4), {0: rows(0, 8)})
     builder.add_local("o", "F32", (2,), 1)
-    for bad, words in [
+    for bad, message in [
         (lambda: LayoutBuilder(0), "invalid world size: .* got 0"),
         (lambda: builder.place(RankPosition(0)), "position of rank 0 is given twice"),
         (lambda: builder.place(RankPosition(2)), "rank 2 is out of range"),
@@ -247,13 +247,13 @@ def test_what_is_wrong_by_itself() -> None:
             r"shape \(2,\), but its sharding spec has shape \(3,\)",
         ),
     ]:
-        with pytest.raises(LayoutError, match=words):
+        with pytest.raises(LayoutError, match=message):
             bad()
     with pytest.raises(ValueError, match="rank 1 is listed twice"):
         ShardingSpec.of_groups((8, 4), [(rows(0, 4), [0, 1]), (rows(4, 8), [1])])
 
 
-# ---------------------------------------------------------------------------------------- from declared entries
+# ---------------------------------------------------------------------------------------- from registered entries
 
 
 def entry(name: str, shape: tuple[int, ...], ranges: Box, size: tuple[int, ...], **more: object) -> TensorEntry:
@@ -264,7 +264,7 @@ def entry(name: str, shape: tuple[int, ...], ranges: Box, size: tuple[int, ...],
     return TensorEntry(name, shape=shape, **fields)  # type: ignore[arg-type]
 
 
-def test_from_what_ranks_declared() -> None:
+def test_a_layout_is_built_from_registered_entries() -> None:
     layout = Layout.of_entries(
         {
             0: [
@@ -295,7 +295,7 @@ def test_from_what_ranks_declared() -> None:
     assert len(layout.places) == 2
 
 
-def test_foreign_types() -> None:
+def test_foreign_types_are_sharded_only_if_their_elements_are_whole_bytes() -> None:
     layout = Layout.of_entries(
         {
             0: [entry("c", (2,), ((0, 2),), (4,), dtype="C64", nbytes=16), TensorEntry("q", "INT4", (3,), 2)],
@@ -321,7 +321,7 @@ def test_foreign_types() -> None:
         entry("w", (5, 4), ((3, 8), (0, 4)), (8, 4)),
     ],
 )
-def test_ranks_that_disagree(other: TensorEntry) -> None:
+def test_conflicting_entries_of_two_ranks_are_refused(other: TensorEntry) -> None:
     with pytest.raises(LayoutError, match="tensor 'w'") as caught:
         Layout.of_entries({0: [entry("w", (4, 4), ((0, 4), (0, 4)), (8, 4))], 1: [other]})
     assert caught.value.tensor == "w"
@@ -329,7 +329,7 @@ def test_ranks_that_disagree(other: TensorEntry) -> None:
     assert caught.value.ranges
 
 
-def test_foreign_types_of_different_size() -> None:
+def test_a_foreign_type_with_conflicting_element_sizes_is_refused() -> None:
     with pytest.raises(LayoutError, match=r"elements of .* on rank 1 have 4 bytes, but 8 on other ranks"):
         Layout.of_entries(
             {k: [entry("c", (2,), ((2 * k, 2 * k + 2),), (4,), dtype="C64", nbytes=16 >> k)] for k in range(2)}

@@ -37,18 +37,18 @@ def strided_groups(order: str, size_of: dict[str, int], wanted: tuple[str, ...])
 @settings(max_examples=60, deadline=None)
 @given(tp=sizes, cp=sizes, dp=sizes, pp=sizes, order=st.permutations(["tp", "cp", "ep", "dp", "pp"]))
 def test_dense_groups(tp: int, cp: int, dp: int, pp: int, order: list[str]) -> None:
-    words = "-".join(order)
-    description = ParallelDescription(tp=tp, cp=cp, dp=dp, pp=pp, order=words)
+    order_text = "-".join(order)
+    description = ParallelDescription(tp=tp, cp=cp, dp=dp, pp=pp, order=order_text)
     size_of = {"tp": tp, "cp": cp, "dp": dp, "pp": pp}
     for wanted in (("tp",), ("pp",), ("dp", "cp"), ("tp", "dp"), ("tp", "pp")):
         groups = description.dense.groups(*wanted)
-        assert {tuple(sorted(group)) for group in groups} == strided_groups(words, size_of, wanted)
+        assert {tuple(sorted(group)) for group in groups} == strided_groups(order_text, size_of, wanted)
         assert sorted(rank for group in groups for rank in group) == list(range(description.world))
     assert description.data_parallel_groups() == description.dense.groups("cp", "dp")
     for rank in range(description.world):
-        where = description.coordinates(rank)
-        assert sorted(where) == ["cp", "dp", "pp", "tp"]
-        assert description.dense.rank_of(where) == rank
+        coordinates = description.coordinates(rank)
+        assert sorted(coordinates) == ["cp", "dp", "pp", "tp"]
+        assert description.dense.rank_of(coordinates) == rank
 
 
 @settings(max_examples=60, deadline=None)
@@ -61,9 +61,9 @@ def test_expert_groups(etp: int, ep: int, cp: int, pp: int) -> None:
     found = {tuple(sorted(group)) for group in description.expert_data_parallel_groups()}
     assert found == strided_groups(DEFAULT_ORDER, size_of, ("dp",))
     for rank in range(description.world):
-        where = description.coordinates(rank)
-        assert ("ep" in where) == (ep > 1 or etp != 2)
-        assert where["pp"] == rank // (description.world // pp), "pp is the slowest, whoever asks"
+        coordinates = description.coordinates(rank)
+        assert ("ep" in coordinates) == (ep > 1 or etp != 2)
+        assert coordinates["pp"] == rank // (description.world // pp), "pp is the slowest, whoever asks"
 
 
 def test_stages_of_an_interleaved_pipeline() -> None:
@@ -88,7 +88,7 @@ def test_parse() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "world", "said"),
+    ("text", "world", "message"),
     [
         ("tp=0", None, "tp must be at least 1, got 0"),
         ("tp=two", None, "tp = 'two' is not a number"),
@@ -110,33 +110,33 @@ def test_parse() -> None:
         ("etp=0", None, "etp must be at least 1, got 0"),
     ],
 )
-def test_what_does_not_fit_together_is_said(text: str, world: int | None, said: str) -> None:
+def test_an_invalid_parallel_description_is_refused_with_the_reason(text: str, world: int | None, message: str) -> None:
     with pytest.raises(UsageError, match=r"^parallel description") as caught:
         ParallelDescription.parse(text, world)
-    assert said in str(caught.value)
+    assert message in str(caught.value)
 
 
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), shape=st.lists(sizes, max_size=3))
-def test_a_mesh_of_any_ranks(data: st.DataObject, shape: list[int]) -> None:
+def test_coordinates_and_groups_are_consistent_for_any_rank_order(data: st.DataObject, shape: list[int]) -> None:
     ranks = tuple(data.draw(st.permutations(range(math.prod(shape)))))
     mesh = Mesh(tuple((f"a{number}", size) for number, size in enumerate(shape)), ranks)
     assert mesh.size == len(ranks)
-    for place, rank in enumerate(ranks):
-        where = mesh.coordinates(rank)
-        assert list(where) == [name for name, _ in mesh.axes]
-        assert mesh.rank_of(where) == rank
-        assert mesh.grid.ravel()[place] == rank
+    for index, rank in enumerate(ranks):
+        coordinates = mesh.coordinates(rank)
+        assert list(coordinates) == [name for name, _ in mesh.axes]
+        assert mesh.rank_of(coordinates) == rank
+        assert mesh.grid.ravel()[index] == rank
     for name, size in mesh.axes:
         for group in mesh.groups(name):
             assert [mesh.coordinates(rank)[name] for rank in group] == list(range(size))
     assert mesh.groups() == tuple((rank,) for rank in ranks)
 
 
-def test_what_makes_no_mesh() -> None:
+def test_invalid_meshes_and_lookups_are_refused() -> None:
     mesh = Mesh((("pp", 2), ("dp", 2)), (3, 1, 2, 0))
     assert mesh.groups("dp") == ((3, 1), (2, 0))
-    for bad, said in [
+    for bad, message in [
         (lambda: Mesh((("a", 2), ("a", 2))), "'a' is empty or not unique"),
         (lambda: Mesh((("a", 0),)), "expected at least 1, got 0"),
         (lambda: Mesh((("a", 2),), (0, 0)), "must be distinct"),
@@ -147,5 +147,5 @@ def test_what_makes_no_mesh() -> None:
         (lambda: mesh.rank_of({"pp": 0, "dp": 2}), "dp = 2 is outside"),
         (lambda: mesh.groups("tp"), "has no axis 'tp'"),
     ]:
-        with pytest.raises(UsageError, match=said):
+        with pytest.raises(UsageError, match=message):
             bad()

@@ -37,9 +37,9 @@ def boxes_in(draw: st.DrawFn, shape: tuple[int, ...]) -> Box:
 
 
 @st.composite
-def shape_and_boxes(draw: st.DrawFn, most: int = 8) -> tuple[tuple[int, ...], list[Box]]:
+def shape_and_boxes(draw: st.DrawFn, limit: int = 8) -> tuple[tuple[int, ...], list[Box]]:
     shape = draw(shapes)
-    return shape, draw(st.lists(boxes_in(shape), max_size=most))
+    return shape, draw(st.lists(boxes_in(shape), max_size=limit))
 
 
 def slices(box: Box) -> tuple[slice, ...]:
@@ -52,7 +52,7 @@ def marked(shape: Sequence[int], box: Box) -> np.ndarray:
     return mask
 
 
-def counted(shape: Sequence[int], boxes: Sequence[Box]) -> np.ndarray:
+def coverage(shape: Sequence[int], boxes: Sequence[Box]) -> np.ndarray:
     return sum((marked(shape, box).astype(int) for box in boxes), np.zeros(shape, dtype=int))
 
 
@@ -70,8 +70,8 @@ def refine(held: Mapping[int, Sequence[Box]]) -> tuple[Cell, ...]:
 
 
 @settings(max_examples=80, deadline=None)
-@given(drawn=shape_and_boxes(most=2))
-def test_two_boxes(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
+@given(drawn=shape_and_boxes(limit=2))
+def test_box_operations_match_element_masks(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
     shape, boxes = drawn
     a, b = (*boxes, full_box(shape), full_box(shape))[:2]
     mask_a, mask_b = marked(shape, a), marked(shape, b)
@@ -80,7 +80,7 @@ def test_two_boxes(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
     assert (shared is None) == (not (mask_a & mask_b).any())
     if shared is not None:
         assert (marked(shape, shared) == (mask_a & mask_b)).all()
-    assert (counted(shape, subtract(a, b)) == (mask_a & ~mask_b)).all()
+    assert (coverage(shape, subtract(a, b)) == (mask_a & ~mask_b)).all()
     assert all(volume(part) for part in subtract(a, b))
     assert contains(a, b) == (not (mask_b & ~mask_a).any())
 
@@ -98,34 +98,36 @@ def test_flat_ranges_are_boxes_in_order(data: st.DataObject, shape: tuple[int, .
 
 
 @pytest.mark.parametrize(("start", "stop"), [(-1, 3), (3, 2), (0, 13)])
-def test_a_flat_range_outside_is_refused(start: int, stop: int) -> None:
+def test_an_out_of_bounds_flat_range_is_refused(start: int, stop: int) -> None:
     with pytest.raises(ValueError, match=r"out of bounds for a tensor of shape \(3, 4\)"):
         flat_boxes((3, 4), start, stop)
 
 
 @settings(max_examples=100, deadline=None)
-@given(drawn=shape_and_boxes(most=1), most=st.integers(1, 60))
-def test_parts_follow_one_another(drawn: tuple[tuple[int, ...], list[Box]], most: int) -> None:
+@given(drawn=shape_and_boxes(limit=1), limit=st.integers(1, 60))
+def test_a_row_major_split_keeps_element_order_and_the_size_limit(
+    drawn: tuple[tuple[int, ...], list[Box]], limit: int
+) -> None:
     shape, boxes = drawn
     numbers = np.arange(math.prod(shape)).reshape(shape)
     for box in boxes:
-        parts = list(split_row_major(box, most))
-        assert all(0 < volume(part) <= most for part in parts)
+        parts = list(split_row_major(box, limit))
+        assert all(0 < volume(part) <= limit for part in parts)
         together = [number for part in parts for number in numbers[slices(part)].reshape(-1)]
         assert together == list(numbers[slices(box)].reshape(-1))
 
 
 @settings(max_examples=100, deadline=None)
-@given(drawn=shape_and_boxes(most=5))
-def test_tiling(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
+@given(drawn=shape_and_boxes(limit=5))
+def test_a_tiling_is_valid_exactly_when_it_covers_each_element_once(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
     shape, boxes = drawn
     problem = tiling_problem(boxes, shape)
-    assert (problem == "") == bool((counted(shape, boxes) == 1).all()), problem
+    assert (problem == "") == bool((coverage(shape, boxes) == 1).all()), problem
 
 
 @st.composite
 def tilings(draw: st.DrawFn) -> tuple[tuple[int, ...], list[Box]]:
-    """A tensor cut in two again and again."""
+    """Draw a tiling by repeatedly splitting a box in two."""
     shape = tuple(draw(st.lists(st.integers(1, 8), min_size=1, max_size=3)))
     boxes = [full_box(shape)]
     for _ in range(draw(st.integers(0, 7))):
@@ -138,7 +140,9 @@ def tilings(draw: st.DrawFn) -> tuple[tuple[int, ...], list[Box]]:
 
 @settings(max_examples=100, deadline=None)
 @given(tiling=tilings(), data=st.data())
-def test_a_tiling_with_a_flaw(tiling: tuple[tuple[int, ...], list[Box]], data: st.DataObject) -> None:
+def test_a_missing_duplicate_or_oversized_box_is_reported(
+    tiling: tuple[tuple[int, ...], list[Box]], data: st.DataObject
+) -> None:
     shape, boxes = tiling
     assert tiling_problem(boxes, shape) == ""
     one = data.draw(st.sampled_from([box for box in boxes if volume(box)]))
@@ -163,18 +167,18 @@ def test_cells_are_disjoint_complete_and_name_every_holder(
         if all(intersection(box, other) is None for other in held.get(rank, [])):
             held.setdefault(rank, []).append(box)
     cells = refine(held)
-    assert (counted(shape, [cell.box for cell in cells]) <= 1).all()
+    assert (coverage(shape, [cell.box for cell in cells]) <= 1).all()
     for rank, own in held.items():
-        mine = [cell.box for cell in cells if rank in cell.holders]
-        assert (counted(shape, mine) == counted(shape, own)).all()
-        assert all(any(contains(box, cell) for box in own) for cell in mine), "a cell lies within one box"
+        rank_cells = [cell.box for cell in cells if rank in cell.holders]
+        assert (coverage(shape, rank_cells) == coverage(shape, own)).all()
+        assert all(any(contains(box, cell) for box in own) for cell in rank_cells), "a cell lies within one box"
     assert all(list(cell.holders) == sorted(set(cell.holders)) for cell in cells)
     assert list(cells) == sorted(cells)
     shuffled = dict(data.draw(st.permutations(list(held.items()))))
     assert refine(shuffled) == cells
 
 
-def test_cells_of_what_does_not_overlap_stay_whole() -> None:
+def test_disjoint_or_identical_boxes_are_not_split() -> None:
     rows = [((start, start + 3), (0, 8)) for start in range(0, 12, 3)]
     assert [cell.box for cell in refine({r: [box] for r, box in enumerate(rows)})] == rows
     assert refine({0: [rows[0]], 5: [rows[0]], 3: [rows[1]]}) == ((rows[0], (0, 5)), (rows[1], (3,)))
@@ -195,7 +199,7 @@ def test_nested_and_crossing_cells() -> None:
     assert sum(volume(cell.box) for cell in inner) == 9
 
 
-def test_edges() -> None:
+def test_edge_cases_of_cells_tilings_bounds_and_formatting() -> None:
     assert refine({}) == ()
     assert refine({0: [()], 1: [()]}) == (((), (0, 1)),), "the element of a 0-dimensional tensor"
     assert refine({0: [((3, 3),)], 1: []}) == ()
@@ -213,24 +217,24 @@ def test_edges() -> None:
 
 
 @settings(max_examples=100, deadline=None)
-@given(drawn=shape_and_boxes(most=7))
-def test_an_arrangement_finds_overlaps_and_crossings(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
+@given(drawn=shape_and_boxes(limit=7))
+def test_a_box_set_finds_overlaps_crossings_and_holes(drawn: tuple[tuple[int, ...], list[Box]]) -> None:
     shape, boxes = drawn
     boxes = sorted({box for box in boxes if volume(box)})
-    arrangement = BoxSet(boxes, len(shape))
+    box_set = BoxSet(boxes, len(shape))
     pairs = list(itertools.combinations(range(len(boxes)), 2))
-    meeting = [(i, j) for i, j in pairs if intersection(boxes[i], boxes[j]) is not None]
-    assert list(zip(*(column.tolist() for column in arrangement.overlaps), strict=True)) == meeting
-    crossing = [(i, j) for i, j in meeting if not contains(boxes[i], boxes[j]) and not contains(boxes[j], boxes[i])]
-    assert arrangement.first_crossing == (crossing[0] if crossing else None)
-    hole = arrangement.find_hole(shape)
-    free = counted(shape, boxes) == 0
+    overlapping = [(i, j) for i, j in pairs if intersection(boxes[i], boxes[j]) is not None]
+    assert list(zip(*(column.tolist() for column in box_set.overlaps), strict=True)) == overlapping
+    crossing = [(i, j) for i, j in overlapping if not contains(boxes[i], boxes[j]) and not contains(boxes[j], boxes[i])]
+    assert box_set.first_crossing == (crossing[0] if crossing else None)
+    hole = box_set.find_hole(shape)
+    free = coverage(shape, boxes) == 0
     assert (hole is None) == (not free.any())
     assert hole is None or free[slices(hole)].all()
 
 
-def test_thousands_of_boxes_take_no_time() -> None:
-    """A grid, flat ranges, and a whole tensor beside its slices: none may be looked at pair by pair."""
+def test_thousands_of_boxes_are_checked_within_seconds() -> None:
+    """A grid, flat ranges and a full tensor with its slices must all avoid pairwise comparison."""
     began = time.thread_time()
     grid = [((r, r + 1), (c, c + 4)) for r in range(64) for c in range(0, 256, 4)]
     assert tiling_problem(grid, (64, 256)) == ""
