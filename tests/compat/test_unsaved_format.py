@@ -13,7 +13,7 @@ from baftd.checkpoint.model.reports import SkipReport
 from baftd.coordination._roster import Observation, advance
 from baftd.daemon.runtime.activity import JobActivity
 from scripts.harness.redis_server import RedisServer
-from tests.contract.stage import FACTORIES, LIFE, NODE, Stage, begin, report, run, say
+from tests.contract.stage import FACTORIES, INSTANCE_ID, NODE, Stage, begin, report, run, send_report
 
 GOLDEN = Path(__file__).parent / "golden" / "unsaved-1"
 
@@ -31,13 +31,13 @@ def test_a_skip_in_redis_is_written_and_read(tmp_path):
         coordinator = await stage.open()
         try:
             token = await begin(coordinator, "a" * 32, 2)
-            await say(coordinator, SkipReport(stage.view.store, NODE, LIFE, token, 1, 3, reason, 3, ()))
+            await send_report(coordinator, SkipReport(stage.view.store, NODE, INSTANCE_ID, token, 1, 3, reason, 3, ()))
             for key, fields in hashes.items():
                 assert {name: client.hget(key, name).decode() for name in fields} == fields
                 client.delete(key)
                 client.hset(key, mapping=fields)
-            await say(coordinator, report(stage, token, 0, 3, 2))
-            assert [event.reason for event in stage.news(StepAborted)] == [reason]
+            await send_report(coordinator, report(stage, token, 0, 3, 2))
+            assert [event.reason for event in stage.events_of(StepAborted)] == [reason]
         finally:
             await coordinator.close()
 

@@ -23,9 +23,21 @@ from baftd.coordination.redis_link import Address
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.memory.journal import FileOps
 
-__all__ = ["FACTORIES", "LIFE", "NODE", "Stage", "begin", "holding", "in_process", "report", "run", "say", "shard"]
+__all__ = [
+    "FACTORIES",
+    "INSTANCE_ID",
+    "NODE",
+    "Stage",
+    "begin",
+    "in_process",
+    "inventory_of",
+    "report",
+    "run",
+    "send_report",
+    "shard",
+]
 
-NODE, LIFE = "node-a", "1" * 32
+NODE, INSTANCE_ID = "node-a", "1" * 32
 T = TypeVar("T")
 
 
@@ -37,22 +49,22 @@ class Stage:
     directory: Path
     redis: str
     policy: CommitPolicy = field(default_factory=CommitPolicy)
-    heard: list[tuple[str, Any]] = field(default_factory=list)
+    received: list[tuple[str, Any]] = field(default_factory=list)
     now: float = 0.0
     ops: FileOps = field(default_factory=FileOps)
     bits: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
-    async def open(self, life: str = LIFE) -> Coordinator:
+    async def open(self, instance_id: str = INSTANCE_ID) -> Coordinator:
         coordinator = self.make(self)
-        await coordinator.start(NodeInfo(NODE, life), lambda job, news: self.heard.append((job, news)))
+        await coordinator.start(NodeInfo(NODE, instance_id), lambda job, event: self.received.append((job, event)))
         return coordinator
 
-    def news(self, kind: type[T]) -> list[T]:
-        return [news for _, news in self.heard if isinstance(news, kind)]
+    def events_of(self, kind: type[T]) -> list[T]:
+        return [event for _, event in self.received if isinstance(event, kind)]
 
     @property
     def view(self) -> JobView:
-        return self.news(PublishView)[-1].view
+        return self.events_of(PublishView)[-1].view
 
 
 def in_process(stage: Stage) -> Coordinator:
@@ -97,7 +109,7 @@ def report(
     return ShardReport(
         stage.view.store,
         NODE,
-        LIFE,
+        INSTANCE_ID,
         shard(token, rank, step, world, content),
         tier,
         step,
@@ -106,24 +118,24 @@ def report(
     )
 
 
-def holding(*shards: ShardMetadata, epochs: tuple[EpochMetadata, ...] = (), highest: int = 0) -> ShardInventory:
+def inventory_of(*shards: ShardMetadata, epochs: tuple[EpochMetadata, ...] = (), highest: int = 0) -> ShardInventory:
     held = tuple(StoredShard(one, ShardAddress("memory", NODE, {"slot": 0})) for one in shards)
-    return ShardInventory(NODE, LIFE, held, epochs, highest)
+    return ShardInventory(NODE, INSTANCE_ID, held, epochs, highest)
 
 
 async def begin(
-    coordinator: Coordinator, incarnation: str, world: int, inventory: ShardInventory | None = None, **how: Any
+    coordinator: Coordinator, incarnation: str, world: int, inventory: ShardInventory | None = None, **options: Any
 ) -> FencingToken:
-    """Join, plan and open an epoch, as a daemon does once all ranks have arrived."""
-    found = inventory or holding()
+    """Join, plan and open a fencing epoch, as a daemon does once all ranks have arrived."""
+    found = inventory or inventory_of()
     await coordinator.join("gpt", found)
     expected = (await coordinator.history("gpt")).epoch
-    plan = await coordinator.plan("gpt", [found], world=world, **how)
+    plan = await coordinator.plan("gpt", [found], world=world, **options)
     view = await coordinator.open_epoch("gpt", incarnation, plan, world=world, expected=expected)
     assert view.token is not None
     return view.token
 
 
-async def say(coordinator: Coordinator, message: RankMessage) -> CoordinatorReply:
+async def send_report(coordinator: Coordinator, message: RankMessage) -> CoordinatorReply:
     (answer,) = await coordinator.report("gpt", [message])
     return answer

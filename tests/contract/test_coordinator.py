@@ -31,71 +31,82 @@ from baftd.coordination.calls import Finish, ManifestWritten, Propose, Replicate
 from baftd.coordination.interface import Coordinator
 from baftd.errors import Fenced, NothingRestorable, TryAgain, UsageError
 from baftd.memory.journal import FileOps
-from tests.contract.stage import LIFE, NODE, Stage, begin, holding, in_process, report, run, say, shard
+from tests.contract.stage import (
+    INSTANCE_ID,
+    NODE,
+    Stage,
+    begin,
+    in_process,
+    inventory_of,
+    report,
+    run,
+    send_report,
+    shard,
+)
 
 
 async def propose(coordinator: Coordinator, token: FencingToken, proposal: CadenceProposal) -> JobView:
-    await coordinator.submit("gpt", Propose(token, LIFE, proposal))
+    await coordinator.submit("gpt", Propose(token, INSTANCE_ID, proposal))
     return await coordinator.view("gpt")
 
 
 def test_a_step_is_committed_when_every_rank_has_reported(stage: Stage) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 2)
         assert token == FencingToken(1, "a" * 32)
-        first = await say(coordinator, report(stage, token, 0, 1, 2))
+        first = await send_report(coordinator, report(stage, token, 0, 1, 2))
         assert first.verdict is Verdict.PENDING
-        assert stage.news(CheckpointCommitted) == []
-        second = await say(coordinator, report(stage, token, 1, 1, 2))
+        assert stage.events_of(CheckpointCommitted) == []
+        second = await send_report(coordinator, report(stage, token, 1, 1, 2))
         assert second.verdict is Verdict.COMMITTED
-        assert [c.checkpoint for c in stage.news(CheckpointCommitted)] == [CheckpointId(1, 1)]
+        assert [c.checkpoint for c in stage.events_of(CheckpointCommitted)] == [CheckpointId(1, 1)]
         assert stage.view.committed == CheckpointId(1, 1)
-        again = await say(coordinator, report(stage, token, 1, 1, 2))
+        again = await send_report(coordinator, report(stage, token, 1, 1, 2))
         assert again.verdict is Verdict.COMMITTED
-        assert len(stage.news(CheckpointCommitted)) == 1
+        assert len(stage.events_of(CheckpointCommitted)) == 1
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_skip_kills_the_step_for_all(stage: Stage) -> None:
-    async def story() -> None:
+def test_a_skip_by_one_rank_aborts_the_step(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 2)
-        await say(coordinator, report(stage, token, 0, 3, 2))
-        skipped = SkipReport(stage.view.store, NODE, LIFE, token, 1, 3, "torn", 3, ())
-        answer = await say(coordinator, skipped)
+        await send_report(coordinator, report(stage, token, 0, 3, 2))
+        skipped = SkipReport(stage.view.store, NODE, INSTANCE_ID, token, 1, 3, "torn", 3, ())
+        answer = await send_report(coordinator, skipped)
         assert answer.verdict is Verdict.DEAD
-        assert [dead.checkpoint for dead in stage.news(StepAborted)] == [CheckpointId(1, 3)]
-        late = await say(coordinator, report(stage, token, 1, 3, 2))
+        assert [aborted.checkpoint for aborted in stage.events_of(StepAborted)] == [CheckpointId(1, 3)]
+        late = await send_report(coordinator, report(stage, token, 1, 3, 2))
         assert late.verdict is not Verdict.COMMITTED
-        assert stage.news(CheckpointCommitted) == []
+        assert stage.events_of(CheckpointCommitted) == []
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_shard_that_follows_a_skip_gets_its_reason(stage: Stage) -> None:
     async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 3)
-        await say(coordinator, SkipReport(stage.view.store, NODE, LIFE, token, 1, 3, "torn", 3, ()))
+        await send_report(coordinator, SkipReport(stage.view.store, NODE, INSTANCE_ID, token, 1, 3, "torn", 3, ()))
         for rank in (0, 2):
-            reply = await say(coordinator, report(stage, token, rank, 3, 3))
+            reply = await send_report(coordinator, report(stage, token, rank, 3, 3))
             assert (reply.verdict, reply.detail) == (Verdict.DEAD, "rank 1: torn")
         await coordinator.close()
 
     run(scenario())
 
 
-def test_an_epoch_is_stored_before_it_is_announced_and_opened_once(stage: Stage) -> None:
-    async def story() -> None:
+def test_a_fencing_epoch_opens_once_survives_a_crash_and_fences_older_tokens(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         same = await begin(coordinator, "a" * 32, 1)
         assert same == token
-        plan = await coordinator.plan("gpt", [holding()], world=1, fresh=True)
+        plan = await coordinator.plan("gpt", [inventory_of()], world=1, fresh=True)
         with pytest.raises(EpochConflict):
             await coordinator.open_epoch("gpt", "b" * 32, plan, world=1, expected=0)
         # No close: the daemon is killed.
@@ -104,17 +115,17 @@ def test_an_epoch_is_stored_before_it_is_announced_and_opened_once(stage: Stage)
         assert list(await other.jobs()) == ["gpt"]
         newer = await begin(other, "b" * 32, 1, fresh=True)
         assert newer.epoch == 2
-        stale = await say(other, report(stage, token, 0, 5, 1))
+        stale = await send_report(other, report(stage, token, 0, 5, 1))
         assert stale.verdict is Verdict.FENCED
         with pytest.raises(Fenced):
             await other.submit("gpt", Finish(token, 0, 5))
         await other.close()
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_failing_disk_opens_no_epoch(stage: Stage) -> None:
+def test_no_fencing_epoch_opens_while_the_disk_is_full(stage: Stage) -> None:
     if stage.make is not in_process:
         pytest.skip("the server's disk is its own")
 
@@ -126,12 +137,12 @@ def test_a_failing_disk_opens_no_epoch(stage: Stage) -> None:
                 raise OSError(28, "No space left on device")
             return super().write(fd, data)
 
-    async def story() -> None:
+    async def scenario() -> None:
         stage.ops = Full()
         coordinator = await stage.open()
         with pytest.raises(Exception, match="No space left"):
             await begin(coordinator, "a" * 32, 1)
-        assert not [news for news in stage.news(PublishView) if news.view.token is not None]
+        assert not [event for event in stage.events_of(PublishView) if event.view.token is not None]
         Full.full = False
         token = await begin(coordinator, "a" * 32, 1)
         assert token.epoch == 1
@@ -140,27 +151,27 @@ def test_a_failing_disk_opens_no_epoch(stage: Stage) -> None:
         await restarted.close()
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_the_next_start_goes_on_from_the_newest_whole_step(stage: Stage) -> None:
-    async def story() -> None:
+def test_the_plan_uses_the_newest_complete_step_and_falls_back_after_a_bad_source(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 2)
-        whole = [shard(token, rank, 4, 2) for rank in range(2)]
-        half = shard(token, 0, 5, 2)
-        found = holding(*whole, half, highest=5)
+        complete = [shard(token, rank, 4, 2) for rank in range(2)]
+        incomplete = shard(token, 0, 5, 2)
+        found = inventory_of(*complete, incomplete, highest=5)
         plan = await coordinator.plan("gpt", [found], world=2)
         assert plan.checkpoint == CheckpointId(1, 4)
         assert plan.lost_steps == 1
         assert "step 5" in plan.passed_over[0]
         newer = await begin(coordinator, "b" * 32, 2, found)
         assert stage.view.lineage[0].parent == CheckpointId(1, 4)
-        # A bad source is remembered, and the head gets an older parent or none at all.
+        # The bad source is recorded, so planning fails unless there is an older checkpoint.
         await coordinator.source_failed("gpt", newer, BadSource(CheckpointId(1, 4), 1, "memory", NODE, "a bit flipped"))
         with pytest.raises(NothingRestorable, match="had reached step 5"):
             await coordinator.plan("gpt", [found], world=2)
-        older = holding(*whole, *(shard(token, rank, 2, 2) for rank in range(2)))
+        older = inventory_of(*complete, *(shard(token, rank, 2, 2) for rank in range(2)))
         plan = await coordinator.plan("gpt", [older], world=2)
         assert plan.checkpoint == CheckpointId(1, 2)
         view = await coordinator.reparent("gpt", newer, plan)
@@ -174,16 +185,16 @@ def test_the_next_start_goes_on_from_the_newest_whole_step(stage: Stage) -> None
         assert history.is_abandoned(CheckpointId(1, 4))
         await restarted.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_start_of_another_world_needs_leave_and_is_counted_by_what_was_saved(stage: Stage) -> None:
-    async def story() -> None:
+def test_a_new_world_size_requires_reshard_and_commits_once_all_saved_shards_are_held(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 3)
-        whole = [shard(token, rank, 4, 3) for rank in range(3)]
+        complete = [shard(token, rank, 4, 3) for rank in range(3)]
         older = [shard(token, rank, 2, 3) for rank in range(3)]
-        found = holding(*whole, *older, highest=4)
+        found = inventory_of(*complete, *older, highest=4)
         with pytest.raises(
             UsageError, match=r"step 4 \(fencing epoch 1\) was saved by 3 ranks, but the job now has 2 ranks"
         ):
@@ -195,21 +206,21 @@ def test_a_start_of_another_world_needs_leave_and_is_counted_by_what_was_saved(s
         assert (head.world, head.parent, stage.view.restored) == (2, CheckpointId(1, 4), CheckpointId(1, 4))
 
         async def loaded(rank: int, held: tuple[int, ...], step: int = 4) -> Verdict:
-            said = RestoreReport(stage.view.store, NODE, LIFE, newer, rank, CheckpointId(1, step), held)
-            return (await say(coordinator, said)).verdict
+            message = RestoreReport(stage.view.store, NODE, INSTANCE_ID, newer, rank, CheckpointId(1, step), held)
+            return (await send_report(coordinator, message)).verdict
 
         assert await loaded(0, (0, 1)) is Verdict.PENDING
         assert await loaded(1, (0, 1), step=2) is Verdict.REFUSED
         assert await loaded(2, (2,)) is Verdict.REFUSED
-        # Both ranks have loaded it, but of the three shards it is made of one lies nowhere in memory.
+        # Both ranks have loaded the checkpoint, but one of its three shards is in no node's memory.
         assert await loaded(1, (0, 1)) is Verdict.PENDING
         assert stage.view.committed is None
         assert await loaded(1, (2,)) is Verdict.COMMITTED
         assert (stage.view.committed, stage.view.restored) == (CheckpointId(1, 4), CheckpointId(1, 4))
         for rank in range(2):
-            await say(coordinator, report(stage, newer, rank, 5, 2))
+            await send_report(coordinator, report(stage, newer, rank, 5, 2))
         assert (stage.view.committed, stage.view.restored) == (CheckpointId(2, 5), None)
-        # The daemon was killed: what began of what is still known.
+        # The lineage survives a daemon crash.
         restarted = await stage.open()
         history = await restarted.history("gpt")
         assert history.head is not None
@@ -217,29 +228,29 @@ def test_a_start_of_another_world_needs_leave_and_is_counted_by_what_was_saved(s
         await restarted.close()
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_job_that_has_been_further_does_not_begin_again_by_itself(stage: Stage) -> None:
-    async def story() -> None:
+def test_a_job_that_has_trained_restarts_from_step_zero_only_with_fresh(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        await say(coordinator, report(stage, token, 0, 7, 1))
+        await send_report(coordinator, report(stage, token, 0, 7, 1))
         with pytest.raises(NothingRestorable, match="had reached step 7"):
-            await coordinator.plan("gpt", [holding()], world=1)
-        plan = await coordinator.plan("gpt", [holding()], world=1, fresh=True)
+            await coordinator.plan("gpt", [inventory_of()], world=1)
+        plan = await coordinator.plan("gpt", [inventory_of()], world=1, fresh=True)
         assert plan.step == 0
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_wiped_store_learns_from_what_a_node_holds(stage: Stage) -> None:
-    async def story() -> None:
+def test_an_empty_store_recovers_the_lineage_from_a_node_inventory(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = FencingToken(6, "c" * 32)
         epoch = EpochMetadata(token, 1, CheckpointId(4, 90))
-        found = holding(shard(token, 0, 99, 1), epochs=(epoch,), highest=100)
+        found = inventory_of(shard(token, 0, 99, 1), epochs=(epoch,), highest=100)
         joined = await coordinator.join("gpt", found)
         assert joined.accepted
         assert joined.view.token == token
@@ -248,57 +259,59 @@ def test_a_wiped_store_learns_from_what_a_node_holds(stage: Stage) -> None:
         assert stage.view.lineage[0].parent == CheckpointId(6, 99)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_quarantine_survives_a_restart(stage: Stage) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         await begin(coordinator, "a" * 32, 1)
-        known = ShardInventory(NODE, LIFE, (), quarantined=((CheckpointId(1, 3), "its digest is wrong"),))
+        known = ShardInventory(NODE, INSTANCE_ID, (), quarantined=((CheckpointId(1, 3), "its digest is wrong"),))
         await coordinator.join("gpt", known)
         restarted = await stage.open()
         assert (await restarted.history("gpt")).quarantined == {CheckpointId(1, 3): "its digest is wrong"}
         await restarted.close()
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_replicas_that_differ_are_not_committed(stage: Stage) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 2)
         for rank in range(2):
             same = report(stage, token, rank, 1, 2)
-            facts = ShardMetadata(**{**same.shard.__dict__, "replicas": ((b"key", b"%d" % rank),)})
-            answer = await say(coordinator, ShardReport(stage.view.store, NODE, LIFE, facts, "memory", 1, (1,)))
+            metadata = ShardMetadata(**{**same.shard.__dict__, "replicas": ((b"key", b"%d" % rank),)})
+            answer = await send_report(
+                coordinator, ShardReport(stage.view.store, NODE, INSTANCE_ID, metadata, "memory", 1, (1,))
+            )
         assert answer.verdict is Verdict.QUARANTINED
-        (bad,) = stage.news(CheckpointQuarantined)
+        (bad,) = stage.events_of(CheckpointQuarantined)
         assert {rank for rank, _ in bad.ranks} == {0, 1}
-        assert stage.news(CheckpointCommitted) == []
+        assert stage.events_of(CheckpointCommitted) == []
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_durable_by_steps_then_retention_and_finish(stage: Stage) -> None:
+def test_durable_writes_start_by_step_count_on_request_and_at_finish(stage: Stage) -> None:
     stage.policy = CommitPolicy(durable=True, durable_steps=3)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         for step in (1, 2, 3):
-            await say(coordinator, report(stage, token, 0, step, 1))
+            await send_report(coordinator, report(stage, token, 0, step, 1))
         assert stage.view.persist == (3,)
-        await say(coordinator, report(stage, token, 0, 3, 1, "durable"))
-        (order,) = stage.news(WriteManifest)
-        assert (order.checkpoint, order.node, len(order.parts)) == (CheckpointId(1, 3), NODE, 1)
+        await send_report(coordinator, report(stage, token, 0, 3, 1, "durable"))
+        (command,) = stage.events_of(WriteManifest)
+        assert (command.checkpoint, command.node, len(command.parts)) == (CheckpointId(1, 3), NODE, 1)
         assert stage.view.durable is None
-        await coordinator.submit("gpt", ManifestWritten(order.checkpoint))
+        await coordinator.submit("gpt", ManifestWritten(command.checkpoint))
         assert stage.view.durable == CheckpointId(1, 3)
-        assert stage.news(ApplyRetention)
-        await say(coordinator, report(stage, token, 0, 4, 1))
+        assert stage.events_of(ApplyRetention)
+        await send_report(coordinator, report(stage, token, 0, 4, 1))
         assert stage.view.persist == ()
         await coordinator.submit("gpt", WantDurable(token, 4))
         assert stage.view.persist == (4,)
@@ -306,9 +319,9 @@ def test_durable_by_steps_then_retention_and_finish(stage: Stage) -> None:
         assert stage.view.persist == ()
         await coordinator.submit("gpt", Finish(token, 0, 4))
         assert stage.view.persist == (4,)
-        await say(coordinator, report(stage, token, 0, 4, 1, "durable"))
+        await send_report(coordinator, report(stage, token, 0, 4, 1, "durable"))
         await coordinator.submit("gpt", ManifestWritten(CheckpointId(1, 4)))
-        (finished,) = stage.news(JobFinished)
+        (finished,) = stage.events_of(JobFinished)
         assert (finished.checkpoint, finished.tier) == (CheckpointId(1, 4), "durable")
         assert stage.view.finished
         restarted = await stage.open()
@@ -316,18 +329,18 @@ def test_durable_by_steps_then_retention_and_finish(stage: Stage) -> None:
         await restarted.close()
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_step_that_is_waited_for_is_taken_when_an_older_one_is_given_up(stage: Stage) -> None:
-    """Who waits for it may train no further, so that no step is committed that would have it looked at."""
+def test_a_requested_durable_write_starts_when_the_older_write_fails(stage: Stage) -> None:
+    """The requester may be blocked until its step is durable, so the write cannot wait for another commit."""
     stage.policy = CommitPolicy(durable=True, durable_steps=3)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         for step in (3, 4):
-            await say(coordinator, report(stage, token, 0, step, 1))
+            await send_report(coordinator, report(stage, token, 0, step, 1))
         assert stage.view.persist == (3,)
         await coordinator.submit("gpt", WantDurable(token, 4))
         assert stage.view.persist == (3,)
@@ -337,37 +350,37 @@ def test_a_step_that_is_waited_for_is_taken_when_an_older_one_is_given_up(stage:
         assert stage.view.persist == ()
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_only_a_committed_step_replaces_a_write_and_only_an_unfinished_one(stage: Stage) -> None:
+def test_a_durable_write_is_replaced_only_while_unfinished_and_by_a_committed_step(stage: Stage) -> None:
     stage.policy = CommitPolicy(durable=True, durable_steps=3)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        await say(coordinator, report(stage, token, 0, 3, 1))
+        await send_report(coordinator, report(stage, token, 0, 3, 1))
         await coordinator.submit("gpt", WantDurable(token, 4, replace=True))
-        await say(coordinator, report(stage, token, 0, 4, 1))
+        await send_report(coordinator, report(stage, token, 0, 4, 1))
         assert stage.view.persist == (3,)
         await coordinator.submit("gpt", WantDurable(token, 4, replace=True))
         assert stage.view.persist == (4,)
-        await say(coordinator, report(stage, token, 0, 4, 1, "durable"))
-        await say(coordinator, report(stage, token, 0, 5, 1))
+        await send_report(coordinator, report(stage, token, 0, 4, 1, "durable"))
+        await send_report(coordinator, report(stage, token, 0, 5, 1))
         await coordinator.submit("gpt", WantDurable(token, 5, replace=True))
         assert stage.view.persist == (4,)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_durable_by_time(stage: Stage) -> None:
+def test_a_durable_write_starts_when_its_time_interval_has_passed(stage: Stage) -> None:
     stage.policy = CommitPolicy(durable=True, durable_seconds=60.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        await say(coordinator, report(stage, token, 0, 1, 1))
+        await send_report(coordinator, report(stage, token, 0, 1, 1))
         wait = await coordinator.tick()
         assert wait is not None
         assert 0 < wait <= 60
@@ -376,61 +389,61 @@ def test_durable_by_time(stage: Stage) -> None:
         assert stage.view.persist == (1,)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_job_that_is_started_again_and_again_becomes_durable(stage: Stage) -> None:
-    """Each of its starts is shorter than the time from one durable step to the next."""
+def test_the_durable_interval_keeps_running_across_attempts(stage: Stage) -> None:
+    """Each attempt is shorter than the interval between durable writes."""
     stage.policy = CommitPolicy(durable=True, durable_seconds=60.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        await say(coordinator, report(stage, token, 0, 1, 1))
+        await send_report(coordinator, report(stage, token, 0, 1, 1))
         assert stage.view.persist == ()
         stage.now = 40.0
-        token = await begin(coordinator, "b" * 32, 1, holding(shard(token, 0, 1, 1)))
-        await say(coordinator, report(stage, token, 0, 2, 1))
+        token = await begin(coordinator, "b" * 32, 1, inventory_of(shard(token, 0, 1, 1)))
+        await send_report(coordinator, report(stage, token, 0, 2, 1))
         assert stage.view.persist == ()
         stage.now = 80.0
-        token = await begin(coordinator, "c" * 32, 1, holding(shard(token, 0, 2, 1)))
-        await say(coordinator, report(stage, token, 0, 3, 1))
+        token = await begin(coordinator, "c" * 32, 1, inventory_of(shard(token, 0, 2, 1)))
+        await send_report(coordinator, report(stage, token, 0, 3, 1))
         assert stage.view.persist == (3,)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_durable_write_that_a_new_start_has_cut_off_is_due_again(stage: Stage) -> None:
-    """Else nothing would be durable of a job that always ends in the middle of one, or whose end begins one."""
+def test_a_durable_write_interrupted_by_a_new_attempt_is_due_at_the_next_commit(stage: Stage) -> None:
+    """Otherwise, a job whose attempts always end during a write would never get a durable checkpoint."""
     stage.policy = CommitPolicy(durable=True, durable_seconds=60.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         stage.now = 70.0
-        await say(coordinator, report(stage, token, 0, 1, 1))
+        await send_report(coordinator, report(stage, token, 0, 1, 1))
         assert stage.view.persist == (1,)
-        token = await begin(coordinator, "b" * 32, 1, holding(shard(token, 0, 1, 1)))
+        token = await begin(coordinator, "b" * 32, 1, inventory_of(shard(token, 0, 1, 1)))
         assert stage.view.persist == ()
-        await say(coordinator, report(stage, token, 0, 2, 1))
+        await send_report(coordinator, report(stage, token, 0, 2, 1))
         assert stage.view.persist == (2,)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_the_last_step_is_copied_though_none_follows(stage: Stage) -> None:
-    """It was committed too soon after the one before, and then ranks evaluate, or hang."""
+def test_replication_of_the_newest_step_starts_without_another_commit(stage: Stage) -> None:
+    """The step is committed before replication is due again, and then the ranks evaluate or hang."""
     stage.policy = CommitPolicy(copies=True, copies_seconds=30.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        await say(coordinator, report(stage, token, 0, 1, 1))
+        await send_report(coordinator, report(stage, token, 0, 1, 1))
         assert stage.view.replicating == CheckpointId(1, 1)
-        await say(coordinator, report(stage, token, 0, 1, 1, "peer"))
-        await say(coordinator, report(stage, token, 0, 2, 1))
+        await send_report(coordinator, report(stage, token, 0, 1, 1, "peer"))
+        await send_report(coordinator, report(stage, token, 0, 2, 1))
         assert (stage.view.peer, stage.view.replicating) == (CheckpointId(1, 1), None)
         wait = await coordinator.tick()
         assert stage.view.replicating is None
@@ -441,23 +454,23 @@ def test_the_last_step_is_copied_though_none_follows(stage: Stage) -> None:
         assert stage.view.replicating == CheckpointId(1, 2)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_replication_is_spaced_out_only_while_steps_are_committed(stage: Stage) -> None:
     stage.policy = CommitPolicy(copies=True, copies_seconds=2.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         replicated = []
         for step in range(1, 25):
             stage.now = float(step)
-            await say(coordinator, report(stage, token, 0, step, 1))
+            await send_report(coordinator, report(stage, token, 0, step, 1))
             if stage.view.replicating is not None:
                 replicated.append(step)
                 done = report(stage, token, 0, step, 1, "peer")
-                await say(coordinator, replace(done, place={"spacing": 10.0, "idle": 3.5}))
+                await send_report(coordinator, replace(done, place={"spacing": 10.0, "idle": 3.5}))
         assert replicated == [1, 11, 21]
         assert await coordinator.tick() == pytest.approx(3.5)
         stage.now = 27.5
@@ -465,62 +478,62 @@ def test_replication_is_spaced_out_only_while_steps_are_committed(stage: Stage) 
         assert stage.view.replicating == CheckpointId(1, 24)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_replicate_now_ignores_the_spacing_and_replaces_only_the_named_round(stage: Stage) -> None:
     stage.policy = CommitPolicy(copies=True, copies_seconds=30.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        await say(coordinator, report(stage, token, 0, 1, 1))
-        await say(coordinator, report(stage, token, 0, 1, 1, "peer"))
-        await say(coordinator, report(stage, token, 0, 2, 1))
+        await send_report(coordinator, report(stage, token, 0, 1, 1))
+        await send_report(coordinator, report(stage, token, 0, 1, 1, "peer"))
+        await send_report(coordinator, report(stage, token, 0, 2, 1))
         await coordinator.submit("gpt", ReplicateNow(replace(token, incarnation="b" * 32)))
         assert (await coordinator.view("gpt")).replicating is None
         await coordinator.submit("gpt", ReplicateNow(token))
-        await say(coordinator, report(stage, token, 0, 3, 1))
+        await send_report(coordinator, report(stage, token, 0, 3, 1))
         for instead_of, expected in ((0, 2), (1, 2), (2, 3), (3, 3)):
             await coordinator.submit("gpt", ReplicateNow(token, instead_of))
             assert (stage.view.peer, stage.view.replicating) == (CheckpointId(1, 1), CheckpointId(1, expected))
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_failed_round_is_retried_until_a_newer_step_takes_its_place(stage: Stage) -> None:
     stage.policy = CommitPolicy(copies=True)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        await say(coordinator, report(stage, token, 0, 1, 1))
+        await send_report(coordinator, report(stage, token, 0, 1, 1))
         await coordinator.submit("gpt", SendReplicationFailed(token, 1, 0, "no memory", 10.0))
         assert await coordinator.tick() == pytest.approx(10.0)
         stage.now += 10.0
         await coordinator.tick()
         assert stage.view.replicating == CheckpointId(1, 1)
-        await say(coordinator, report(stage, token, 0, 2, 1))
+        await send_report(coordinator, report(stage, token, 0, 2, 1))
         assert stage.view.replicating == CheckpointId(1, 2)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_want_durable_without_a_tier_is_refused(stage: Stage) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         with pytest.raises(UsageError, match="durable"):
             await coordinator.submit("gpt", WantDurable(token, 1))
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_lease_has_one_holder_and_ends(stage: Stage) -> None:
-    async def story() -> None:
+def test_a_lease_is_exclusive_until_it_expires_or_is_released(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         await coordinator.lease("gpt", "one", 60)
         await coordinator.lease("gpt", "one", 60)
@@ -535,11 +548,11 @@ def test_a_lease_has_one_holder_and_ends(stage: Stage) -> None:
         await coordinator.lease("gpt", "one", 60)
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_forget_leaves_nothing(stage: Stage) -> None:
-    async def story() -> None:
+def test_forget_removes_the_job_and_its_history(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         await begin(coordinator, "a" * 32, 1)
         await coordinator.forget("gpt")
@@ -547,40 +560,40 @@ def test_forget_leaves_nothing(stage: Stage) -> None:
         assert (await coordinator.history("gpt")).epoch == 0
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_answers_are_the_node_s_own(stage: Stage) -> None:
-    async def story() -> None:
+def test_a_reply_identifies_its_report_and_an_unjoined_node_gets_unknown(stage: Stage) -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        answer = await say(coordinator, report(stage, token, 0, 1, 1))
+        answer = await send_report(coordinator, report(stage, token, 0, 1, 1))
         assert isinstance(answer, CoordinatorReply)
-        assert (answer.node, answer.incarnation, answer.rank, answer.step) == (NODE, LIFE, 0, 1)
-        stranger = ShardReport(stage.view.store, "node-z", LIFE, shard(token, 0, 2, 1), "memory", 2, (2,))
-        assert (await say(coordinator, stranger)).verdict is Verdict.UNKNOWN
+        assert (answer.node, answer.incarnation, answer.rank, answer.step) == (NODE, INSTANCE_ID, 0, 1)
+        stranger = ShardReport(stage.view.store, "node-z", INSTANCE_ID, shard(token, 0, 2, 1), "memory", 2, (2,))
+        assert (await send_report(coordinator, stranger)).verdict is Verdict.UNKNOWN
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_proposed_cadence_is_stored_before_it_is_published_and_gives_way_to_the_next(stage: Stage) -> None:
+def test_a_proposed_cadence_is_published_survives_a_crash_and_can_be_replaced(stage: Stage) -> None:
     stage.policy = CommitPolicy(interval=1, interval_fixed=False)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         assert (await coordinator.view("gpt")).cadence.every == 1
-        await say(coordinator, report(stage, token, 0, 20, 1))
+        await send_report(coordinator, report(stage, token, 0, 20, 1))
         asked = CadenceProposal(NODE, 3, 64, rank=0, why="rank 0 has windows for a third of it")
         view = await propose(coordinator, token, asked)
         assert (view.cadence.every, view.cadence.probe) == (3, 64)
         assert view.cadence.from_step > 20
         assert view.cadence_by == asked
         assert stage.view.cadence == view.cadence, "it is published, too"
-        heard = len(stage.heard)
+        event_count = len(stage.received)
         assert await propose(coordinator, token, asked) == view
-        assert len(stage.heard) == heard, "the same again is no news"
+        assert len(stage.received) == event_count, "the same again is no news"
         with pytest.raises(Fenced):
             await propose(coordinator, FencingToken(1, "b" * 32), asked)
         with pytest.raises(UsageError):
@@ -593,20 +606,20 @@ def test_a_proposed_cadence_is_stored_before_it_is_published_and_gives_way_to_th
         assert kept.cadence_by.why == asked.why
         with pytest.raises(TryAgain, match="node-z has not joined"):
             await propose(other, token, CadenceProposal("node-z", 3))
-        await other.join("gpt", holding())
+        await other.join("gpt", inventory_of())
         again = await propose(other, token, CadenceProposal(NODE, 2))
         assert (again.cadence.every, again.cadence.probe) == (2, 0)
         assert again.cadence.from_step >= view.cadence.from_step
         await other.close()
         await coordinator.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_a_fixed_interval_is_the_one_of_the_settings_whatever_was_agreed_before(stage: Stage) -> None:
+def test_a_fixed_interval_overrides_the_stored_cadence_and_is_the_minimum_for_proposals(stage: Stage) -> None:
     stage.policy = CommitPolicy(interval=1, interval_fixed=False)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         await propose(coordinator, token, CadenceProposal(NODE, 3, 64))
@@ -614,7 +627,7 @@ def test_a_fixed_interval_is_the_one_of_the_settings_whatever_was_agreed_before(
         stage.policy = CommitPolicy(interval=5, interval_fixed=True)
         fixed = await stage.open()
         assert ((await fixed.view("gpt")).cadence.every, (await fixed.view("gpt")).cadence.probe) == (5, 0)
-        await fixed.join("gpt", holding())
+        await fixed.join("gpt", inventory_of())
         assert (await propose(fixed, token, CadenceProposal(NODE, 9))).cadence.every == 9
         assert (await propose(fixed, token, CadenceProposal(NODE, 2))).cadence.every == 5
         await fixed.close()
@@ -623,24 +636,24 @@ def test_a_fixed_interval_is_the_one_of_the_settings_whatever_was_agreed_before(
         assert (await free.view("gpt")).cadence.every == 5, "it stays until a node proposes another"
         await free.close()
 
-    run(story())
+    run(scenario())
 
 
-def test_durable_steps_are_taken_from_the_steps_that_the_cadence_leaves(stage: Stage) -> None:
-    """Every 4th step is to be durable and the job takes every 3rd: the next one that is committed is written."""
+def test_a_durable_step_without_a_snapshot_moves_to_the_next_committed_step(stage: Stage) -> None:
+    """Every 4th step should be durable, but only every 3rd step has a snapshot."""
     stage.policy = CommitPolicy(interval=3, durable=True, durable_steps=4)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         written = []
         for step in range(3, 31, 3):
-            await say(coordinator, report(stage, token, 0, step, 1))
+            await send_report(coordinator, report(stage, token, 0, step, 1))
             for due in stage.view.persist:
                 written.append(due)
-                await say(coordinator, report(stage, token, 0, due, 1, "durable"))
+                await send_report(coordinator, report(stage, token, 0, due, 1, "durable"))
                 await coordinator.submit("gpt", ManifestWritten(CheckpointId(token.epoch, due)))
         assert written == [6, 9, 12, 18, 21, 24, 30]
         await coordinator.close()
 
-    run(story())
+    run(scenario())

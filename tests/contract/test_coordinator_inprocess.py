@@ -23,7 +23,7 @@ def coordinator(path: Path) -> InProcessCoordinator:
 
 async def begin(path: Path, node: str = "node-a", incarnation: str = "a" * 32) -> None:
     opened = coordinator(path)
-    await opened.start(NodeInfo(node, "1" * 32), lambda job, news: None)
+    await opened.start(NodeInfo(node, "1" * 32), lambda job, event: None)
     try:
         plan = await opened.plan("gpt", [], world=1, fresh=True)
         expected = (await opened.history("gpt")).epoch
@@ -32,7 +32,7 @@ async def begin(path: Path, node: str = "node-a", incarnation: str = "a" * 32) -
         await opened.close()
 
 
-def test_another_coordinator_s_or_node_s_directory_is_refused(tmp_path: Path) -> None:
+def test_the_state_directory_of_another_node_or_coordinator_is_refused(tmp_path: Path) -> None:
     asyncio.run(begin(tmp_path))
     with pytest.raises(UsageError, match="belongs to node 'node-a', but this is node 'node-b'"):
         asyncio.run(begin(tmp_path, node="node-b"))
@@ -45,14 +45,14 @@ def test_another_coordinator_s_or_node_s_directory_is_refused(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("damage", ["{", "", "[]", '{"coordinator": 3}'])
-def test_a_damaged_owner_file_loses_nothing(tmp_path: Path, damage: str) -> None:
+def test_the_fencing_epoch_survives_a_damaged_owner_file(tmp_path: Path, damage: str) -> None:
     asyncio.run(begin(tmp_path))
     (tmp_path / "gpt" / "coordinator.json").write_text(damage)
     asyncio.run(begin(tmp_path, incarnation="b" * 32))
 
     async def epoch() -> int:
         opened = coordinator(tmp_path)
-        await opened.start(NodeInfo("node-a", "1" * 32), lambda job, news: None)
+        await opened.start(NodeInfo("node-a", "1" * 32), lambda job, event: None)
         found = (await opened.history("gpt")).epoch
         await opened.close()
         return found
@@ -60,7 +60,7 @@ def test_a_damaged_owner_file_loses_nothing(tmp_path: Path, damage: str) -> None
     assert asyncio.run(epoch()) == 2
 
 
-def test_records_that_make_no_sense_are_left_out(tmp_path: Path) -> None:
+def test_malformed_history_records_do_not_prevent_a_new_attempt(tmp_path: Path) -> None:
     asyncio.run(begin(tmp_path))
     files = JournalFiles()
     opened = files.open_log(tmp_path / "gpt" / "history")

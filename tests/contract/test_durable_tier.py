@@ -1,4 +1,4 @@
-"""What every durable tier promises, whatever it is made of. A new implementation adds itself to `TIERS`."""
+"""Contract tests for every durable tier. To add an implementation, add its factory to `TIERS`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def shm() -> Iterator[Path]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _server_before_leaks_are_counted(object_process: ObjectServer) -> None:
-    """It stays when a test is over."""
+    """Start the shared server first, so that the leak check does not attribute it to a test."""
 
 
 @pytest.fixture(params=[*TIERS, "object store"])
@@ -60,7 +60,7 @@ def tier(request: pytest.FixtureRequest, tmp_path: Path, shm: Path) -> Tier:
 
 
 def on_node(tier: Tier, node: str) -> Tier:
-    """The same tier, as another node has it."""
+    """Return the same tier as opened by another node."""
     other = copy(tier)
     if isinstance(other, DirectoryTier):
         return DirectoryTier(Path(other.root), node=node)
@@ -72,12 +72,12 @@ def ranks(shm: Path, world: int = 2, **more: object) -> list[Slot]:
     return [make_slot(shm, rank=rank, world=world, **more) for rank in range(world)]  # type: ignore[arg-type]
 
 
-def test_is_a_tier(tier: Tier) -> None:
+def test_a_new_tier_has_no_jobs(tier: Tier) -> None:
     checked: Tier = tier  # mypy
     assert checked.jobs() == []
 
 
-def test_a_saved_checkpoint_comes_back(tier: Tier, shm: Path) -> None:
+def test_a_saved_checkpoint_is_listed_verified_and_fetched_unchanged(tier: Tier, shm: Path) -> None:
     slots = ranks(shm)
     saved = save(tier, slots)
     assert (saved.state, saved.world, saved.updates, saved.plan_digest) == ("complete", 2, 8, PLAN)
@@ -109,7 +109,7 @@ def test_a_first_write_digests_every_chunk_with_the_given_hasher(tier, shm, incr
     assert sorted(digested) == slot.chunks
 
 
-def test_a_fetch_into_a_file_starts_where_it_is_told(tier: Tier, shm: Path) -> None:
+def test_a_fetch_into_a_file_respects_the_offset_and_capacity(tier: Tier, shm: Path) -> None:
     (slot,) = ranks(shm, 1)
     saved = save(tier, [slot])
     with open(shm / "target", "w+b") as file:
@@ -121,7 +121,7 @@ def test_a_fetch_into_a_file_starts_where_it_is_told(tier: Tier, shm: Path) -> N
             tier.fetch("gpt", saved.checkpoint, 0, FileSink(file.fileno(), 4096, slot.length - 1))
 
 
-def test_it_is_all_safe_to_repeat(tier: Tier, shm: Path) -> None:
+def test_save_open_epoch_and_delete_are_idempotent(tier: Tier, shm: Path) -> None:
     slots = ranks(shm)
     first = save(tier, slots)
     assert save(tier, slots) == first
@@ -135,7 +135,7 @@ def test_it_is_all_safe_to_repeat(tier: Tier, shm: Path) -> None:
     assert replace(save(tier, slots)) == first
 
 
-def test_incomplete_is_never_complete(tier: Tier, shm: Path) -> None:
+def test_a_checkpoint_with_a_missing_shard_cannot_be_committed_fetched_or_verified(tier: Tier, shm: Path) -> None:
     slots = ranks(shm, 3)
     records = [slot.write(tier, "gpt") for slot in slots[:2]]
     (found,) = tier.list("gpt")
@@ -147,9 +147,9 @@ def test_incomplete_is_never_complete(tier: Tier, shm: Path) -> None:
         commit(tier, slots[0], records)
     with pytest.raises(Degraded, match="is incomplete"):
         tier.fetch("gpt", found.checkpoint, 0, BufferSink(memoryview(bytearray(1 << 20))))
-    ghost = replace(records[1], rank=2)
+    unwritten = replace(records[1], rank=2)
     with pytest.raises(VerificationFailed, match=r"rank 2: .*missing.*share"):
-        commit(tier, slots[0], [*records, ghost])
+        commit(tier, slots[0], [*records, unwritten])
     assert tier.list("gpt") == [found]
     assert not tier.verify("gpt", found.checkpoint)[0].ok
     assert not tier.verify("gpt", CheckpointId(1, 999))[0].ok
@@ -166,7 +166,7 @@ def commit(tier: Tier, slot: Slot, records: list[ShardRecord], **more: object) -
     tier.commit(CommitRequest("gpt", slot.checkpoint, records, **arguments))  # type: ignore[arg-type]
 
 
-def test_a_commit_takes_only_the_shards_it_names(tier: Tier, shm: Path) -> None:
+def test_a_commit_must_match_the_stored_shards_and_any_earlier_commit(tier: Tier, shm: Path) -> None:
     slots = ranks(shm)
     records = [slot.write(tier, "gpt") for slot in slots]
     for wrong in (
@@ -184,7 +184,7 @@ def test_a_commit_takes_only_the_shards_it_names(tier: Tier, shm: Path) -> None:
         commit(tier, slots[0], records, plan_digest=b"another plan 012")
 
 
-def test_changed_bytes_are_not_written(tier: Tier, shm: Path) -> None:
+def test_a_shard_that_does_not_match_its_digests_is_not_stored(tier: Tier, shm: Path) -> None:
     slot = make_slot(shm)
     with open(slot.path, "r+b") as file:
         file.seek(4096 + slot.chunks[2][0] + 1)
@@ -196,7 +196,7 @@ def test_changed_bytes_are_not_written(tier: Tier, shm: Path) -> None:
     assert all((found.parts, found.nbytes) == ((), 0) for found in tier.list("gpt"))
 
 
-def test_a_committed_checkpoint_takes_no_other_bytes(tier: Tier, shm: Path) -> None:
+def test_a_committed_checkpoint_rejects_a_different_shard(tier: Tier, shm: Path) -> None:
     saved = save(tier, ranks(shm))
     with pytest.raises(UsageError, match="is committed and cannot accept another shard of rank 1"):
         make_slot(shm, rank=1, world=2, seed=7).write(tier, "gpt")
@@ -204,8 +204,8 @@ def test_a_committed_checkpoint_takes_no_other_bytes(tier: Tier, shm: Path) -> N
     assert all(line.ok for line in tier.verify("gpt", saved.checkpoint))
 
 
-def test_a_start_writes_what_it_began_from(tier: Tier, shm: Path) -> None:
-    """It lay in memory only. It stays the checkpoint of the start that has saved it."""
+def test_an_attempt_can_write_the_checkpoint_that_it_resumed_from(tier: Tier, shm: Path) -> None:
+    """The checkpoint was only in memory. It keeps the fencing token of the attempt that saved it."""
     slots = ranks(shm)
     tier.open_epoch("gpt", token(2))
     with pytest.raises(Fenced):
@@ -222,8 +222,8 @@ def test_a_start_writes_what_it_began_from(tier: Tier, shm: Path) -> None:
         slots[0].write(tier, "gpt", by=token(2))
 
 
-def test_a_sweep_spares_what_a_later_start_writes(tier: Tier, shm: Path) -> None:
-    """Its epoch was overtaken, but the start that began from it is completing it, perhaps on another node."""
+def test_a_sweep_keeps_an_older_checkpoint_that_the_current_attempt_is_writing(tier: Tier, shm: Path) -> None:
+    """Its fencing epoch is superseded, but the attempt that resumed from it is completing it on another node."""
     slots = ranks(shm)
     tier.open_epoch("gpt", token(2))
     other = on_node(tier, "n1")
@@ -254,15 +254,15 @@ def test_a_later_write_sweeps_the_temporary_files_of_a_failed_one(tmp_path: Path
     assert not left.exists()
 
 
-def test_an_older_token_writes_nothing(tier: Tier, shm: Path) -> None:
+def test_a_stale_fencing_token_cannot_write_commit_or_delete(tier: Tier, shm: Path) -> None:
     old, new = ranks(shm), ranks(shm, by=token(2))
     first = save(tier, old)
-    half = make_slot(shm, step=9, rank=0, world=1)
-    record = half.write(tier, "gpt")
+    uncommitted = make_slot(shm, step=9, rank=0, world=1)
+    record = uncommitted.write(tier, "gpt")
     tier.open_epoch("gpt", token(2))
     for attempt in (
         lambda: save(tier, old),
-        lambda: commit(tier, half, [record]),
+        lambda: commit(tier, uncommitted, [record]),
         lambda: commit(tier, old[0], list(first.parts)),
         lambda: make_slot(shm, step=10).write(tier, "gpt"),
         lambda: tier.open_epoch("gpt", token(1)),
@@ -278,7 +278,7 @@ def test_an_older_token_writes_nothing(tier: Tier, shm: Path) -> None:
     assert second in tier.list("gpt")
 
 
-def test_one_epoch_has_one_incarnation(tier: Tier, shm: Path) -> None:
+def test_a_fencing_epoch_belongs_to_one_attempt(tier: Tier, shm: Path) -> None:
     tier.open_epoch("gpt", token(3, attempt=1))
     with pytest.raises(Fenced, match=r"belongs to 0*1, not to 0*2"):
         tier.open_epoch("gpt", token(3, attempt=2))
@@ -287,7 +287,7 @@ def test_one_epoch_has_one_incarnation(tier: Tier, shm: Path) -> None:
     assert tier.newest_token("gpt") == token(3, attempt=1)
 
 
-def test_jobs_do_not_see_each_other(tier: Tier, shm: Path) -> None:
+def test_jobs_are_listed_separately_and_invalid_names_are_refused(tier: Tier, shm: Path) -> None:
     save(tier, [make_slot(shm, job="a")], job="a")
     save(tier, [make_slot(shm, job="b", by=token(5))], job="b")
     assert tier.jobs() == ["a", "b"]
@@ -297,7 +297,7 @@ def test_jobs_do_not_see_each_other(tier: Tier, shm: Path) -> None:
             tier.list(name)
 
 
-def test_it_stops_when_told_to(tier: Tier, shm: Path) -> None:
+def test_cancellation_or_an_expired_deadline_aborts_an_operation(tier: Tier, shm: Path) -> None:
     slot = make_slot(shm)
     cancel = threading.Event()
     cancel.set()
@@ -313,20 +313,20 @@ def test_it_stops_when_told_to(tier: Tier, shm: Path) -> None:
         tier.fetch("gpt", saved.checkpoint, 0, BufferSink(memoryview(bytearray(slot.length))), cancel=cancel)
 
 
-def test_it_says_how_far_it_is(tier: Tier, shm: Path) -> None:
+def test_write_and_verify_report_progress_in_bytes(tier: Tier, shm: Path) -> None:
     slots = ranks(shm)
-    told: list[int] = []
+    reported: list[int] = []
     for slot in slots:
-        slot.write(tier, "gpt", progress=told.append)
-        assert max(told) == slot.length
-        told.clear()
+        slot.write(tier, "gpt", progress=reported.append)
+        assert max(reported) == slot.length
+        reported.clear()
     saved = save(tier, slots)
-    tier.verify("gpt", saved.checkpoint, progress=told.append)
-    assert max(told) == saved.nbytes
+    tier.verify("gpt", saved.checkpoint, progress=reported.append)
+    assert max(reported) == saved.nbytes
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
         ({"length": 1}, "chunks cover"),
         ({"digests": b""}, "digest bytes .* got 0 bytes"),
@@ -335,8 +335,10 @@ def test_it_says_how_far_it_is(tier: Tier, shm: Path) -> None:
         ({"token": token(9)}, "token of fencing epoch 9 cannot write"),
     ],
 )
-def test_nonsense_is_refused(tier: Tier, shm: Path, change: dict[str, object], words: str) -> None:
+def test_an_inconsistent_write_request_is_refused(
+    tier: Tier, shm: Path, change: dict[str, object], message: str
+) -> None:
     slot = replace(make_slot(shm), **change)  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=message):
         slot.write(tier, "gpt")
     assert tier.jobs() == []

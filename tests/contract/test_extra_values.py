@@ -19,7 +19,7 @@ from tests.support.programs import values_job
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("framework", ["torch", "mindspore", "jax"])
-def test_table_of_values(run_dirs: RunDirs, framework: str) -> None:
+def test_extra_values_are_saved_restored_and_exported(run_dirs: RunDirs, framework: str) -> None:
     environ = run_dirs.environ() | {"JAX_PLATFORMS": "cpu"}
     if framework == "jax":
         environ["PYTHONPATH"] = f"{framework_path('jax')}{os.pathsep}{environ['PYTHONPATH']}"

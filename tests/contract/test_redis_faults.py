@@ -40,50 +40,52 @@ from scripts.harness.redis_server import RedisServer, free_port
 from tests.support.fakes.linked_node import until
 
 T = TypeVar("T")
-START = "a" * 32
+ATTEMPT_ID = "a" * 32
 
 
 @pytest.fixture
 def own_server() -> Iterator[RedisServer]:
-    """One that may be killed."""
+    """Start a server that the test may kill."""
     with RedisServer() as server:
         yield server
 
 
 @dataclass
 class Node:
-    """A node's coordinator, and what it hears."""
+    """A node's coordinator and the events it has received."""
 
     name: str
-    life: str
+    instance_id: str
     coordinator: RedisCoordinator
-    heard: list[CoordinatorEvent] = field(default_factory=list)
+    received: list[CoordinatorEvent] = field(default_factory=list)
 
-    def news(self, kind: type[T]) -> list[T]:
-        return [one for one in self.heard if isinstance(one, kind)]
+    def events_of(self, kind: type[T]) -> list[T]:
+        return [one for one in self.received if isinstance(one, kind)]
 
     def inventory(self, view: JobView | None = None) -> ShardInventory:
-        return ShardInventory(self.name, self.life, (), view.lineage if view else (), 7 if view else 0)
+        return ShardInventory(self.name, self.instance_id, (), view.lineage if view else (), 7 if view else 0)
 
-    async def say(self, token: FencingToken, rank: int, step: int) -> Verdict:
+    async def send_report(self, token: FencingToken, rank: int, step: int) -> Verdict:
         shard = ShardMetadata(token, rank, 2, step, step, b"tree", b"%d/%d" % (rank, step), 1)
         store = (await self.coordinator.view("gpt")).store
         (answer,) = await self.coordinator.report(
-            "gpt", [ShardReport(store, self.name, self.life, shard, "memory", step, (step,))]
+            "gpt", [ShardReport(store, self.name, self.instance_id, shard, "memory", step, (step,))]
         )
         return answer.verdict
 
 
 @asynccontextmanager
-async def node(name: str, address: str | Address, *, life: str = "1" * 32, lease: float = 10.0) -> AsyncIterator[Node]:
+async def node(
+    name: str, address: str | Address, *, instance_id: str = "1" * 32, lease: float = 10.0
+) -> AsyncIterator[Node]:
     bits = itertools.count(1)
     found = address if isinstance(address, Address) else Address(address)
     coordinator = RedisCoordinator(
         found, policy=CommitPolicy(), lease=lease, random_bits=lambda: next(bits), clock=time.monotonic
     )
-    made = Node(name, life, coordinator)
+    made = Node(name, instance_id, coordinator)
     try:
-        await coordinator.start(NodeInfo(name, life), lambda job, news: made.heard.append(news))
+        await coordinator.start(NodeInfo(name, instance_id), lambda job, event: made.received.append(event))
         yield made
     finally:
         await coordinator.close()
@@ -94,13 +96,13 @@ async def start_job(*nodes: Node) -> FencingToken:
         await one.coordinator.join("gpt", one.inventory())
     first = nodes[0].coordinator
     plan = await first.plan("gpt", [], world=2, fresh=True)
-    view = await first.open_epoch("gpt", START, plan, world=2, expected=(await first.history("gpt")).epoch)
+    view = await first.open_epoch("gpt", ATTEMPT_ID, plan, world=2, expected=(await first.history("gpt")).epoch)
     assert view.token is not None
     return view.token
 
 
-async def again(work: Callable[[], Awaitable[T]]) -> T:
-    """As a daemon does it: what was not answered is asked again."""
+async def retry(work: Callable[[], Awaitable[T]]) -> T:
+    """Retry while the server is unreachable, as a daemon does."""
     for _ in range(500):
         try:
             return await work()
@@ -109,27 +111,27 @@ async def again(work: Callable[[], Awaitable[T]]) -> T:
     raise AssertionError("the server does not come back")
 
 
-def run(story: Callable[[], Awaitable[None]]) -> None:
+def run(scenario: Callable[[], Awaitable[None]]) -> None:
     async def bounded() -> None:
-        await asyncio.wait_for(story(), 60)
+        await asyncio.wait_for(scenario(), 60)
 
     asyncio.run(bounded())
 
 
 @pytest.mark.smoke
-def test_two_nodes_commit_together_and_one_that_falls_silent_is_lost(redis_server: RedisServer) -> None:
+def test_two_nodes_commit_together_and_losing_one_withdraws_the_commit(redis_server: RedisServer) -> None:
     redis_server.empty()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", redis_server.url, lease=1.0) as a:
             async with node("n1", redis_server.url, lease=1.0) as b:
                 token = await start_job(a, b)
-                assert await a.say(token, 0, 1) is Verdict.PENDING
-                assert await b.say(token, 1, 1) is Verdict.COMMITTED
-                await until(lambda: bool(a.news(CheckpointCommitted)), "the other node hears of the commit")
+                assert await a.send_report(token, 0, 1) is Verdict.PENDING
+                assert await b.send_report(token, 1, 1) is Verdict.COMMITTED
+                await until(lambda: bool(a.events_of(CheckpointCommitted)), "the other node hears of the commit")
                 assert (
-                    a.news(CheckpointCommitted)
-                    == b.news(CheckpointCommitted)
+                    a.events_of(CheckpointCommitted)
+                    == b.events_of(CheckpointCommitted)
                     == [CheckpointCommitted(CheckpointId(1, 1), "memory")]
                 )
                 assert [(one.info.name, one.alive) for one in await a.coordinator.nodes()] == [
@@ -137,66 +139,68 @@ def test_two_nodes_commit_together_and_one_that_falls_silent_is_lost(redis_serve
                     ("n1", True),
                 ]
                 assert {await one.coordinator.lead("gpt") for one in (b, a)} == {"n1"}
-            await until(lambda: bool(a.news(CommitWithdrawn)), "the shards of the node that is gone are withdrawn")
-            (withdrawn,) = a.news(CommitWithdrawn)
+            await until(lambda: bool(a.events_of(CommitWithdrawn)), "the shards of the node that is gone are withdrawn")
+            (withdrawn,) = a.events_of(CommitWithdrawn)
             assert withdrawn.ranks == (1,)
             assert "node n1 is lost" in withdrawn.reason
             assert await a.coordinator.lead("gpt") == "n0"
 
-    run(story)
+    run(scenario)
 
 
 def test_a_daemon_that_was_frozen_joins_and_reports_again(redis_server: RedisServer) -> None:
     redis_server.empty()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", redis_server.url, lease=1.0) as a, node("n1", redis_server.url, lease=1.0) as b:
             token = await start_job(a, b)
-            assert await b.say(token, 1, 1) is Verdict.PENDING
+            assert await b.send_report(token, 1, 1) is Verdict.PENDING
             assert b.coordinator._heartbeat_task is not None
             b.coordinator._heartbeat_task.cancel()  # as if it was stopped
-            assert await a.say(token, 0, 2) is Verdict.PENDING
+            assert await a.send_report(token, 0, 2) is Verdict.PENDING
             with redis_server.client() as client:
                 await until(lambda: not client.hexists("baft:{gpt}:nodes", "n1"), "the other node takes it for lost")
             await b.coordinator._heartbeat()
-            assert b.news(NodeNotJoined) == [NodeNotJoined("n1", b.life)]
-            assert await b.say(token, 1, 2) is Verdict.UNKNOWN
+            assert b.events_of(NodeNotJoined) == [NodeNotJoined("n1", b.instance_id)]
+            assert await b.send_report(token, 1, 2) is Verdict.UNKNOWN
             await b.coordinator.join("gpt", b.inventory())
-            assert await b.say(token, 1, 2) is Verdict.COMMITTED
+            assert await b.send_report(token, 1, 2) is Verdict.COMMITTED
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize("empty", [False, True], ids=["with its data", "empty"])
-def test_a_server_that_is_started_again_is_another_store(own_server: RedisServer, empty: bool) -> None:
-    async def story() -> None:
+def test_a_restarted_server_has_a_new_store_id_and_commits_after_nodes_rejoin(
+    own_server: RedisServer, empty: bool
+) -> None:
+    async def scenario() -> None:
         async with node("n0", own_server.url) as a, node("n1", own_server.url) as b:
             token = await start_job(a, b)
-            await a.say(token, 0, 1)
-            await b.say(token, 1, 1)
+            await a.send_report(token, 0, 1)
+            await b.send_report(token, 1, 1)
             before = await a.coordinator.view("gpt")
             await asyncio.to_thread(own_server.kill)
             with pytest.raises(Unreachable, match="is unreachable"):
                 await a.coordinator.view("gpt")
             assert not a.coordinator.health().reachable
             await asyncio.to_thread(own_server.restart, empty=empty)
-            after = await again(lambda: a.coordinator.view("gpt"))
+            after = await retry(lambda: a.coordinator.view("gpt"))
             assert a.coordinator.health().reachable
             assert after.store > before.store
             assert after.committed is None, "nobody has said yet that it still holds anything"
             assert (after.lineage == before.lineage) is not empty
-            for one in (a, b):  # what daemons do when they see another store
-                await again(lambda one=one: one.coordinator.join("gpt", one.inventory(before)))  # type: ignore[misc]
+            for one in (a, b):  # as daemons do when the store ID changes
+                await retry(lambda one=one: one.coordinator.join("gpt", one.inventory(before)))  # type: ignore[misc]
             assert (await b.coordinator.view("gpt")).lineage == before.lineage
-            assert await a.say(token, 0, 1) is Verdict.PENDING
-            assert await b.say(token, 1, 1) is Verdict.COMMITTED
-            await until(lambda: a.news(PublishView)[-1].view.committed == CheckpointId(1, 1), "news go on")
+            assert await a.send_report(token, 0, 1) is Verdict.PENDING
+            assert await b.send_report(token, 1, 1) is Verdict.COMMITTED
+            await until(lambda: a.events_of(PublishView)[-1].view.committed == CheckpointId(1, 1), "news go on")
 
-    run(story)
+    run(scenario)
 
 
-def test_who_asks_after_the_server_was_started_again_is_answered(own_server: RedisServer) -> None:
-    async def story() -> None:
+def test_the_first_request_after_a_server_restart_succeeds(own_server: RedisServer) -> None:
+    async def scenario() -> None:
         async with node("n0", own_server.url) as a:
             token = await start_job(a)
             await asyncio.to_thread(own_server.restart)
@@ -204,11 +208,11 @@ def test_who_asks_after_the_server_was_started_again_is_answered(own_server: Red
             await asyncio.to_thread(own_server.restart)
             assert [one.info.name for one in await a.coordinator.nodes()] == ["n0"]
 
-    run(story)
+    run(scenario)
 
 
-def test_emptied_under_a_running_job(redis_server: RedisServer) -> None:
-    async def story() -> None:
+def test_a_rejoining_node_restores_the_history_of_an_emptied_server(redis_server: RedisServer) -> None:
+    async def scenario() -> None:
         async with node("n0", redis_server.url) as a:
             await start_job(a)
             before = await a.coordinator.view("gpt")
@@ -219,18 +223,18 @@ def test_emptied_under_a_running_job(redis_server: RedisServer) -> None:
             assert joined.view.token == before.token
             assert (await a.coordinator.history("gpt")).highest_step == 7
 
-    run(story)
+    run(scenario)
 
 
-def test_an_answer_is_that_of_the_store_that_gave_it(redis_server: RedisServer) -> None:
-    """A server that is emptied after it has answered, before the news of it were read, has heard nothing."""
+def test_a_reply_carries_the_id_of_the_store_that_produced_it(redis_server: RedisServer) -> None:
+    """The server is emptied after it replies, before its events are read. The new store never got the report."""
     redis_server.empty()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", redis_server.url) as a, node("n1", redis_server.url) as b:
             token = await start_job(a, b)
             before = await a.coordinator.view("gpt")
-            await a.say(token, 0, 1)
+            await a.send_report(token, 0, 1)
             assert b.coordinator._events is not None
             reached, waits = asyncio.Event(), b.coordinator._events.wait_for_entry
 
@@ -241,19 +245,19 @@ def test_an_answer_is_that_of_the_store_that_gave_it(redis_server: RedisServer) 
 
             b.coordinator._events.wait_for_entry = reads_late  # type: ignore[method-assign]
             shard = ShardMetadata(token, 1, 2, 1, 1, b"tree", b"1/1", 1)
-            said = ShardReport(before.store, "n1", b.life, shard, "memory", 1, (1,))
-            answers = asyncio.ensure_future(b.coordinator.report("gpt", [said]))
+            message = ShardReport(before.store, "n1", b.instance_id, shard, "memory", 1, (1,))
+            answers = asyncio.ensure_future(b.coordinator.report("gpt", [message]))
             await reached.wait()
             redis_server.empty()
             await b.coordinator.view("gpt")
             (answer,) = await answers
             assert (answer.verdict, answer.view.store) == (Verdict.COMMITTED, before.store)
 
-    run(story)
+    run(scenario)
 
 
-def test_a_replica_that_takes_over_without_the_last_writes(own_server: RedisServer) -> None:
-    async def story() -> None:
+def test_a_commit_lost_in_a_failover_is_repeated_after_nodes_rejoin(own_server: RedisServer) -> None:
+    async def scenario() -> None:
         with RedisServer() as replica:
             socket = Path("/tmp") / f"{own_server.base.name}.sock"
             try:
@@ -262,35 +266,35 @@ def test_a_replica_that_takes_over_without_the_last_writes(own_server: RedisServ
                     token = await start_job(a, b)
                     before = await a.coordinator.view("gpt")
                     _copy(own_server, replica)
-                    await a.say(token, 0, 1)
-                    await b.say(token, 1, 1)  # committed here, and never heard of there
+                    await a.send_report(token, 0, 1)
+                    await b.send_report(token, 1, 1)  # the replica never receives this commit
                     socket.unlink()
                     socket.symlink_to(replica.socket)
                     await asyncio.to_thread(own_server.kill)
-                    after = await again(lambda: a.coordinator.view("gpt"))
+                    after = await retry(lambda: a.coordinator.view("gpt"))
                     assert after.store > before.store
                     assert (after.lineage, after.committed) == (before.lineage, None)
                     for one in (a, b):
-                        await again(lambda one=one: one.coordinator.join("gpt", one.inventory()))  # type: ignore[misc]
-                    assert await a.say(token, 0, 1) is Verdict.PENDING
-                    assert await b.say(token, 1, 1) is Verdict.COMMITTED
+                        await retry(lambda one=one: one.coordinator.join("gpt", one.inventory()))  # type: ignore[misc]
+                    assert await a.send_report(token, 0, 1) is Verdict.PENDING
+                    assert await b.send_report(token, 1, 1) is Verdict.COMMITTED
             finally:
                 socket.unlink(missing_ok=True)
 
-    run(story)
+    run(scenario)
 
 
 def _copy(source: RedisServer, target: RedisServer) -> None:
-    """What replication has brought over until the link broke."""
-    with source.client() as there, target.client() as here:
-        for key in there.keys("*"):
-            here.restore(key, 0, there.dump(key))
+    """Copy all keys, to simulate Redis replication up to the moment when the link breaks."""
+    with source.client() as reader, target.client() as writer:
+        for key in reader.keys("*"):
+            writer.restore(key, 0, reader.dump(key))
 
 
 def test_first_replica_does_not_lock_daemons_out() -> None:
     """Attaching it changes the replication ID, which open connections do not notice."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", primary.url) as early:
             with primary.client() as client, replica.client() as other:
                 before = client.info("replication")["master_replid"]
@@ -298,15 +302,15 @@ def test_first_replica_does_not_lock_daemons_out() -> None:
                 await until(lambda: client.info("replication")["master_replid"] != before, "the replica attaches")
             async with node("n1", primary.url) as late:
                 token = await start_job(late, early)
-                assert await early.say(token, 0, 1) is Verdict.PENDING
-                assert await late.say(token, 1, 1) is Verdict.COMMITTED
+                assert await early.send_report(token, 0, 1) is Verdict.PENDING
+                assert await late.send_report(token, 1, 1) is Verdict.COMMITTED
 
     with RedisServer(tcp=True) as primary, RedisServer() as replica:
-        run(story)
+        run(scenario)
 
 
 def test_job_that_an_older_release_locked_is_unlocked(own_server: RedisServer) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", own_server.url) as a:
             token = await start_job(a)
             before = await a.coordinator.view("gpt")
@@ -318,7 +322,7 @@ def test_job_that_an_older_release_locked_is_unlocked(own_server: RedisServer) -
                 # Older daemons are let in again, and those with the outdated identity reconnect.
                 assert client.hmget("baft:{gpt}:state", "server", "former") == [current, b"outdated"]
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize(
@@ -334,7 +338,7 @@ def test_job_that_an_older_release_locked_is_unlocked(own_server: RedisServer) -
     ],
 )  # fmt: skip
 def test_health_names_the_cause_until_it_is_gone(breaks: list[str], mends: str, kind: str, why: str) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", server.url, lease=0.3) as a:
             with server.client() as client:
 
@@ -354,13 +358,13 @@ def test_health_names_the_cause_until_it_is_gone(breaks: list[str], mends: str, 
             await until(lambda: a.coordinator.health().reachable, "it recovers without a call")
 
     with RedisServer(append_only=False) as server:
-        run(story)
+        run(scenario)
 
 
-def test_a_slow_server_is_not_waited_for(redis_server: RedisServer) -> None:
+def test_requests_to_a_paused_server_time_out_and_succeed_later(redis_server: RedisServer) -> None:
     redis_server.empty()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", redis_server.url) as a:
             await start_job(a)
             redis_server.pause(3.0)
@@ -369,18 +373,18 @@ def test_a_slow_server_is_not_waited_for(redis_server: RedisServer) -> None:
             assert all(isinstance(answer, Unreachable) for answer in answers), "a request outwaited the pause"
             health = a.coordinator.health()
             assert (health.reachable, bool(health.why)) == (False, True)
-            assert (await again(lambda: a.coordinator.view("gpt"))).token is not None
+            assert (await retry(lambda: a.coordinator.view("gpt"))).token is not None
 
-    run(story)
+    run(scenario)
 
 
-def test_passwords_and_users(own_server: RedisServer) -> None:
+def test_only_the_right_password_is_accepted_and_passwords_are_not_shown(own_server: RedisServer) -> None:
     with own_server.client() as client:
         client.execute_command("ACL", "SETUSER", "baftd", "on", ">secret", "~baft:*", "+@all", "-@dangerous", "+info")
         client.execute_command("ACL", "SETUSER", "default", "off")
     url = own_server.url.replace("unix://", "unix://baftd:wrong@")
 
-    async def story() -> None:
+    async def scenario() -> None:
         with pytest.raises(UsageError, match="rejected the user or password") as refused:
             async with node("n0", url):
                 pass
@@ -390,28 +394,28 @@ def test_passwords_and_users(own_server: RedisServer) -> None:
             assert "secret" not in a.coordinator.name
             assert "wrong" not in a.coordinator.name
 
-    run(story)
+    run(scenario)
 
 
 def test_two_daemons_cannot_have_one_name(redis_server: RedisServer) -> None:
     redis_server.empty()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", redis_server.url, lease=1.0):
             with pytest.raises(TryAgain, match="a daemon for node 'n0' is already running"):
-                async with node("n0", redis_server.url, life="2" * 32, lease=1.0):
+                async with node("n0", redis_server.url, instance_id="2" * 32, lease=1.0):
                     pass
-        async with node("n0", redis_server.url, life="2" * 32, lease=1.0):
+        async with node("n0", redis_server.url, instance_id="2" * 32, lease=1.0):
             pass
 
-    run(story)
+    run(scenario)
 
 
-def test_a_daemon_that_was_stopped_is_not_lost(redis_server: RedisServer) -> None:
-    """Until its lease is over it may be back as if nothing had been; with new memory it need not wait for that."""
+def test_a_stopped_daemon_keeps_its_lease_until_a_new_instance_replaces_it(redis_server: RedisServer) -> None:
+    """The daemon may return until its lease expires, but a new node instance need not wait for that."""
     redis_server.empty()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("n0", redis_server.url) as a:
 
             async def seen() -> tuple[str, bool, bool]:
@@ -421,28 +425,30 @@ def test_a_daemon_that_was_stopped_is_not_lost(redis_server: RedisServer) -> Non
             async with node("n1", redis_server.url, lease=NEVER):
                 assert await seen() == ("1" * 32, True, False)
             assert await seen() == ("1" * 32, True, True)
-            async with node("n1", redis_server.url, life="2" * 32):
+            async with node("n1", redis_server.url, instance_id="2" * 32):
                 assert await seen() == ("2" * 32, True, False)
 
-    run(story)
+    run(scenario)
 
 
 def test_a_daemon_starts_without_the_server_and_finds_it_later(own_server: RedisServer) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         await asyncio.to_thread(own_server.kill)
         async with node("n0", own_server.url, lease=1.0) as a:
             await asyncio.to_thread(own_server.start)
-            await again(lambda: start_job(a))
+            await retry(lambda: start_job(a))
             for _ in range(200):
                 if await a.coordinator.nodes():
                     return
                 await asyncio.sleep(0.05)
             raise AssertionError("it does not register")
 
-    run(story)
+    run(scenario)
 
 
-def test_a_job_of_one_node_is_adopted(redis_server: RedisServer, tmp_path: Path) -> None:
+def test_an_in_process_job_migrates_to_redis_unless_the_histories_conflict(
+    redis_server: RedisServer, tmp_path: Path
+) -> None:
     redis_server.empty()
 
     async def begin(coordinator: Any, incarnation: str) -> None:
@@ -450,12 +456,12 @@ def test_a_job_of_one_node_is_adopted(redis_server: RedisServer, tmp_path: Path)
         expected = (await coordinator.history("gpt")).epoch
         await coordinator.open_epoch("gpt", incarnation, plan, world=2, expected=expected)
 
-    async def story() -> None:
+    async def scenario() -> None:
         alone = InProcessCoordinator(
             tmp_path, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
         )
-        await alone.start(NodeInfo("n0", "1" * 32), lambda job, news: None)
-        await begin(alone, START)
+        await alone.start(NodeInfo("n0", "1" * 32), lambda job, event: None)
+        await begin(alone, ATTEMPT_ID)
         await alone.join("gpt", ShardInventory("n0", "", (), quarantined=((CheckpointId(1, 3), "a bit flipped"),)))
         durable = {"k": "durable", "checkpoint": checkpoint_record(CheckpointId(1, 2))}
         records = (*await alone.records("gpt"), durable)
@@ -466,45 +472,45 @@ def test_a_job_of_one_node_is_adopted(redis_server: RedisServer, tmp_path: Path)
             for _ in range(2):
                 await a.coordinator.adopt("gpt", records)
             history = await a.coordinator.history("gpt")
-            assert history.token == FencingToken(1, START)
+            assert history.token == FencingToken(1, ATTEMPT_ID)
             assert (await a.coordinator.view("gpt")).durable == CheckpointId(1, 2)
             assert history.quarantined == {CheckpointId(1, 3): "a bit flipped"}
             assert await a.coordinator.jobs() == ["gpt"]
             await a.coordinator.join("gpt", a.inventory())
-            assert await a.say(FencingToken(1, START), 0, 1) is Verdict.PENDING, "ranks of the epoch go on"
+            assert await a.send_report(FencingToken(1, ATTEMPT_ID), 0, 1) is Verdict.PENDING, "ranks of the epoch go on"
             await begin(a.coordinator, "b" * 32)
             await a.coordinator.adopt("gpt", records)
             assert (await a.coordinator.history("gpt")).token == FencingToken(2, "b" * 32), "it has gone on since"
             with pytest.raises(BaftError, match="has a different history for it"):
                 await a.coordinator.adopt("gpt", other)
 
-    run(story)
+    run(scenario)
 
 
-def test_a_server_without_room_is_away_until_it_has_some(own_server: RedisServer) -> None:
-    async def story() -> None:
+def test_a_server_that_is_out_of_memory_counts_as_unreachable_until_it_recovers(own_server: RedisServer) -> None:
+    async def scenario() -> None:
         async with node("n0", own_server.url) as a:
             token = await start_job(a)
             with own_server.client() as client:
                 client.config_set("maxmemory", 1)
                 with pytest.raises(Unreachable, match="maxmemory"):
-                    await a.say(token, 0, 1)
+                    await a.send_report(token, 0, 1)
                 client.config_set("maxmemory", 0)
-            assert await again(lambda: a.say(token, 0, 1)) is Verdict.PENDING
+            assert await retry(lambda: a.send_report(token, 0, 1)) is Verdict.PENDING
 
-    run(story)
+    run(scenario)
 
 
-def test_several_questions_at_once_about_a_job_that_is_new_to_a_node(tmp_path: Path) -> None:
-    """Each says in the state directory who coordinates it."""
+def test_concurrent_claims_of_a_new_job_leave_a_valid_owner_file(tmp_path: Path) -> None:
+    """Each claim records the job's coordinator in the state directory."""
     owner = Owner(tmp_path, JournalFiles(), "redis")
     together = threading.Barrier(8)
 
     def claim(number: int) -> None:
         together.wait(10)
         for _ in range(10):
-            owner.claim("gpt", "node-a", START)
+            owner.claim("gpt", "node-a", ATTEMPT_ID)
 
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(claim, range(8)))
-    assert owner.check("gpt", "node-a") == START
+    assert owner.check("gpt", "node-a") == ATTEMPT_ID

@@ -18,7 +18,7 @@ from baftd.coordination.redis_link import Address
 from baftd.errors import Fenced, Unreachable
 from scripts.harness.redis_sentinel import SERVICE, SentinelService
 from scripts.harness.redis_server import RedisServer
-from tests.contract.test_redis_faults import Node, again, node, run, start_job, until
+from tests.contract.test_redis_faults import Node, node, retry, run, start_job, until
 
 pytestmark = pytest.mark.slow
 
@@ -52,10 +52,12 @@ def test_lost_epoch_is_retryable_and_is_restored(service: SentinelService) -> No
             lost = await open_epoch(a, "b")
             token = lost.token
             assert token is not None
-            await until(lambda: any(event.view.token == token for event in b.news(PublishView)), "n1 sees the epoch")
+            await until(
+                lambda: any(event.view.token == token for event in b.events_of(PublishView)), "n1 sees the epoch"
+            )
             await asyncio.to_thread(service.fail_over)
             await until(
-                lambda: all(member.news(PublishView)[-1].view.store > lost.store for member in (a, b)),
+                lambda: all(member.events_of(PublishView)[-1].view.store > lost.store for member in (a, b)),
                 "idle nodes see the new store",
             )
             assert (await a.coordinator.view("gpt")).token == old_token, "the failover lost nothing"
@@ -65,10 +67,13 @@ def test_lost_epoch_is_retryable_and_is_restored(service: SentinelService) -> No
                 await b.coordinator.source_failed("gpt", token, BadSource(CheckpointId(1, 1), 0, "memory", "n0", "bad"))
             for member in (a, b):
                 await member.coordinator.join("gpt", member.inventory(lost))
-            assert await a.say(old_token, 0, 8) is Verdict.FENCED
+            assert await a.send_report(old_token, 0, 8) is Verdict.FENCED
             with pytest.raises(Fenced):
                 await a.coordinator.submit("gpt", Finish(old_token, 0, 8))
-            assert [await a.say(token, 0, 8), await b.say(token, 1, 8)] == [Verdict.PENDING, Verdict.COMMITTED]
+            assert [await a.send_report(token, 0, 8), await b.send_report(token, 1, 8)] == [
+                Verdict.PENDING,
+                Verdict.COMMITTED,
+            ]
 
     run(scenario)
 
@@ -107,7 +112,7 @@ def test_survey_waits_for_a_node_that_the_replica_does_not_know(service: Sentine
                 old = service.primary()
                 old.kill()
                 service.fail_over()
-                leases = await again(lambda: a.coordinator.nodes(sure=True))
+                leases = await retry(lambda: a.coordinator.nodes(sure=True))
                 assert [lease.info.name for lease in leases if lease.alive] == ["n0", "n1"]
 
     run(scenario)
@@ -120,12 +125,12 @@ def test_without_sentinels_only_a_replicated_primary_opens_epochs(service: Senti
             service.sentinels[0].kill()
             with service.servers[0].client() as client:
                 client.client_kill_filter(_type="normal")
-            token = (await again(lambda: open_epoch(a, "b"))).token
+            token = (await retry(lambda: open_epoch(a, "b"))).token
             assert token is not None
             service.servers[1].kill()
             with pytest.raises(Unreachable, match="cut off"):
                 await open_epoch(a, "c")
-            assert [await a.say(token, rank, 1) for rank in (0, 1)] == [Verdict.PENDING, Verdict.COMMITTED]
+            assert [await a.send_report(token, rank, 1) for rank in (0, 1)] == [Verdict.PENDING, Verdict.COMMITTED]
             service.servers[0].restart()
             with pytest.raises(Unreachable, match="no Sentinel"):
                 await a.coordinator.view("gpt")

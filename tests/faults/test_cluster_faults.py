@@ -36,13 +36,12 @@ from tests.support.tmpfs import small_tmpfs
 pytestmark = pytest.mark.slow
 
 LEASE = 1.0
-"""Seconds of silence after which a node of `cluster` is taken for lost."""
+"""Seconds after which an unresponsive node of `cluster` counts as lost."""
 
 
 @pytest.fixture
 def cluster(node_zygote: Zygote, tmp_path: Path) -> Iterator[Cluster]:
-    """Two nodes that are taken for lost after a second. The second has a small disk for its state and its durable
-    steps."""
+    """Start two nodes with a short lease. The second has a small disk for its state and durable checkpoints."""
     with small_tmpfs(tmp_path / "disk", "16m", options="mode=700") as disk:
         running = Cluster(
             2, zygote=node_zygote, network=True, shared=False, node_lease=f"{LEASE} s", durable_every="50 steps"
@@ -56,123 +55,135 @@ def cluster(node_zygote: Zygote, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def durable_steps(cluster: Cluster) -> list[int]:
-    """Those that are complete in the directory that all nodes share, in order."""
+    """Return the complete steps in the shared durable directory, in order."""
     assert cluster.durable is not None
     return sorted(int(path.parent.name[5:].split(".")[0]) for path in look_for(cluster.durable, "MANIFEST"))
 
 
-def start_again(
-    cluster: Cluster, places: list[str], before: Attempt, fault: str, phase: str, survivors: str, *, since: float
+def resume_and_finish(
+    cluster: Cluster, placement: list[str], before: Attempt, fault: str, phase: str, survivors: str, *, since: float
 ) -> tuple[int, Row]:
-    """All ranks of `before` were killed: train to the end on these nodes. The step that was restored, and its row."""
+    """Resume the killed attempt `before` on these nodes and finish. Return the restored step and the table row."""
     assert (fault, phase) in STANDALONE_ROWS
-    start = cluster.launch(places, steps=before.reached + 20)
-    at = start.resumed()
+    attempt = cluster.launch(placement, steps=before.reached + 20)
+    at = attempt.resumed()
     seconds = time.monotonic() - since
-    start.finish()
-    return at, Row(fault, phase, survivors, max(0, before.reached - at), start.source, seconds)
+    attempt.finish()
+    return at, Row(fault, phase, survivors, max(0, before.reached - at), attempt.source, seconds)
 
 
 @contextmanager
-def named(fault: str) -> Iterator[None]:
-    """What fails within says which fault it was, and after which others."""
+def label_failures(fault: str) -> Iterator[None]:
+    """Add the fault's name, the seed and the order of faults to any assertion that fails in the block."""
     try:
         yield
     except AssertionError as error:
         raise AssertionError(f"{fault} (seed {SEED}: {shuffled(CLUSTER_FAULTS)}): {error}") from error
 
 
-def train_through(cluster: Cluster, start: Attempt, fault: str) -> Row:
-    """Ranks train while it lasts; afterwards both nodes see commits again."""
+def train_through(cluster: Cluster, attempt: Attempt, fault: str) -> Row:
+    """Check that ranks train during the fault, and that both nodes see new commits after it."""
     begin, end = CLUSTER_FAULTS[fault]
     begin(cluster)
-    at = start.reached
-    wait_until(lambda: start.reached >= at + FAULT_STEPS, f"{FAULT_STEPS} steps after step {at}, without what is gone")
+    at = attempt.reached
+    wait_until(
+        lambda: attempt.reached >= at + FAULT_STEPS, f"{FAULT_STEPS} steps after step {at}, without what is gone"
+    )
     end(cluster)
-    back, since = start.reached, time.monotonic()
-    wait_until(lambda: min(map(cluster.committed, NODE_NAMES)) > back, f"a commit after step {back} on both nodes")
+    recovery_step, since = attempt.reached, time.monotonic()
+    wait_until(
+        lambda: min(map(cluster.committed, NODE_NAMES)) > recovery_step,
+        f"a commit after step {recovery_step} on both nodes",
+    )
     return Row(fault, TRAINING, "train on", seconds=time.monotonic() - since)
 
 
-def end_all(cluster: Cluster, before: Attempt) -> tuple[int, int]:
-    """Kill all ranks after some steps. The newest one committed, and the newest one copied to other nodes."""
+def kill_after_replication(cluster: Cluster, before: Attempt) -> tuple[int, int]:
+    """Kill all ranks after a few steps. Return the newest committed step and the newest replicated step."""
     first = before.resumed()
     committed = before.wait_committed(first + 3)
     wait_until(lambda: cluster.committed("node-a", tier="peer") > first, f"copies of a step after {first}")
-    copied = cluster.committed("node-a", tier="peer")
+    replicated = cluster.committed("node-a", tier="peer")
     before.kill()
-    return committed, copied
+    return committed, replicated
 
 
 def start_through(cluster: Cluster, before: Attempt, fault: str) -> tuple[Attempt, Row]:
-    """All ranks are killed and start again while it lasts. A node that is silent for longer than its lease may be taken
-    for lost: then what was copied counts."""
+    """Kill all ranks and relaunch them during the fault.
+
+    A node that is unresponsive for longer than its lease may count as lost. Only the replicated step is guaranteed
+    then.
+    """
     begin, end = CLUSTER_FAULTS[fault]
-    committed, copied = end_all(cluster, before)
+    committed, replicated = kill_after_replication(cluster, before)
     begun = time.monotonic()
     begin(cluster)
-    start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
-    ranks = list(zip(start.ranks, NODE_NAMES, strict=True))
+    attempt = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
+    ranks = list(zip(attempt.ranks, NODE_NAMES, strict=True))
     wait_until(lambda: any(rank.has_connected(cluster[node].dirs) for rank, node in ranks), "a daemon hears a rank")
     end(cluster)
     since = time.monotonic()
-    at = start.resumed()
-    promised = committed if since - begun < LEASE / 2 else copied
-    assert at >= promised, f"step {committed} was committed, {copied} copied, {at} restored"
+    at = attempt.resumed()
+    promised = committed if since - begun < LEASE / 2 else replicated
+    assert at >= promised, f"step {committed} was committed, {replicated} copied, {at} restored"
     lost = max(0, before.reached - at)
-    return start, Row(fault, STARTING, "wait, then train", lost, start.source, time.monotonic() - since)
+    return attempt, Row(fault, STARTING, "wait, then train", lost, attempt.source, time.monotonic() - since)
 
 
-def fetch_through(cluster: Cluster, before: Attempt, places: list[str], fault: str) -> tuple[Attempt, Row]:
-    """All ranks are killed and start on each other's nodes; it comes while shards are fetched. A node that is taken for
-    lost meanwhile costs what was not copied."""
+def fetch_through(cluster: Cluster, before: Attempt, placement: list[str], fault: str) -> tuple[Attempt, Row]:
+    """Kill all ranks, relaunch them on swapped nodes, and inject the fault while they fetch shards.
+
+    A node may count as lost meanwhile, so only the replicated step is guaranteed.
+    """
     begin, end = CLUSTER_FAULTS[fault]
-    _, copied = end_all(cluster, before)
-    start, survivors, since = fetch_during_fault(cluster, places, lambda: begin(cluster), lambda: end(cluster))
-    at = start.resumed()
-    assert at >= copied, f"step {copied} was copied, {at} restored"
+    _, replicated = kill_after_replication(cluster, before)
+    attempt, survivors, since = fetch_during_fault(cluster, placement, lambda: begin(cluster), lambda: end(cluster))
+    at = attempt.resumed()
+    assert at >= replicated, f"step {replicated} was copied, {at} restored"
     lost = max(0, before.reached - at)
-    return start, Row(fault, FETCHING, survivors, lost, start.source, time.monotonic() - since)
+    return attempt, Row(fault, FETCHING, survivors, lost, attempt.source, time.monotonic() - since)
 
 
-def test_a_fetch_bears_what_is_gone(cluster: Cluster, request: pytest.FixtureRequest, rows: list[Row]) -> None:
-    """Without `--full` for two of the faults."""
-    places, faults = NODE_NAMES, shuffled(CLUSTER_FAULTS)
-    start = cluster.launch(places, steps=FOREVER, pause=0.01, tell=True)
+def test_a_fault_during_a_fetch_loses_no_replicated_step(
+    cluster: Cluster, request: pytest.FixtureRequest, rows: list[Row]
+) -> None:
+    """Without `--full`, only two of the faults are injected."""
+    placement, faults = NODE_NAMES, shuffled(CLUSTER_FAULTS)
+    attempt = cluster.launch(placement, steps=FOREVER, pause=0.01, tell=True)
     for fault in faults if request.config.getoption("--full") else faults[:2]:
-        with named(fault):
-            places = places[::-1]
-            start, row = fetch_through(cluster, start, places, fault)
+        with label_failures(fault):
+            placement = placement[::-1]
+            attempt, row = fetch_through(cluster, attempt, placement, fault)
             rows.append(row)
 
 
-def test_training_goes_on(cluster: Cluster, rows: list[Row]) -> None:
-    start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
+def test_training_continues_during_each_fault_and_commits_resume_after_it(cluster: Cluster, rows: list[Row]) -> None:
+    attempt = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
     wait_until(lambda: cluster.committed("node-a") >= 3, "step 3 is committed")
     for fault in shuffled(CLUSTER_FAULTS):
-        with named(fault):
-            rows.append(train_through(cluster, start, fault))
-    back = start.reached
+        with label_failures(fault):
+            rows.append(train_through(cluster, attempt, fault))
+    recovery_step = attempt.reached
     wait_until(
-        lambda: min(cluster.committed(node, tier="durable") for node in NODE_NAMES) > back,
-        f"a durable step after step {back}", timeout=DEFAULT_TIMEOUT,
+        lambda: min(cluster.committed(node, tier="durable") for node in NODE_NAMES) > recovery_step,
+        f"a durable step after step {recovery_step}", timeout=DEFAULT_TIMEOUT,
     )  # fmt: skip
     committed = cluster.committed("node-a")
-    start.kill()
+    attempt.kill()
     assert cluster.launch(NODE_NAMES, steps=committed + 100).finish() >= committed
 
 
 @pytest.mark.full
-def test_a_start_waits_for_what_is_gone(cluster: Cluster, rows: list[Row]) -> None:
-    start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
+def test_an_attempt_launched_during_a_fault_resumes_after_it(cluster: Cluster, rows: list[Row]) -> None:
+    attempt = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
     for fault in shuffled(CLUSTER_FAULTS):
-        with named(fault):
-            start, row = start_through(cluster, start, fault)
+        with label_failures(fault):
+            attempt, row = start_through(cluster, attempt, fault)
             rows.append(row)
 
 
-def test_a_start_after_redis_lost_its_data(node_zygote: Zygote) -> None:
-    """What the job needs lies on a node that has nothing to say to the new Redis before it renews its lease."""
+def test_the_committed_step_is_restored_after_redis_loses_its_data(node_zygote: Zygote) -> None:
+    """A required shard is on a node that does not contact the new Redis until it renews its lease."""
     with Cluster(3, zygote=node_zygote, node_lease="6 s", durable_every="1000000 steps") as cluster:
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01)
         first.wait_committed(5)
@@ -184,8 +195,10 @@ def test_a_start_after_redis_lost_its_data(node_zygote: Zygote) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-def test_a_start_while_a_daemon_restarts_elsewhere(node_zygote: Zygote, how: signal.Signals) -> None:
-    """What the job needs lies on a node without ranks, whose daemon is back in a moment."""
+def test_the_committed_step_is_restored_while_the_daemon_holding_a_shard_restarts(
+    node_zygote: Zygote, how: signal.Signals
+) -> None:
+    """A required shard is on a node without ranks, whose daemon is briefly down."""
     with Cluster(3, zygote=node_zygote, durable_every="1000000 steps") as cluster:
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01)
         first.wait_committed(5)
@@ -194,9 +207,9 @@ def test_a_start_while_a_daemon_restarts_elsewhere(node_zygote: Zygote, how: sig
         assert daemon.process is not None
         daemon.process.send_signal(how)
         daemon.process.wait(10)
-        places = ["node-a", "node-c"]
-        second = cluster.launch(places, steps=FOREVER, pause=0.01)
-        ranks = list(zip(second.ranks, places, strict=True))
+        placement = ["node-a", "node-c"]
+        second = cluster.launch(placement, steps=FOREVER, pause=0.01)
+        ranks = list(zip(second.ranks, placement, strict=True))
         wait_until(
             lambda: all(rank.has_connected(cluster[node].dirs) for rank, node in ranks), "the daemons hear all ranks"
         )
@@ -205,8 +218,8 @@ def test_a_start_while_a_daemon_restarts_elsewhere(node_zygote: Zygote, how: sig
 
 
 @pytest.mark.full
-def test_a_rank_dies_that_has_met_another_daemon_while_it_loaded(node_zygote: Zygote) -> None:
-    """The daemon that was restarted does not know the start, and yet the others hear of the death at once."""
+def test_a_rank_death_during_loading_is_reported_after_its_daemon_restarted(node_zygote: Zygote) -> None:
+    """The restarted daemon does not know the attempt, but the other rank must still be notified."""
     with Cluster(2, zygote=node_zygote) as cluster:
         other = cluster["node-b"]
         script = node_zygote.start(
@@ -237,20 +250,23 @@ def test_a_rank_dies_that_has_met_another_daemon_while_it_loaded(node_zygote: Zy
 
 
 @pytest.mark.full
-def test_redis_is_gone_for_a_minute(node_zygote: Zygote, rows: list[Row]) -> None:
-    away, lease = 60, "10 s"
+def test_training_continues_during_a_one_minute_redis_outage(node_zygote: Zygote, rows: list[Row]) -> None:
+    outage, lease = 60, "10 s"
     with Cluster(2, zygote=node_zygote, node_lease=lease) as cluster:
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
         wait_until(lambda: cluster.committed("node-a") >= 3, "step 3 is committed")
         cluster.redis.kill()
-        at, until = first.reached, time.monotonic() + away
+        at, until = first.reached, time.monotonic() + outage
         wait_until(
             lambda: first.reached >= at + FAULT_STEPS and time.monotonic() > until, "training without Redis",
-            timeout=away + DEFAULT_TIMEOUT,
+            timeout=outage + DEFAULT_TIMEOUT,
         )  # fmt: skip
         cluster.redis.start()
-        back, since = first.reached, time.monotonic()
-        wait_until(lambda: min(map(cluster.committed, NODE_NAMES)) > back, f"a commit after step {back} on both nodes")
+        recovery_step, since = first.reached, time.monotonic()
+        wait_until(
+            lambda: min(map(cluster.committed, NODE_NAMES)) > recovery_step,
+            f"a commit after step {recovery_step} on both nodes",
+        )
         rows.append(Row("Redis is gone for a minute", TRAINING, "train on", seconds=time.monotonic() - since))
         committed = cluster.committed("node-a")
         first.kill()
@@ -258,8 +274,8 @@ def test_redis_is_gone_for_a_minute(node_zygote: Zygote, rows: list[Row]) -> Non
 
 
 @pytest.mark.full
-def test_a_crash_while_redis_is_away_costs_a_step_or_two(node_zygote: Zygote) -> None:
-    """Snapshots go on in all slots but those of which the coordinator may have heard, however long it is away."""
+def test_a_crash_during_a_redis_outage_loses_at_most_three_steps(node_zygote: Zygote) -> None:
+    """Snapshots continue throughout the outage, in all slots whose steps the coordinator cannot have received."""
     with Cluster(1, zygote=node_zygote) as cluster:
         # Steps reported before the daemon notices the outage keep their slots, so leave it time to notice.
         first = cluster.launch(["node-a"], steps=FOREVER, pause=0.15, settle=False, tell=True)
@@ -273,52 +289,54 @@ def test_a_crash_while_redis_is_away_costs_a_step_or_two(node_zygote: Zygote) ->
         assert cluster.launch(["node-a"], steps=reached + 20).finish() >= reached - 3
 
 
-def test_clocks_an_hour_apart(node_zygote: Zygote, rows: list[Row]) -> None:
+def test_the_committed_step_is_restored_with_clocks_an_hour_apart(node_zygote: Zygote, rows: list[Row]) -> None:
     with Cluster(1, zygote=node_zygote) as cluster:
         cluster.add(ahead=3600).daemon.start()
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
         first.wait_committed(5)
         first.kill()
         since = time.monotonic()
-        at, row = start_again(cluster, NODE_NAMES, first, "clocks are an hour apart", STARTING, "train", since=since)
+        at, row = resume_and_finish(
+            cluster, NODE_NAMES, first, "clocks are an hour apart", STARTING, "train", since=since
+        )
         assert at >= first.committed
         rows.append(row)
 
 
-def test_a_node_that_was_given_up_comes_back(node_zygote: Zygote, rows: list[Row]) -> None:
-    """Its rank and its daemon believe that they are still wanted; the job has gone on elsewhere."""
+def test_a_replaced_node_that_returns_does_not_disturb_the_new_attempt(node_zygote: Zygote, rows: list[Row]) -> None:
+    """Its rank and daemon were frozen, so they do not know that the job has resumed on another node."""
     with Cluster(3, zygote=node_zygote, node_lease="1 s", durable_every="3 steps", restore_wait="1 s") as cluster:
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
         wait_until(lambda: cluster.committed("node-a", tier="peer") >= 3, "copies on other nodes")
-        copied = cluster.committed("node-a", tier="peer")
+        replicated = cluster.committed("node-a", tier="peer")
         cluster["node-b"].freeze()
         first.ranks[0].kill()
         since = time.monotonic()
         second = cluster.launch(["node-a", "node-c"], steps=FOREVER, pause=0.01, tell=True)
         at = second.resumed()
-        assert at >= copied, f"step {copied} was copied, {at} restored"
+        assert at >= replicated, f"step {replicated} was copied, {at} restored"
         took, lost = time.monotonic() - since, first.reached - at
         second.wait_committed(at + 3)
         cluster["node-b"].thaw()
-        back = second.reached
-        second.wait_committed(back + 20)
+        recovery_step = second.reached
+        second.wait_committed(recovery_step + 20)
         rows.append(Row("a node that was given up comes back", TRAINING, SPARE, lost, second.source, took))
         second.kill()
         assert cluster.launch(["node-c", "node-a"], steps=second.committed + 20).finish() >= second.committed
 
 
-def test_a_restore_that_is_only_asked_about_costs_no_snapshot(node_zygote: Zygote) -> None:
-    """Neither one that is refused because the job trains, nor one that is only shown."""
+def test_commits_continue_after_a_refused_restore_and_a_dry_run(node_zygote: Zygote) -> None:
+    """The restore is refused because the job is training."""
     with Cluster(2, zygote=node_zygote) as cluster:
-        start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01)
-        start.wait_committed(5)
+        attempt = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01)
+        attempt.wait_committed(5)
         assert cluster["node-a"].baftd("restore", "--job", "job").code == 75
         assert cluster["node-a"].baftd("restore", "--job", "job", "--dry-run").code == 0
-        start.wait_committed(start.committed + 10, timeout=20)
+        attempt.wait_committed(attempt.committed + 10, timeout=20)
 
 
-def test_two_restores_at_once(node_zygote: Zygote, rows: list[Row]) -> None:
-    """One does it, the other says who does; or both do, one after the other."""
+def test_two_concurrent_restores_lose_no_committed_step(node_zygote: Zygote, rows: list[Row]) -> None:
+    """Either both succeed, or one succeeds and the other exits with a retryable error."""
     with Cluster(2, zygote=node_zygote) as cluster:
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
         first.wait_committed(5)
@@ -327,20 +345,24 @@ def test_two_restores_at_once(node_zygote: Zygote, rows: list[Row]) -> None:
         with ThreadPoolExecutor() as pool:
             answers = list(pool.map(lambda node: cluster[node].baftd("restore", "--job", "job"), NODE_NAMES))
         assert sorted(answer.code for answer in answers) in ([0, 0], [0, 75]), answers
-        at, row = start_again(cluster, NODE_NAMES, first, "two restores at once", STARTING, "one restores", since=since)
+        at, row = resume_and_finish(
+            cluster, NODE_NAMES, first, "two restores at once", STARTING, "one restores", since=since
+        )
         assert at >= first.committed
         rows.append(row)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("phase", [STARTING, FETCHING])
-def test_a_node_dies_at_a_start(node_zygote: Zygote, rows: list[Row], phase: str) -> None:
-    """For good, with its rank and its memory: a third node takes its place. The other one has copies."""
+def test_losing_a_node_during_startup_loses_no_replicated_step(
+    node_zygote: Zygote, rows: list[Row], phase: str
+) -> None:
+    """A third node replaces the lost one. The surviving node holds the peer replicas."""
     with Cluster(3, zygote=node_zygote, network=True, node_lease="1 s", durable_every="1 h") as cluster:
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.02, tell=True)
         first.wait_committed(6)
         wait_until(lambda: cluster.committed("node-a", tier="peer") >= 3, "copies on other nodes")
-        copied = cluster.committed("node-a", tier="peer")
+        replicated = cluster.committed("node-a", tier="peer")
         first.kill()
         gone = cluster["node-b"]
         if phase == FETCHING:
@@ -354,35 +376,34 @@ def test_a_node_dies_at_a_start(node_zygote: Zygote, rows: list[Row], phase: str
         gone.die()
         second.kill()
         since = time.monotonic()
-        at, row = start_again(
+        at, row = resume_and_finish(
             cluster, ["node-a", "node-c"], first, "a node dies", phase, SPARE, since=since
         )  # fmt: skip
-        assert at >= copied, f"step {copied} was copied, {at} restored"
+        assert at >= replicated, f"step {replicated} was copied, {at} restored"
         rows.append(row)
 
 
 def is_settled(slot: Path) -> bool:
-    """Whether it is free, or the bytes in it have been digested."""
+    """Return whether the slot is free or verified."""
     with slot.open("rb") as file:
         header = SlotHeader.decode(file.read(IMAGE_OFFSET))
     return header is None or header.state is SlotState.VERIFIED
 
 
-@pytest.mark.parametrize(("redundancy", "left"), [("auto", "peer"), ("none", "durable")])
-def test_a_damaged_shard_is_not_taken_from_another_node(
-    node_zygote: Zygote, rows: list[Row], redundancy: str, left: str
+@pytest.mark.parametrize(("redundancy", "fallback_tier"), [("auto", "peer"), ("none", "durable")])
+def test_a_damaged_remote_shard_falls_back_to_the_next_tier(
+    node_zygote: Zygote, rows: list[Row], redundancy: str, fallback_tier: str
 ) -> None:
-    """Every slot of a rank that has changed nodes is damaged where it lies: its copy is what is left, or the durable
-    step."""
+    """A rank moves, and all its slots on the old node are damaged. Its peer replica or the durable step remains."""
     settings = {"durable_every": "5 steps", "durable_keep": "1000", "redundancy": redundancy}
     with Cluster(2, zygote=node_zygote, **settings) as cluster:
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
         first.wait_committed(12)
-        wait_until(lambda: cluster.committed("node-a", tier=left) >= 3, f"a step in the tier {left}")
+        wait_until(lambda: cluster.committed("node-a", tier=fallback_tier) >= 3, f"a step in the tier {fallback_tier}")
         first.kill()
         slots = look_for(cluster["node-a"].dirs.shm, "rank-00000.slot-*")
         wait_until(lambda: all(map(is_settled, slots)), "the daemon has taken in what the dead rank had copied")
-        if left == "peer":  # a durable step that is newer than every replica would rightly be preferred
+        if fallback_tier == "peer":  # a durable step that is newer than every replica would rightly be preferred
             wait_until(
                 lambda: cluster.committed("node-a", tier="peer") == cluster.committed("node-a"),
                 "the newest step is replicated",
@@ -390,13 +411,15 @@ def test_a_damaged_shard_is_not_taken_from_another_node(
         for path in slots:
             flip_bit(path, IMAGE_OFFSET + 100_000)
         since = time.monotonic()
-        _, row = start_again(cluster, NODE_NAMES[::-1], first, "a bit flips in a slot", FETCHING, "train", since=since)
-        assert row.source == left
-        if left == "peer":
+        _, row = resume_and_finish(
+            cluster, NODE_NAMES[::-1], first, "a bit flips in a slot", FETCHING, "train", since=since
+        )
+        assert row.source == fallback_tier
+        if fallback_tier == "peer":
             rows.append(row)
 
 
-def test_a_damaged_durable_shard_is_passed_over(node_zygote: Zygote, rows: list[Row]) -> None:
+def test_a_damaged_durable_checkpoint_is_skipped(node_zygote: Zygote, rows: list[Row]) -> None:
     """All nodes lose their memory, and the newest durable step is damaged: the one before it is restored."""
     settings = {"node_lease": "1 s", "durable_every": "5 steps", "durable_keep": "1000"}
     with Cluster(2, zygote=node_zygote, **settings) as cluster:
@@ -412,13 +435,13 @@ def test_a_damaged_durable_shard_is_passed_over(node_zygote: Zygote, rows: list[
         since = time.monotonic()
         for node in cluster.nodes.values():
             node.daemon.start()
-        at, row = start_again(cluster, NODE_NAMES, first, "a bit flips on disk", STARTING, "train", since=since)
+        at, row = resume_and_finish(cluster, NODE_NAMES, first, "a bit flips on disk", STARTING, "train", since=since)
         assert at == older, f"step {newest} is damaged, {older} is not"
         rows.append(row)
 
 
-def test_a_bit_flips_on_the_wire(shm_path: Path, rows: list[Row]) -> None:
-    """Between two daemons' bulk channels, without a cluster around them."""
+def test_a_chunk_corrupted_in_transit_is_resent(shm_path: Path, rows: list[Row]) -> None:
+    """This uses two bulk channels, without a cluster."""
     since = time.monotonic()
     check_corrupt_chunk_is_resent(shm_path)
     took = time.monotonic() - since

@@ -23,14 +23,14 @@ pytestmark = pytest.mark.slow
 
 
 def has_copied(cluster: Cluster, job: str) -> bool:
-    """Whether rank 1, on node-b, has all of its newest snapshot in its slot."""
+    """Return whether rank 1, on node-b, has copied all of its newest snapshot into its slot."""
     (path,) = look_for(cluster["node-b"].dirs.shm, f"{job}/rank-00001.control")
     with ControlPage.open(path) as page:
         return page.get("bytes_copied") == page.get("bytes_total")
 
 
-def test_ranks_end_within_a_step(node_zygote: Zygote, rows: list[Row]) -> None:
-    """Each time a job of its own, whose surviving ranks are told to end, as launchers do."""
+def test_an_exit_loses_a_step_only_if_a_partial_snapshot_has_no_replica(node_zygote: Zygote, rows: list[Row]) -> None:
+    """Each case is a separate job. Surviving ranks get SIGTERM, as they would from a launcher."""
     with Cluster(2, zygote=node_zygote, durable_every="1 h") as cluster:
         for number, (fault, phase) in enumerate(sorted(EXIT_ROWS)):
             job, replicas = f"job-{number}", DEATHS.get(fault, False)
@@ -43,10 +43,10 @@ def test_ranks_end_within_a_step(node_zygote: Zygote, rows: list[Row]) -> None:
                     wait_until(partial(has_copied, cluster, job), "its snapshot is copied")
                     first.ranks[1].process.kill()
                 assert first.ranks[1].wait() == -signal.SIGKILL
-            left = [rank for rank in first.ranks if rank.process.poll() is None]
-            for rank in left:
+            survivors = [rank for rank in first.ranks if rank.process.poll() is None]
+            for rank in survivors:
                 rank.process.terminate()
-            assert {rank.wait() for rank in left} == {-signal.SIGTERM}
+            assert {rank.wait() for rank in survivors} == {-signal.SIGTERM}
             since = time.monotonic()
             again = cluster.launch(NODE_NAMES, steps=8, job=job, replicas=replicas)
             at = again.resumed()

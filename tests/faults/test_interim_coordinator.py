@@ -145,7 +145,7 @@ def test_preemption_saves_the_last_step(zygote: Zygote, outage: str) -> None:
 
 
 @full
-def test_object_store(zygote: Zygote, object_server: ObjectServer) -> None:
+def test_writes_to_an_object_store_continue(zygote: Zygote, object_server: ObjectServer) -> None:
     store = {"durable_url": object_server.fresh_url(), "durable_endpoint": object_server.endpoint}
     with make_cluster(zygote, durable_every="1 s", node_lease="3 s", **store) as cluster:  # type: ignore[arg-type]
         with train(zygote, cluster) as job:
@@ -193,7 +193,7 @@ def test_daemon_restart_and_crash_flush(zygote: Zygote, restarted: str) -> None:
 
 
 @full
-def test_crash_before_the_move(zygote: Zygote) -> None:
+def test_a_crash_before_the_interim_takeover_still_gets_a_durable_checkpoint(zygote: Zygote) -> None:
     with make_cluster(zygote) as cluster, train(zygote, cluster) as job:
         wait_for(cluster, "memory", 3)
         cluster.redis.kill()

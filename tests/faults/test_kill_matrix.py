@@ -27,22 +27,21 @@ from tests.support.fakes.faulty_daemon import FaultyDaemon
 pytestmark = pytest.mark.slow
 
 STEPS = 5
-"""Of the run that is interrupted; durable at steps 2 and 4."""
+"""Length of the interrupted run. Steps 2 and 4 become durable."""
 PAUSE = {"journal": 0.0, "storage": 0.15}
-"""Seconds a step takes: durable writes of both steps shall fit into the run."""
+"""Seconds per step, chosen so that both durable writes fit into the run."""
 SAMPLED = {"journal": 14, "storage": 8}
 """Points of a matrix that run without `--full`."""
 SETTINGS = {"durable_every": "2 steps", "durable_keep": "2"}
 
 
 def left_in_memory(dirs: RunDirs) -> list[str]:
-    """What a finished job must not leave in shm: anything."""
+    """Return all files in shared memory. A finished job must leave none."""
     return [str(path) for path in look_for(dirs.shm, "*")]
 
 
 def left_on_disk(dirs: RunDirs) -> list[str]:
-    """What a finished job must not leave in the durable directory: temporary names, and checkpoints that are not
-    complete."""
+    """Return the temporary files and incomplete checkpoints in the durable directory."""
     left: list[str] = []
     for job in set(dirs.durable.iterdir()) - {dirs.durable / STORE_ID_FILE}:
         for path in job.iterdir():
@@ -57,8 +56,8 @@ def left_on_disk(dirs: RunDirs) -> list[str]:
     return left
 
 
-def nothing_is_left(dirs: RunDirs, point: str) -> None:
-    """At once in shm; on the disk as soon as old checkpoints are removed, which `finish` does not wait for."""
+def assert_no_leaks(dirs: RunDirs, point: str) -> None:
+    """Check shared memory immediately. Poll the disk, because `finish` does not wait for retention."""
     assert left_in_memory(dirs) == [], point
     wait_until(lambda: not left_on_disk(dirs), lambda: f"{point}: still there: {left_on_disk(dirs)}", timeout=TIMEOUT)
 
@@ -90,7 +89,7 @@ def full(request: pytest.FixtureRequest) -> bool:
 
 @pytest.fixture
 def fresh_dirs() -> Iterator[list[RunDirs]]:
-    """Makes sure that directories made by a loop go, with everything that runs in them."""
+    """Collect the directories that a test creates. Remove them and end their processes afterwards."""
     made: list[RunDirs] = []
     yield made
     for dirs in made:
@@ -98,7 +97,7 @@ def fresh_dirs() -> Iterator[list[RunDirs]]:
 
 
 def clean_up(dirs: RunDirs, made: list[RunDirs]) -> None:
-    """The directories of one point of the matrix are done with."""
+    """Remove the directories of one crash point, and check that nothing leaked."""
     assert dirs.close() == []
     made.remove(dirs)
 
@@ -108,7 +107,9 @@ def clean_up(dirs: RunDirs, made: list[RunDirs]) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("engine", ["native", "python"])
-def test_trainer_dies_at_every_chunk(run_dirs: RunDirs, daemon: Daemon, zygote: Zygote, engine: str) -> None:
+def test_a_trainer_killed_at_any_chunk_resumes_from_its_last_complete_snapshot(
+    run_dirs: RunDirs, daemon: Daemon, zygote: Zygote, engine: str
+) -> None:
     for chunk in range(ARRAYS + 1):
         job = f"chunk-{chunk}"
         with TrainerProcess(
@@ -123,13 +124,15 @@ def test_trainer_dies_at_every_chunk(run_dirs: RunDirs, daemon: Daemon, zygote: 
             assert again.wait(TIMEOUT) == 0, again.events
             resumed = again.last("resumed")
             assert resumed is not None
-            last = 3 if chunk == ARRAYS else 2  # all of it was there: nothing is lost
+            last = 3 if chunk == ARRAYS else 2  # a fully copied snapshot is not lost
             assert (resumed["step"], resumed["digest"]) == (last, state_digest(last)), f"killed before chunk {chunk}"
-    nothing_is_left(run_dirs, engine)
+    assert_no_leaks(run_dirs, engine)
 
 
 @pytest.mark.timeout(120)
-def test_trainer_dies_and_its_workers_live_on(run_dirs: RunDirs, daemon: Daemon, zygote: Zygote) -> None:
+def test_a_job_resumes_while_a_worker_of_the_killed_trainer_is_alive(
+    run_dirs: RunDirs, daemon: Daemon, zygote: Zygote
+) -> None:
     with TrainerProcess(run_dirs, steps=STEPS, fork_worker=True, wait_at=4) as trainer:
         trainer.wait_for("waiting")
         trainer.process.kill()
@@ -139,14 +142,16 @@ def test_trainer_dies_and_its_workers_live_on(run_dirs: RunDirs, daemon: Daemon,
         assert Path(f"/proc/{worker['pid']}").exists()
         restore_and_finish(run_dirs, trainer.committed, "the trainer died, its worker lives", zygote)
         assert Path(f"/proc/{worker['pid']}").exists()
-        nothing_is_left(run_dirs, "the trainer died")
+        assert_no_leaks(run_dirs, "the trainer died")
 
 
 # ---------------------------------------------------------------------------------------------- the daemon
 
 
-def test_a_start_waits_for_what_the_last_daemon_left_to_be_digested(run_dirs: RunDirs, zygote: Zygote) -> None:
-    """Both died between a seal and its digest: what was sealed is all there is, and it counts."""
+def test_a_restore_waits_for_the_digest_of_a_snapshot_sealed_before_the_crash(
+    run_dirs: RunDirs, zygote: Zygote
+) -> None:
+    """The trainer and the daemon die after the only snapshot is sealed, but before it is digested."""
     settings = {"durable_dir": str(run_dirs.durable), "durable_every": "1000000 steps"}
     with Daemon(run_dirs, **settings) as first:
         with TrainerProcess(run_dirs, steps=STEPS, settle=False, wait_at=1, kill={"step": 2}, zygote=zygote) as trainer:
@@ -158,7 +163,7 @@ def test_a_start_waits_for_what_the_last_daemon_left_to_be_digested(run_dirs: Ru
     second = FaultyDaemon(run_dirs, "journal:-1:before", zygote=zygote, **settings)
     second.spawn_faulty(slow_digests=1.0)
     restore_and_finish(run_dirs, 1, "a sealed step was being digested", zygote)
-    nothing_is_left(run_dirs, "a sealed step was being digested")
+    assert_no_leaks(run_dirs, "a sealed step was being digested")
 
 
 def test_sampled_points_are_spread_over_the_whole_matrix() -> None:
@@ -181,7 +186,7 @@ def faulty_daemon(made: list[RunDirs], at: str, zygote: Zygote) -> FaultyDaemon:
 
 
 def first_run(dirs: RunDirs, kind: str, zygote: Zygote) -> int:
-    """A run that ends with the death of both, nothing torn; the newest step that its trainer saw committed."""
+    """Train, then kill the trainer and the daemon without a torn write. Return the last commit the trainer saw."""
     daemon = FaultyDaemon(dirs, f"{kind}:-1:before", zygote=zygote)
     daemon.spawn_faulty()
     with TrainerProcess(dirs, steps=STEPS, wait_at="end", zygote=zygote) as trainer:
@@ -194,7 +199,7 @@ def first_run(dirs: RunDirs, kind: str, zygote: Zygote) -> int:
 
 
 def operations(made: list[RunDirs], kind: str, zygote: Zygote, *, again: bool) -> list[str]:
-    """What a run without a fault does to its files of that kind."""
+    """Return the file operations of this kind that a run without faults performs."""
     daemon = faulty_daemon(made, f"{kind}:-1:before", zygote)
     dirs = daemon.dirs
     begin = first_run(dirs, kind, zygote) if again else 0
@@ -211,7 +216,7 @@ def operations(made: list[RunDirs], kind: str, zygote: Zygote, *, again: bool) -
 
 
 def kill_daemon_at(made: list[RunDirs], at: str, *, trainer_too: bool, zygote: Zygote, again: bool = False) -> bool:
-    """One point: False when it was not reached. `again`: of the second start of a job, which restores."""
+    """Test one crash point and return whether it was reached. With `again`, crash in the job's second attempt."""
     daemon = faulty_daemon(made, at, zygote)
     dirs = daemon.dirs
     kind = at.split(":")[0]
@@ -221,7 +226,7 @@ def kill_daemon_at(made: list[RunDirs], at: str, *, trainer_too: bool, zygote: Z
     daemon.spawn_faulty()
     steps = begin + STEPS if again else STEPS
     with TrainerProcess(dirs, steps=steps, wait_at="end", pause=PAUSE[kind], zygote=zygote) as trainer:
-        # The last step is sealed by the trainer's end only; the daemon may also die while it starts.
+        # The last step is sealed only when the trainer exits. The daemon may also die during startup.
         over = (
             (lambda: daemon.died.is_set() or trainer.finished_waiting)
             if trainer_too
@@ -233,7 +238,7 @@ def kill_daemon_at(made: list[RunDirs], at: str, *, trainer_too: bool, zygote: Z
         committed = max(begin, trainer.committed)
     daemon.may_start.set()
     restore_and_finish(dirs, committed, at, zygote, steps=steps + 2)
-    nothing_is_left(dirs, at)
+    assert_no_leaks(dirs, at)
     reached = daemon.died.is_set()
     clean_up(dirs, made)
     return reached
@@ -244,17 +249,17 @@ def kill_daemon_at(made: list[RunDirs], at: str, *, trainer_too: bool, zygote: Z
 @pytest.mark.parametrize("kind", ["journal", "storage"])
 @pytest.mark.parametrize("again", [False, True], ids=["first", "second"])
 @pytest.mark.sample(3)
-def test_daemon_dies_at_every_file_operation(
+def test_a_daemon_killed_at_any_file_operation_loses_no_committed_step(
     fresh_dirs: list[RunDirs], zygote: Zygote, kind: str, both: bool, again: bool, full: bool
 ) -> None:
-    """Of the first start of a job, and of its second, which restores."""
+    """Cover both a job's first attempt and its second, which restores a checkpoint."""
     found = operations(fresh_dirs, kind, zygote, again=again)
     assert len(found) > 20, found
     every = all_points(kind, found)
     points = every if full else sample(every, SAMPLED[kind], f"{SEED} {kind} {both} {again}")
-    alone = os.environ.get("FAULT_POINT", "")
-    if alone:
-        points = [alone] if alone.startswith(f"{kind}:") else []
+    selected = os.environ.get("FAULT_POINT", "")
+    if selected:
+        points = [selected] if selected.startswith(f"{kind}:") else []
     reached, failed = 0, list[str]()
     for point in points:
         try:
@@ -268,5 +273,5 @@ def test_daemon_dies_at_every_file_operation(
             if len(failed) == 3:
                 break
     assert not failed, "\n\n".join(failed)
-    # Runs differ a little in timing, so the last points may lie beyond the end of one; most must have been met.
+    # Timing varies, so a run may end before the last points. Most points must be reached.
     assert reached >= 0.7 * len(points), f"{reached} of {len(points)} points were reached"

@@ -30,30 +30,34 @@ def wire(object_server: ObjectServer) -> Iterator[BadWire]:
 
 
 @pytest.mark.timeout(400)
-def test_nobody_waits_for_an_object_store(
+def test_an_object_store_fault_blocks_neither_training_nor_exit(
     node_zygote: Zygote, object_server: ObjectServer, wire: BadWire, rows: list[Row], pytestconfig: pytest.Config
 ) -> None:
-    """Steps become durable again when it answers. A job that ends meanwhile leaves its last step in memory."""
+    """Durable writes resume when the store recovers. A job that ends meanwhile keeps its last step in memory."""
     settings = {"durable_url": object_server.fresh_url(), "durable_endpoint": wire.endpoint, "durable_timeout": "1 s"}
     with Cluster(2, zygote=node_zygote, durable_every="20 steps", **settings) as cluster:
 
         def durable() -> int:
             return min(cluster.committed(name, tier="durable") for name in NODE_NAMES)
 
-        start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
+        attempt = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
         for fault in shuffled(STORE_FAULTS) if pytestconfig.getoption("--full") else ["the object store hangs"]:
             wait_until(lambda: durable() > 0, "a durable step", timeout=DEFAULT_TIMEOUT)
             name, value = STORE_FAULTS[fault]
             usual = getattr(wire, name)
             setattr(wire, name, value)
-            at = start.reached
-            wait_until(lambda at=at: start.reached >= at + FAULT_STEPS, f"{FAULT_STEPS} steps after step {at}")
+            at = attempt.reached
+            wait_until(lambda at=at: attempt.reached >= at + FAULT_STEPS, f"{FAULT_STEPS} steps after step {at}")
             job = f"ends-{name}"
             ending = cluster.launch(NODE_NAMES, steps=30, job=job, pause=0.01, fresh=True)
             ending.finish()
             setattr(wire, name, usual)
-            back, since = start.reached, time.monotonic()
-            wait_until(lambda back=back: durable() > back, f"a durable step after step {back}", timeout=DEFAULT_TIMEOUT)
+            recovery_step, since = attempt.reached, time.monotonic()
+            wait_until(
+                lambda recovery_step=recovery_step: durable() > recovery_step,
+                f"a durable step after step {recovery_step}",
+                timeout=DEFAULT_TIMEOUT,
+            )
             rows.append(Row(fault, TRAINING, "train on", seconds=time.monotonic() - since))
             since = time.monotonic()
             again = cluster.launch(NODE_NAMES, steps=35, job=job)

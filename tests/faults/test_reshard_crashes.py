@@ -27,11 +27,11 @@ pytestmark = pytest.mark.slow
 SETTINGS = {"durable_every": "2 steps", "durable_keep": "2", "rendezvous_timeout": "3 s"}
 SAMPLED = {"journal": 5, "storage": 2}
 SAVED, OTHER, NEXT = 3, 2, 4
-"""Ranks of the three starts."""
+"""World sizes of the three attempts."""
 
 
 class Ranks:
-    """All ranks of one start, each a process. At the end of the block those that still run are killed."""
+    """The rank processes of one attempt. Any that still run at the end of the block are killed."""
 
     def __init__(self, dirs: RunDirs, zygote: Zygote, world: int, incarnation: int, **options: Any) -> None:
         self._stack = ExitStack()
@@ -54,8 +54,8 @@ class Ranks:
                 )
             )
 
-    def said(self) -> list[dict[str, Any]]:
-        """What each rank said at its end; {} of one that was killed."""
+    def results(self) -> list[dict[str, Any]]:
+        """Return each rank's final JSON output, or {} for a rank that was killed."""
         found = []
         for process in self.processes:
             assert process.stdout is not None
@@ -99,7 +99,7 @@ def saved(zygote: Zygote) -> Iterator[RunDirs]:
     daemon = FaultyDaemon(dirs, "journal:-1:before", zygote=zygote)
     daemon.start()
     with Ranks(dirs, zygote, SAVED, 1) as ranks:
-        assert [(one.get("step"), one.get("committed")) for one in ranks.said()] == [(0, 2)] * SAVED
+        assert [(one.get("step"), one.get("committed")) for one in ranks.results()] == [(0, 2)] * SAVED
     wait_until(lambda: len(look_for(dirs.durable, "MANIFEST")) == 1, "step 2 durable", timeout=TIMEOUT)
     daemon.terminate()
     yield dirs
@@ -107,7 +107,7 @@ def saved(zygote: Zygote) -> Iterator[RunDirs]:
 
 
 def copy_of(saved: RunDirs) -> RunDirs:
-    """The same, to be spoiled."""
+    """Return a copy of the directories that a test may modify."""
     dirs = RunDirs(**SETTINGS)
     dirs.more["durable_dir"] = str(dirs.durable)
     for source, target in ((saved.shm, dirs.shm), (saved.state, dirs.state), (saved.durable, dirs.durable)):
@@ -115,21 +115,21 @@ def copy_of(saved: RunDirs) -> RunDirs:
     return dirs
 
 
-def goes_on(dirs: RunDirs, daemon: Daemon, zygote: Zygote, committed: int, point: str) -> None:
-    """The next start, of yet another world."""
+def assert_resumes(dirs: RunDirs, daemon: Daemon, zygote: Zygote, committed: int, point: str) -> None:
+    """Check that an attempt with a third world size restores correctly and commits."""
     daemon.wait_ready(timeout=TIMEOUT)
     with Ranks(dirs, zygote, NEXT, 3, resume={"reshard": True, "takeover": True}) as ranks:
-        said = ranks.said()
-    assert [one.get("wrong") for one in said] == [[]] * NEXT, f"{point}: {said}"
-    assert min(one["step"] for one in said) >= committed, f"{point}: {said}"
-    assert [one["committed"] for one in said] == [said[0]["step"] + 2] * NEXT, f"{point}: {said}"
+        results = ranks.results()
+    assert [one.get("wrong") for one in results] == [[]] * NEXT, f"{point}: {results}"
+    assert min(one["step"] for one in results) >= committed, f"{point}: {results}"
+    assert [one["committed"] for one in results] == [results[0]["step"] + 2] * NEXT, f"{point}: {results}"
     assert daemon.status().counters["internal_errors"] == 0, point
 
 
-def shrinks(dirs: RunDirs, daemon: Daemon, zygote: Zygote, point: str) -> None:
-    """One rank at last: what is left of all others goes when it has committed."""
+def assert_shrinks_without_leaks(dirs: RunDirs, daemon: Daemon, zygote: Zygote, point: str) -> None:
+    """Resume with one rank, and check that the files of all other ranks are removed."""
     with Ranks(dirs, zygote, 1, 4, resume={"reshard": True, "takeover": True}) as ranks:
-        assert [one.get("wrong") for one in ranks.said()] == [[]], point
+        assert [one.get("wrong") for one in ranks.results()] == [[]], point
 
     def left() -> list[str]:
         return [path.name for path in look_for(dirs.shm, "rank-*") if not path.name.startswith("rank-00000.")]
@@ -137,8 +137,8 @@ def shrinks(dirs: RunDirs, daemon: Daemon, zygote: Zygote, point: str) -> None:
     wait_until(lambda: not left(), lambda: f"{point}: still there: {left()}", timeout=TIMEOUT)
 
 
-def dies_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple[bool, list[str]]:
-    """Whether the daemon died there, in a start of two ranks, and what it had done to its files."""
+def kill_daemon_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple[bool, list[str]]:
+    """Crash the daemon in a two-rank attempt. Return whether the point was reached, and the file operations."""
     dirs = copy_of(saved)
     try:
         daemon = FaultyDaemon(dirs, at, zygote=zygote)
@@ -153,17 +153,17 @@ def dies_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple[bool, 
                     timeout=TIMEOUT,
                 )
                 ranks.kill()
-            said = ranks.said()
-        assert all(one.get("wrong", []) == [] for one in said), f"{at}: {said}"
-        committed = max(one.get("committed") or one.get("step", 0) for one in said)
+            results = ranks.results()
+        assert all(one.get("wrong", []) == [] for one in results), f"{at}: {results}"
+        committed = max(one.get("committed") or one.get("step", 0) for one in results)
         reached = daemon.starts == 2 or not daemon.running
         if not reached:
             daemon.kill()
         daemon.may_start.set()
         wait_until(lambda: daemon.starts == 2 and daemon.running, f"{at}: no daemon took its place", timeout=TIMEOUT)
         if at.split(":")[1] != "-1":
-            goes_on(dirs, daemon, zygote, max(2, committed), at)
-            shrinks(dirs, daemon, zygote, at)
+            assert_resumes(dirs, daemon, zygote, max(2, committed), at)
+            assert_shrinks_without_leaks(dirs, daemon, zygote, at)
         return reached, daemon.operations.read_text().splitlines()
     finally:
         dirs.close()
@@ -172,20 +172,20 @@ def dies_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple[bool, 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kind", ["journal", "storage"])
 @pytest.mark.sample(1)
-def test_the_daemon_dies_in_a_start_of_another_world(
+def test_a_daemon_crash_during_resharding_loses_no_committed_step(
     saved: RunDirs, zygote: Zygote, kind: str, request: pytest.FixtureRequest
 ) -> None:
-    _, found = dies_at(saved, zygote, f"{kind}:-1:before", both=False)
+    _, found = kill_daemon_at(saved, zygote, f"{kind}:-1:before", both=False)
     every = all_points(kind, found)
     full = request.config.getoption("--full")
     points = every if full else sample(every, SAMPLED[kind], f"{SEED} reshard {kind}")
-    reached = [dies_at(saved, zygote, point, both=number % 2 == 1)[0] for number, point in enumerate(points)]
+    reached = [kill_daemon_at(saved, zygote, point, both=number % 2 == 1)[0] for number, point in enumerate(points)]
     assert sum(reached) >= 0.5 * len(points), f"{sum(reached)} of {len(points)} points were reached"
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("moment", ["event=restore_plan", "event=declared job=arrays rank=1"])
-def test_a_rank_dies_in_a_start_of_another_world(saved: RunDirs, zygote: Zygote, moment: str) -> None:
+def test_a_rank_crash_during_resharding_loses_no_committed_step(saved: RunDirs, zygote: Zygote, moment: str) -> None:
     dirs = copy_of(saved)
     try:
         daemon = FaultyDaemon(dirs, "journal:-1:before", zygote=zygote)
@@ -195,7 +195,7 @@ def test_a_rank_dies_in_a_start_of_another_world(saved: RunDirs, zygote: Zygote,
             ranks.processes[1].kill()
             wait_until(lambda: "event=rank_died" in daemon.log, "the death is seen", timeout=TIMEOUT)
             ranks.kill()
-        goes_on(dirs, daemon, zygote, 2, moment)
-        shrinks(dirs, daemon, zygote, moment)
+        assert_resumes(dirs, daemon, zygote, 2, moment)
+        assert_shrinks_without_leaks(dirs, daemon, zygote, moment)
     finally:
         dirs.close()

@@ -50,7 +50,7 @@ class FreeByCount(SlotTable):
 
 
 class RotateReported(SlotTable):
-    """Takes a reported step of unknown fate for free."""
+    """Reuses the slot of a reported step whose outcome is still unknown."""
 
     def reason_from_view(self, shard: ShardMetadata, slot: Slot, lineage: Lineage, view: JobView) -> DispositionReason:
         found = super().reason_from_view(shard, slot, lineage, view)
@@ -58,7 +58,7 @@ class RotateReported(SlotTable):
 
 
 class NoRestorePin(SlotTable):
-    """What the head epoch began from is not pinned."""
+    """Does not pin the checkpoint that the current attempt resumed from."""
 
     def reason_from_view(self, shard: ShardMetadata, slot: Slot, lineage: Lineage, view: JobView) -> DispositionReason:
         found = super().reason_from_view(shard, slot, lineage, view)
@@ -84,14 +84,14 @@ class NewestCommittedIsFree(SlotTable):
 
 
 class OwnRanksOnly(SlotAllocator):
-    """Keeps of what a start began from only the shards of the ranks that it has."""
+    """Frees the restored checkpoint's shards of ranks outside the current world size."""
 
     def _can_free(self, table: SlotTable, slot: Slot, view: JobView) -> bool:
         return super()._can_free(table, slot, view) or self._is_outside_world(table.rank)
 
 
 class NothingIsRemoved(SlotAllocator):
-    """Slots of ranks that a start does not have stay."""
+    """Keeps the slots of ranks that the current attempt does not have."""
 
     def _is_outside_world(self, rank: int) -> bool:
         return False
@@ -117,7 +117,7 @@ class ReclaimFromStale(NodeStateMachine):
                     self._state.clear(rank, slot, out)
 
 
-class AnyLifeOfTheStep(NodeState):
+class IgnoresFencingEpoch(NodeState):
     """Looks for a step's shard by the step number alone."""
 
     def find_slot(self, rank: int, checkpoint: CheckpointId) -> Slot | None:
@@ -128,7 +128,7 @@ class AnyLifeOfTheStep(NodeState):
 
 
 class NoFence(JobCoordinator):
-    """Takes reports of any token."""
+    """Accepts reports with a stale fencing token."""
 
     def report(self, report: ShardReport, now: float) -> Any:
         head = self.history.token
@@ -138,21 +138,21 @@ class NoFence(JobCoordinator):
 
 
 class NoIncarnation(JobCoordinator):
-    """A memory commit stands on what was reported, whether its nodes still live in that incarnation or not."""
+    """Counts the reports of a node instance that has since lost its memory."""
 
     def _withdraw(self, node: str, incarnation: str, reason: str) -> list[Any]:
         return []
 
 
 class NoStore(JobCoordinator):
-    """Believes what was said to a coordinator that is no more."""
+    """Accepts reports that were addressed to an earlier store."""
 
     def _validate_message(self, message: Any, token: FencingToken, rank: int, world: int | None) -> Any:
         return super()._validate_message(replace(message, store=self.store), token, rank, world)
 
 
-class SkipsUnheard(JobCoordinator):
-    """Nothing is ever declared dead."""
+class NeverAborts(JobCoordinator):
+    """Never aborts a step."""
 
     def _update_progress(self, rank: int, passed: int, held: tuple[int, ...], reason: str) -> list[Any]:
         super()._update_progress(rank, passed, held, reason)
@@ -164,8 +164,8 @@ class SkipsUnheard(JobCoordinator):
         return None
 
 
-class HeldUnheard(JobCoordinator):
-    """A skip counts for its own step only; a lost one leaves the step open for ever."""
+class IgnoresHeldSteps(JobCoordinator):
+    """Applies a skip only to its own step, so a lost skip leaves that step pending forever."""
 
     def report(self, report: ShardReport, now: float) -> Any:
         return super().report(replace(report, passed=-1, held=()), now)
@@ -186,7 +186,7 @@ class AlmostAll(JobCoordinator):
 
 
 class CountedByLoaders(JobCoordinator):
-    """A checkpoint is whole in memory when all have loaded it, whoever holds the shards it is made of."""
+    """Commits a restored checkpoint once the ranks have loaded it, without checking who holds its shards."""
 
     def restored(self, restored: RestoreReport, now: float) -> Any:
         if self.history.head is not None and restored.rank == self._world - 1 and self._committed is None:
@@ -196,14 +196,14 @@ class CountedByLoaders(JobCoordinator):
 
 
 class AnyWorld(JobCoordinator):
-    """Lets a start go on from what another world saved, without leave."""
+    """Resumes from a checkpoint of another world size without `reshard`."""
 
     def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         return super().plan(inventories, **{**kwargs, "reshard": True})
 
 
-class OlderOfTheWorld(JobCoordinator):
-    """Passes over what another world saved, for an older step."""
+class SkipsOtherWorldSizes(JobCoordinator):
+    """Skips checkpoints of another world size in favor of an older step."""
 
     def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         world = kwargs.get("world")
@@ -224,14 +224,14 @@ class ReplicasUnchecked(JobCoordinator):
 
 
 class PlansUnchecked(JobCoordinator):
-    """Does not ask under which plans the shards of a step were saved."""
+    """Commits a step without comparing the deduplication plans of its shards."""
 
     def report(self, report: ShardReport, now: float) -> Any:
         return super().report(replace(report, shard=replace(report.shard, plan=b"")), now)
 
 
 class OffersAnyPlan(JobCoordinator):
-    """Does not ask so when a start is planned."""
+    """Plans a restore without comparing the deduplication plans of the shards."""
 
     def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         bare = [
@@ -245,7 +245,7 @@ class OffersAnyPlan(JobCoordinator):
 
 
 class ByStepNumber(JobCoordinator):
-    """Takes the step number for the identity of a checkpoint."""
+    """Identifies a checkpoint by its step number alone."""
 
     def plan(self, inventories: Sequence[ShardInventory], **kwargs: Any) -> RestorePlan:
         newest: dict[int, FencingToken] = {}
@@ -306,7 +306,7 @@ class SilentZero(JobCoordinator):
 
 
 class ManifestEarly(JobCoordinator):
-    """Calls a checkpoint durable when the manifest has been asked for, not when it is there."""
+    """Reports a checkpoint as durable before its manifest is written."""
 
     def report(self, report: ShardReport, now: float) -> Any:
         done = super().report(report, now)
@@ -318,7 +318,7 @@ class ManifestEarly(JobCoordinator):
 
 
 class AtOnce(CadenceAgreement):
-    """A changed cadence holds from the newest step seen, not from one that nobody has reached."""
+    """Applies a new cadence from the newest reported step, which some ranks have already passed."""
 
     def _margin(self) -> int:
         return 0
@@ -331,8 +331,8 @@ class MarginInSteps(CadenceAgreement):
         return CADENCE_MARGIN
 
 
-class NothingUntilThen(CadenceAgreement):
-    """What holds until a changed cadence begins is not told with it."""
+class OmitsEarlierCadence(CadenceAgreement):
+    """Publishes a new cadence without the schedule that applies until it begins."""
 
     def change(self, *args: Any) -> tuple[Record, ...]:
         records = super().change(*args)
@@ -348,14 +348,14 @@ class NoLineage(History):
 
 
 class ForgetfulNode(NodeStateMachine):
-    """Does not say again what was not answered."""
+    """Does not resend unacknowledged reports."""
 
     def _send_unacked(self, out: Any) -> None:
         return
 
 
 class NoRejoin(NodeStateMachine):
-    """Does not teach a wiped coordinator."""
+    """Does not report the job's history to a wiped coordinator."""
 
     def inventory(self) -> ShardInventory:
         return replace(super().inventory(), epochs=(), highest_step=0)
@@ -371,13 +371,13 @@ def _no_epochs(record: Record) -> bool:
 
 @dataclass(frozen=True)
 class Broken:
-    """Classes without one rule, what the simulation must say of them, and the faults that are likely to show it."""
+    """A variant that breaks one rule, the violation it must cause, and the faults most likely to expose it."""
 
     rules: Rules
-    says: str
+    expected: str
     stress: tuple[str, ...] = ()
     first: int = 0
-    """The seed to begin with, where it takes a rare chance."""
+    """The first seed to try, for violations that few seeds reach."""
 
 
 _STUCK = "does not (commit|make durable) anything"
@@ -403,7 +403,7 @@ BROKEN: Mapping[str, Broken] = {
     ),
     "another world needs no leave": Broken(Rules(coordinator=AnyWorld), "are let in for", ("reshard", "_all")),
     "another world is passed over": Broken(
-        Rules(coordinator=OlderOfTheWorld), "are let in for|nothing was offered", ("reshard", "_all")
+        Rules(coordinator=SkipsOtherWorldSizes), "are let in for|nothing was offered", ("reshard", "_all")
     ),
     "no persist pin": Broken(Rules(node=_node(table_class=NoPersistPin)), "invariant 1: .* pinned and being read"),
     "slots of stale processes are given to others": Broken(
@@ -416,7 +416,7 @@ BROKEN: Mapping[str, Broken] = {
         Rules(keep_records=_no_epochs), "invariant 15|the history ends at epoch", ("_wipe", "_daemon", "_machine")
     ),
     "identity by step number alone": Broken(
-        Rules(node=_node(state_class=AnyLifeOfTheStep), coordinator=ByStepNumber),
+        Rules(node=_node(state_class=IgnoresFencingEpoch), coordinator=ByStepNumber),
         "loaded bytes that are not state",
         ("_all",),
     ),
@@ -425,8 +425,8 @@ BROKEN: Mapping[str, Broken] = {
         Rules(coordinator=NoIncarnation), "invariant 3: .* memory is known to be gone", ("_machine",)
     ),
     "no fence at the coordinator": Broken(Rules(coordinator=NoFence), "invariant [39]", ("_all", "_rank")),
-    "no step is declared dead": Broken(Rules(coordinator=SkipsUnheard), _STUCK, ("loss",)),
-    "a lost skip stays lost": Broken(Rules(coordinator=HeldUnheard), _STUCK, ("loss", "_daemon")),
+    "no step is declared dead": Broken(Rules(coordinator=NeverAborts), _STUCK, ("loss",)),
+    "a lost skip stays lost": Broken(Rules(coordinator=IgnoresHeldSteps), _STUCK, ("loss", "_daemon")),
     "commit with a rank missing": Broken(Rules(coordinator=AlmostAll), "invariant 3: .* shards"),
     "replicas are not compared": Broken(Rules(coordinator=ReplicasUnchecked), "invariant 3: .* replicas differ"),
     "plans are not compared": Broken(Rules(coordinator=PlansUnchecked), "invariant 3: .* different plans", ("plans",)),
@@ -441,7 +441,7 @@ BROKEN: Mapping[str, Broken] = {
     "reports are not repeated": Broken(Rules(node=ForgetfulNode), _STUCK, ("loss",)),
     "a changed cadence holds at once": Broken(Rules(coordinator=_coordinator(AtOnce)), "ranks disagree", ("_cadence",)),
     "a changed cadence comes without what holds until then": Broken(
-        Rules(coordinator=_coordinator(NothingUntilThen)), "ranks disagree", ("_cadence",)
+        Rules(coordinator=_coordinator(OmitsEarlierCadence)), "ranks disagree", ("_cadence",)
     ),
     "only a multiple of the interval is due": Broken(
         Rules(is_due=lambda cadence, step, _: cadence.is_due(step)), "interval of .* is not kept", ("strides",)
@@ -462,22 +462,22 @@ BROKEN: Mapping[str, Broken] = {
         Rules(node=_node(table_class=copies.DeadIsFree)), "lost its own", ("copies", "_coordinator", "_wipe")
     ),
     "who keeps copies is not told which count": Broken(
-        Rules(node=copies.KeepersUntold), "lost rank", ("copies", "late"), first=480
+        Rules(node=copies.HoldersNotNotified), "lost rank", ("copies", "late"), first=480
     ),
-    "copies go to the oldest place": Broken(Rules(place_for=copies.oldest_place), "lost rank", ("copies", "_all")),
-    "copies go when one is superseded": Broken(Rules(are_left=copies.soon_left), "lost rank", ("copies",)),
+    "copies go to the oldest place": Broken(Rules(buffer_for=copies.oldest_buffer), "lost rank", ("copies", "_all")),
+    "copies go when one is superseded": Broken(Rules(can_free=copies.obsolete_too_early), "lost rank", ("copies",)),
     "a wiped coordinator forgets copies": Broken(
-        Rules(node=copies.NobodyTeaches), "newest copied", ("copies", "_wipe")
+        Rules(node=copies.ReplicatedStepNotReported), "newest copied", ("copies", "_wipe")
     ),
     "copies with a rank missing": Broken(Rules(coordinator=copies.SomeCopies), "taken for copied", ("copies",)),
     "copies of nodes that are gone": Broken(
-        Rules(coordinator=copies.CopiesOfTheGone), "taken for copied", ("copies", "_machine")
+        Rules(coordinator=copies.CountsLostNodes), "taken for copied", ("copies", "_machine")
     ),
     "copies of another step": Broken(
         Rules(coordinator=copies.CopiesByStepNumber), "taken for copied", ("copies", "loss")
     ),
     "copies that fail are waited for": Broken(
-        Rules(coordinator=copies.FailedCopiesUnheard), "not copy", ("parity", "_daemon")
+        Rules(coordinator=copies.IgnoresReplicationFailure), "not copy", ("parity", "_daemon")
     ),
     "parity of several steps": Broken(
         Rules(agreement=parity.AnyStep, parity=parity.AnyParity), "no parity of|does not come back", ("parity",)
@@ -486,11 +486,13 @@ BROKEN: Mapping[str, Broken] = {
         Rules(agreement=parity.AtOnce, parity=parity.AnyParity), "does not come back", ("parity",)
     ),
     "parity goes to the oldest place": Broken(
-        Rules(place_for=copies.oldest_place), "lost its parity", ("parity", "_all")
+        Rules(buffer_for=copies.oldest_buffer), "lost its parity", ("parity", "_all")
     ),
     "parity of what several starts went on from counts alike": Broken(
-        Rules(counting=parity.any_start), "lost its parity", ("parity", "_all")
+        Rules(parity_in_use=parity.any_attempt), "lost its parity", ("parity", "_all")
     ),
-    "parity goes when it is superseded": Broken(Rules(are_left=copies.soon_left), "lost its parity", ("parity",)),
+    "parity goes when it is superseded": Broken(
+        Rules(can_free=copies.obsolete_too_early), "lost its parity", ("parity",)
+    ),
 }
-"""Name of the rule that is off -> the classes without it. `NoStore` has a test of its own: chance needs too long."""
+"""Description of the broken rule -> its variant. `NoStore` is omitted, because random runs rarely expose it."""

@@ -12,36 +12,36 @@ from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
 from baftd.checkpoint.redundancy.parity import ParityBlock
 from tests.simulation.parity_groups import Agreement
 
-__all__ = ["AnyParity", "AnyStep", "AtOnce", "any_start"]
+__all__ = ["AnyParity", "AnyStep", "AtOnce", "any_attempt"]
 
 
-def any_start(kept: Mapping[int, ParityBlock], safe: ReplicatedCheckpoint | None) -> dict[int, CheckpointId]:
-    """All parity of the newest safe checkpoint counts alike, whichever start had it made."""
+def any_attempt(kept: Mapping[int, ParityBlock], safe: ReplicatedCheckpoint | None) -> dict[int, CheckpointId]:
+    """Treat all parity of the newest replicated checkpoint alike, whichever attempt encoded it."""
     return {place: parity.checkpoint for place, parity in kept.items()}
 
 
 class AnyParity(ParityBlock):
-    """Does not look what it is made of. Rules for members are tested without it: it would refuse what they let in."""
+    """Skips the validation of its shards, which would otherwise mask a broken agreement rule."""
 
     def __post_init__(self) -> None:
         return
 
     @cached_property
     def checkpoint(self) -> CheckpointId:
-        """The newest of which anything is in it."""
+        """The newest checkpoint among its shards."""
         found = (one.shard.checkpoint for shards in self.shards.values() for one in shards)
         return max(found, default=CheckpointId(0, 0))
 
 
 class AnyStep(Agreement):
-    """What a member has said of the step before counts for the next one."""
+    """Reuses the members' proposals from the previous step."""
 
     def learn(self, before: Agreement) -> None:
-        self.said.update(before.said)
+        self.proposals.update(before.proposals)
 
 
 class AtOnce(Agreement):
-    """Nobody waits until all have named the same group."""
+    """Does not wait until all members have proposed the same group."""
 
     def is_complete(self, group: tuple[str, ...]) -> bool:
         return True

@@ -24,20 +24,20 @@ from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 __all__ = [
     "CopiedIsFree",
     "CopiesByStepNumber",
-    "CopiesOfTheGone",
     "CopyingIsFree",
+    "CountsLostNodes",
     "DeadIsFree",
-    "FailedCopiesUnheard",
-    "KeepersUntold",
-    "NobodyTeaches",
+    "HoldersNotNotified",
+    "IgnoresReplicationFailure",
+    "ReplicatedStepNotReported",
     "SomeCopies",
-    "oldest_place",
-    "soon_left",
+    "obsolete_too_early",
+    "oldest_buffer",
 ]
 
 
 class CopiedIsFree(SlotTable):
-    """A rank's own shard of the newest copied step goes: others hold it."""
+    """Frees a rank's own shard of the newest replicated step."""
 
     def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
         found = super().reason(slot, lineage, view)
@@ -45,7 +45,7 @@ class CopiedIsFree(SlotTable):
 
 
 class CopyingIsFree(SlotTable):
-    """So does that of the step that is being copied."""
+    """Frees a rank's own shard of the step that is being replicated."""
 
     def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
         found = super().reason(slot, lineage, view)
@@ -53,7 +53,7 @@ class CopyingIsFree(SlotTable):
 
 
 class DeadIsFree(SlotTable):
-    """What was superseded before the coordinator came back is free, copied or not."""
+    """Frees a step that was superseded before the coordinator restarted, even if it is replicated."""
 
     def reason(self, slot: Slot, lineage: Lineage, view: JobView | None) -> DispositionReason:
         found = super().reason(slot, lineage, view)
@@ -67,8 +67,8 @@ class DeadIsFree(SlotTable):
         return found
 
 
-class KeepersUntold(NodeStateMachine):
-    """Who keeps copies goes by what it has heard itself."""
+class HoldersNotNotified(NodeStateMachine):
+    """As a replica holder, ignores the newest replicated step that the sender reports."""
 
     def learn_replicated(self, replicated: ReplicatedCheckpoint | None) -> Any:
         return Effects()
@@ -79,8 +79,8 @@ class _TrustsView(NodeReplication):
         return view
 
 
-class NobodyTeaches(NodeStateMachine):
-    """A coordinator that was wiped is not told which step has copies."""
+class ReplicatedStepNotReported(NodeStateMachine):
+    """Does not report the replicated step to a wiped coordinator."""
 
     replication_class = _TrustsView
 
@@ -89,7 +89,7 @@ class NobodyTeaches(NodeStateMachine):
 
 
 class SomeCopies(JobCoordinator):
-    """A step is safe when the copies of all ranks but one are."""
+    """Counts a step as replicated while one rank's peer replica is missing."""
 
     def _on_peer_report(
         self, report: ShardReport, records: list[Record], events: list[Any], now: float
@@ -101,8 +101,8 @@ class SomeCopies(JobCoordinator):
         return super()._on_peer_report(report, records, events, now)
 
 
-class CopiesOfTheGone(JobCoordinator):
-    """The word of a node counts when its memory is gone."""
+class CountsLostNodes(JobCoordinator):
+    """Counts the replication reports of a node that has lost its memory."""
 
     def _withdraw(self, node: str, incarnation: str, reason: str) -> list[Any]:
         copied = dict(self._peer.reporters)
@@ -112,7 +112,7 @@ class CopiesOfTheGone(JobCoordinator):
 
 
 class CopiesByStepNumber(JobCoordinator):
-    """Copies of one step count for the one that is being copied."""
+    """Counts peer replicas of any step toward the step that is being replicated."""
 
     def _on_peer_report(
         self, report: ShardReport, records: list[Record], events: list[Any], now: float
@@ -122,20 +122,20 @@ class CopiesByStepNumber(JobCoordinator):
         return super()._on_peer_report(report, records, events, now)
 
 
-class FailedCopiesUnheard(JobCoordinator):
-    """A step whose copies find no place is waited for."""
+class IgnoresReplicationFailure(JobCoordinator):
+    """Keeps waiting for a step whose replication has failed."""
 
     def copy_failed(self, token: FencingToken, step: int, rank: int, reason: str, pause: float, now: float) -> Any:
         return Effects()
 
 
-def oldest_place(
+def oldest_buffer(
     held: Mapping[int, CheckpointId], busy: Collection[int], safe: CheckpointId | None, history: History
 ) -> int | None:
-    """A new copy goes where the oldest one lies, whether that is the last whole one of a rank or not."""
+    """Overwrite the oldest peer replica, even if it is the rank's last usable one."""
     return None if busy else min(range(NUM_BUFFERS), key=lambda place: held.get(place, CheckpointId(0, 0)))
 
 
-def soon_left(held: Collection[CheckpointId], safe: CheckpointId | None) -> bool:
-    """Copies go when anything newer is committed at all."""
+def obsolete_too_early(held: Collection[CheckpointId], safe: CheckpointId | None) -> bool:
+    """Free all of a rank's peer replicas as soon as any one of them is superseded."""
     return safe is not None and any(checkpoint < safe for checkpoint in held)

@@ -85,12 +85,12 @@ class Capacity:
             size, epoch = self.shard_bytes(copy.shard.world), node.copying.requested_in.get(rank, 0)
             buffers.append(Buffer("replica", rank, index, size, copy.shard.checkpoint, epoch))
         for index, kept in machine.parity.items():
-            block = kept.facts
+            block = kept.metadata
             buffers.append(Buffer("parity", -1, index, self.parity_bytes(block), block.checkpoint, block.attempt_epoch))
         return buffers
 
     def _free(self, node: SimNode) -> int:
-        free = self.limit - sum(buffer.nbytes for buffer in self._buffers(node)) - node.protector.incoming_bytes(self)
+        free = self.limit - sum(buffer.nbytes for buffer in self._buffers(node)) - node.replicator.incoming_bytes(self)
         if free < 0:
             raise Violation(f"memory: {node.name} exceeds its limit by {-free} bytes")
         return free

@@ -26,13 +26,13 @@ from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.redundancy.parity import ParityBlock, relevant_parity
 from baftd.checkpoint.redundancy.replica_buffers import are_obsolete, choose_buffer
 from baftd.storage.base.retention import to_delete
-from tests.simulation.aux_replication import LightCopying
+from tests.simulation.aux_replication import AuxReplication
 from tests.simulation.capacity import Capacity
-from tests.simulation.fault_model import Weather
+from tests.simulation.fault_model import FaultModel
 from tests.simulation.oracle import Oracle
 from tests.simulation.parity import read_kept
-from tests.simulation.parity_groups import Agreement, Grouping
-from tests.simulation.replication import Copying
+from tests.simulation.parity_groups import Agreement, ParityReplication
+from tests.simulation.replication import PeerReplication
 from tests.simulation.scheduler import Scheduler, Violation
 from tests.simulation.slot_memory import SlotMemory
 from tests.simulation.strides import StrideModel
@@ -47,15 +47,15 @@ __all__ = ["Cluster", "Rules", "SimCoordinator", "SimNode"]
 
 @dataclass(frozen=True)
 class Rules:
-    """The classes under test. A test of the test puts a broken one in."""
+    """The classes and functions under test. A mutation check substitutes a broken one."""
 
     node: type[NodeStateMachine] = NodeStateMachine
     coordinator: type[JobCoordinator] = JobCoordinator
     history: type[History] = History
     keep_records: Callable[[Record], bool] = lambda _: True
-    place_for: Callable[..., int | None] = choose_buffer
-    counting: Callable[..., dict[int, CheckpointId]] = relevant_parity
-    are_left: Callable[..., bool] = are_obsolete
+    buffer_for: Callable[..., int | None] = choose_buffer
+    parity_in_use: Callable[..., dict[int, CheckpointId]] = relevant_parity
+    can_free: Callable[..., bool] = are_obsolete
     parity: type[ParityBlock] = ParityBlock
     agreement: type[Agreement] = Agreement
     is_due: Callable[[SnapshotCadence, int, int], bool] = SnapshotCadence.is_due
@@ -63,7 +63,7 @@ class Rules:
 
 
 TIMED = ("join", "report", "skip", "restored", "manifest_written", "durable_failed", "copy_failed", "tick")
-"""What a coordinator is told with the time, last."""
+"""Coordinator methods that take the current time as their last argument."""
 
 
 @dataclass
@@ -81,23 +81,23 @@ class Cluster:
     processes: dict[WriterId, Process] = field(default_factory=dict)
     coordinator: SimCoordinator = field(init=False)
     origins: dict[FencingToken, FencingToken | None] = field(default_factory=dict)
-    weather: Weather = field(default_factory=Weather)
+    fault_model: FaultModel = field(default_factory=FaultModel)
     copies: int = 0
-    """Nodes that are to keep copies of each node's shards."""
+    """Number of replica holders for each node's shards."""
     transfer: float = 0.0
-    """Seconds that a copy of a shard takes at most."""
-    alike: bool = False
-    """Nodes hold the same tensors: a copy rests on the slots of the node that keeps it."""
-    light: int | None = None
-    """Small state is copied beside that, drawn from this seed; None: it is not."""
-    lighted: int = 0
-    """Copies of small state that were made."""
+    """Maximum seconds to transfer a shard."""
+    same_tensors: bool = False
+    """All nodes hold the same tensors, so a peer replica depends on its holder's own slots."""
+    aux: int | None = None
+    """Seed for auxiliary-state replication, or None to disable it."""
+    aux_replicas: int = 0
+    """Number of auxiliary-state replicas stored."""
     group: int = 0
-    """Nodes of a parity group, at most. 0: there are copies, or nothing."""
+    """Maximum size of a parity group, or 0 for no parity."""
     rebuilt: int = 0
-    """Shards that were brought back from parity."""
+    """Number of shards rebuilt from parity."""
     plans: random.Random = field(default_factory=random.Random)
-    """Draws when what ranks hold is divided anew."""
+    """Decides when the deduplication plan changes."""
     memory: SlotMemory | None = None
     """Backs sparse slots. None if all slots are created with memory."""
     strides: StrideModel = field(default_factory=StrideModel)
@@ -121,7 +121,7 @@ class Cluster:
 
 
 class SimCoordinator:
-    """The coordinator's shell: a journal, and messages."""
+    """Runs the coordinator's state machine with a journal and message delivery."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -132,7 +132,7 @@ class SimCoordinator:
         self.start()
 
     def start(self) -> None:
-        """Come up with what the journal says, as a new store."""
+        """Replay the journal under the current store ID."""
         cluster = self.cluster
         self.core = cluster.rules.coordinator.replay(
             "job", self.journal, store=self.store, policy=cluster.policy, now=cluster.sched.now
@@ -142,28 +142,28 @@ class SimCoordinator:
         for name in cluster.nodes:
             cluster.sched.send(cluster.nodes[name].on_view, self.core.view)
 
-    def crash(self, wiped: bool, away: float) -> None:
-        """Lose all that is not in the journal, or that as well."""
+    def crash(self, wiped: bool, downtime: float) -> None:
+        """Lose all state outside the journal. If `wiped`, lose the journal too."""
         if self.cluster.sched.tracing:
             self.cluster.sched.trace("coordinator", "WIPED" if wiped else "CRASH")
         if wiped:
             self.journal.clear()
-            told = [record for node in self.cluster.nodes.values() for record in node.machine.journal]
-            heard = {replicated_from_record(one["copied"]) for one in told if one["k"] == "copied"}
-            self.cluster.oracle.wiped(heard)
+            records = [record for node in self.cluster.nodes.values() for record in node.machine.journal]
+            known = {replicated_from_record(one["copied"]) for one in records if one["k"] == "copied"}
+            self.cluster.oracle.wiped(known)
         self.store = next_incarnation(self.store, self.cluster.sched.rng.getrandbits(64))
         self.core = None
         for node in self.cluster.nodes.values():
             if node.core is not None and self.cluster.sched.chance(0.8):
                 node.execute(node.core.coordinator_unreachable())
-        self.cluster.sched.at(away, self._restart, self.store)
+        self.cluster.sched.at(downtime, self._restart, self.store)
 
     def _restart(self, store: str) -> None:
         if store == self.store and self.core is None:
             self.start()
 
     def call(self, method: str, *args: Any) -> None:
-        """A message has arrived."""
+        """Deliver a message to the state machine, unless the coordinator is down."""
         core = self.core
         if core is None:
             return
@@ -179,69 +179,69 @@ class SimCoordinator:
         sched = cluster.sched
         assert core is not None
         for record in ready.records:
-            if cluster.weather.torn_shells and sched.chance(cluster.weather.torn_shells):
-                self.crash(wiped=False, away=sched.rng.uniform(0.1, 1.0))
+            if cluster.fault_model.journal_crashes and sched.chance(cluster.fault_model.journal_crashes):
+                self.crash(wiped=False, downtime=sched.rng.uniform(0.1, 1.0))
                 return
             self.journal.append(record)
             if record["k"] == "epoch":
-                facts = EpochMetadata.from_record(record)
-                if facts.token in cluster.origins:
-                    cluster.oracle.opened(facts, cluster.origins[facts.token])
+                metadata = EpochMetadata.from_record(record)
+                if metadata.token in cluster.origins:
+                    cluster.oracle.opened(metadata, cluster.origins[metadata.token])
             elif record["k"] == "durable":
                 cluster.oracle.became_durable(core.token, CheckpointId(*record["checkpoint"]))
-        for order in ready.actions:
-            if sched.tracing and not isinstance(order, CoordinatorReply | commit.PublishView | commit.NodeJoined):
-                sched.trace("coordinator", show(order))
+        for command in ready.actions:
+            if sched.tracing and not isinstance(command, CoordinatorReply | commit.PublishView | commit.NodeJoined):
+                sched.trace("coordinator", show(command))
             if (
-                isinstance(order, CoordinatorReply | commit.NodeJoined | commit.NodeNotJoined)
-                and order.node not in cluster.nodes
+                isinstance(command, CoordinatorReply | commit.NodeJoined | commit.NodeNotJoined)
+                and command.node not in cluster.nodes
             ):
-                continue  # it is gone for good
-            if isinstance(order, CoordinatorReply):
-                sched.send(cluster.nodes[order.node].on_answer, order)
-            elif isinstance(order, commit.PublishView):
+                continue  # the node was replaced
+            if isinstance(command, CoordinatorReply):
+                sched.send(cluster.nodes[command.node].on_answer, command)
+            elif isinstance(command, commit.PublishView):
                 if all(node.name in core.nodes for node in cluster.nodes.values()):
-                    cluster.oracle.published(order.view)
+                    cluster.oracle.published(command.view)
                 for node in cluster.nodes.values():
-                    sched.send(node.on_view, order.view)
-            elif isinstance(order, commit.NodeJoined):
-                if order.accepted:
-                    sched.send(cluster.nodes[order.node].on_joined, order.incarnation, order.view)
-            elif isinstance(order, commit.NodeNotJoined):
-                sched.send(cluster.nodes[order.node].on_not_joined, order.incarnation)
-            elif isinstance(order, commit.CheckpointCommitted):
-                if order.tier == "memory":
+                    sched.send(node.on_view, command.view)
+            elif isinstance(command, commit.NodeJoined):
+                if command.accepted:
+                    sched.send(cluster.nodes[command.node].on_joined, command.incarnation, command.view)
+            elif isinstance(command, commit.NodeNotJoined):
+                sched.send(cluster.nodes[command.node].on_not_joined, command.incarnation)
+            elif isinstance(command, commit.CheckpointCommitted):
+                if command.tier == "memory":
                     cluster.oracle.committed(
-                        core.token, order.checkpoint, core.shard_nodes, core.nodes, core.history.quarantined
+                        core.token, command.checkpoint, core.shard_nodes, core.nodes, core.history.quarantined
                     )
-                elif order.tier == "peer":
-                    cluster.oracle.copied(core.token, order.checkpoint, core.nodes, cluster.copies)
-            elif isinstance(order, commit.WriteManifest):
-                if order.node in cluster.nodes:
-                    sched.send(cluster.nodes[order.node].on_manifest, order, core.history.lineage)
-            elif isinstance(order, commit.ApplyRetention):
-                cluster.durable.retain(cluster.rules.to_delete, order.pinned, core.history)
-            elif isinstance(order, commit.JobFinished) and order.tier == "durable":
+                elif command.tier == "peer":
+                    cluster.oracle.copied(core.token, command.checkpoint, core.nodes, cluster.copies)
+            elif isinstance(command, commit.WriteManifest):
+                if command.node in cluster.nodes:
+                    sched.send(cluster.nodes[command.node].on_manifest, command, core.history.lineage)
+            elif isinstance(command, commit.ApplyRetention):
+                cluster.durable.retain(cluster.rules.to_delete, command.pinned, core.history)
+            elif isinstance(command, commit.JobFinished) and command.tier == "durable":
                 cluster.oracle.finished()
 
 
 class SimNode:
-    """The daemon of one machine: a core, and what it does to slots, disk and processes."""
+    """One machine's daemon. It applies the state machine's commands to slots, disk and processes."""
 
     def __init__(self, cluster: Cluster, machine: Machine) -> None:
         self.cluster = cluster
         self.machine = machine
         self.core: NodeStateMachine | None = None
         self._canceled = None
-        self.life = 0
+        self.daemon_run = 0
         self.fetching: dict[int, tuple[int, int]] = {}
         self.proposal: tuple[FencingToken, CadenceProposal] | None = None
-        self.copying, self.grouping = Copying(self), Grouping(self)
-        self.light = LightCopying(self, cluster.light) if cluster.light is not None else None
+        self.copying, self.grouping = PeerReplication(self), ParityReplication(self)
+        self.aux = AuxReplication(self, cluster.aux) if cluster.aux is not None else None
 
     @property
-    def protector(self) -> Copying | Grouping:
-        """Whatever has other nodes keep something of this node's shards."""
+    def replicator(self) -> PeerReplication | ParityReplication:
+        """The active replication mechanism: parity or peer replicas."""
         return self.grouping if self.cluster.group else self.copying
 
     @property
@@ -249,7 +249,7 @@ class SimNode:
         """The node's name."""
         return self.machine.name
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
 
     def boot(self) -> None:
         """Switch the machine on: its memory is new."""
@@ -268,7 +268,7 @@ class SimNode:
         cluster.oracle.loses(machine)
         self.core = None
         self.proposal = None
-        self.life += 1
+        self.daemon_run += 1
         machine.forget()
         for key in [key for key in cluster.oracle.grants if key[0] == self.name]:
             del cluster.oracle.grants[key]
@@ -276,7 +276,7 @@ class SimNode:
             del cluster.oracle.reading[key]
         for process in list(cluster.processes.values()):
             if process.node is self:
-                process.vanish()
+                process.die()
 
     def kill_daemon(self) -> None:
         """Only the daemon dies; slots and processes stay."""
@@ -284,18 +284,18 @@ class SimNode:
             self.cluster.sched.trace(self.name, "DAEMON CRASH")
         self.core = None
         self.proposal = None
-        self.life += 1
+        self.daemon_run += 1
         for key in [key for key in self.cluster.oracle.reading if key[0] == self.name]:
             del self.cluster.oracle.reading[key]
 
     def start_daemon(self) -> None:
-        """Start the daemon beside what is in memory and on disk."""
+        """Start the daemon and rebuild its state from memory and disk."""
         machine, cluster = self.machine, self.cluster
         if not machine.up or self.core is not None:
             return
-        self.life += 1
+        self.daemon_run += 1
         self.fetching.clear()
-        self.copying, self.grouping = Copying(self), Grouping(self)
+        self.copying, self.grouping = PeerReplication(self), ParityReplication(self)
         history = cluster.rules.history.replay(machine.manifest)
         headers: dict[tuple[int, int], SlotHeaderInfo | None] = {
             key: held.header for key, held in machine.slots.items()
@@ -309,8 +309,8 @@ class SimNode:
         if cluster.sched.tracing:
             cluster.sched.trace(self.name, f"daemon starts, slots: {self._slots()}")
         self.execute(ready)
-        if self.light is not None:
-            self.light.begin()
+        if self.aux is not None:
+            self.aux.begin()
         if self.core is None:
             return
         for writer in self.core.writers():
@@ -319,9 +319,9 @@ class SimNode:
                 self.on_death(writer)
             if self.core is None:
                 return
-        self._timer(self.life)
+        self._timer(self.daemon_run)
         if cluster.memory is not None:
-            cluster.memory.tick(self, self.life)
+            cluster.memory.tick(self, self.daemon_run)
         for process in cluster.processes.values():
             if process.node is self and process.alive:
                 cluster.sched.at(0.05, process.reconnect)
@@ -332,16 +332,16 @@ class SimNode:
             for (rank, slot), held in sorted(self.machine.slots.items())
         )
 
-    def _timer(self, life: int) -> None:
-        if self.core is None or life != self.life:
+    def _timer(self, daemon_run: int) -> None:
+        if self.core is None or daemon_run != self.daemon_run:
             return
         self.execute(self.core.resend())
-        self.tell("poll", self.name, self.machine.incarnation)
-        self._say_proposal()
-        self.cluster.sched.at(0.7, self._timer, life)
+        self.notify("poll", self.name, self.machine.incarnation)
+        self._send_proposal()
+        self.cluster.sched.at(0.7, self._timer, daemon_run)
 
     def propose(self, every: int, probe: int) -> None:
-        """The planning loop of this node finds that its ranks need this cadence."""
+        """Propose a cadence, as the daemon's planning loop does."""
         core = self.core
         if core is None or core.token is None:
             return
@@ -352,13 +352,13 @@ class SimNode:
         every *= strides.unit
         proposal = CadenceProposal(self.name, every, probe, step=newest, why=f"{every} steps", stride=strides.typical)
         self.proposal = core.token, proposal
-        self._say_proposal()
+        self._send_proposal()
 
-    def _say_proposal(self) -> None:
+    def _send_proposal(self) -> None:
         if self.proposal is not None and self.core is not None and self.core.token == self.proposal[0]:
-            self.tell("propose", self.proposal[0], self.machine.incarnation, self.proposal[1])
+            self.notify("propose", self.proposal[0], self.machine.incarnation, self.proposal[1])
 
-    def tell(self, method: str, *args: Any) -> None:
+    def notify(self, method: str, *args: Any) -> None:
         """Send a message to the coordinator."""
         self.cluster.sched.send(self.cluster.coordinator.call, method, *args)
 
@@ -370,7 +370,7 @@ class SimNode:
             self.execute(self.core.apply_view(view))
 
     def on_answer(self, answer: CoordinatorReply) -> None:
-        """The answer to something this node said."""
+        """Handle the coordinator's reply to a report."""
         if self.core is not None:
             if self.cluster.sched.tracing:
                 what = f"{answer.tier or 'skip'} rank {answer.rank} step {answer.step}"
@@ -378,7 +378,7 @@ class SimNode:
             self.execute(self.core.apply_reply(answer))
 
     def on_joined(self, incarnation: str, view: JobView) -> None:
-        """The coordinator has taken this node in."""
+        """Handle the coordinator's acceptance of a join."""
         if self.core is not None and incarnation == self.machine.incarnation:
             self.execute(self.core.joined(view))
 
@@ -393,29 +393,29 @@ class SimNode:
             headers = {key: self._header(key) for key in self.core.granted_to(writer)}
             self.execute(self.core.writer_dead(writer, headers))
 
-    def on_manifest(self, order: commit.WriteManifest, line: tuple[EpochMetadata, ...]) -> None:
+    def on_manifest(self, command: commit.WriteManifest, lineage: tuple[EpochMetadata, ...]) -> None:
         """This node writes a checkpoint's manifest."""
         if self.core is None:
             return
-        if self.cluster.durable.commit(order.checkpoint, order.token, order.origin.world, line):
-            self.tell("manifest_written", order.checkpoint)
+        if self.cluster.durable.commit(command.checkpoint, command.token, command.origin.world, lineage):
+            self.notify("manifest_written", command.checkpoint)
 
     def client(self, method: str, *args: Any, **kwargs: Any) -> None:
-        """A message of a training process."""
+        """Handle a message from a trainer."""
         if method == "register":
-            self.declare(*args)
+            self.register_slots(*args)
         elif self.core is not None:
             self.execute(getattr(self.core, method)(*args, **kwargs))
 
-    def declare(self, process: Process, indices: Sequence[int]) -> None:
-        """What the daemon does on a Declare: make the slot files, then tell the core."""
+    def register_slots(self, process: Process, indices: Sequence[int]) -> None:
+        """Create the rank's slot files, then register them with the state machine."""
         if self.core is None:
             return
         memory, files = self.cluster.memory, self.machine.slots
         if self.cluster.capacity is not None and process.token == self.core.token:
             provided = self.cluster.capacity.provision(self, process) if process.alive else None
             if provided is None:
-                self.cluster.sched.at(1.0, process.declare)
+                self.cluster.sched.at(1.0, process.register_slots)
                 return
             indices = provided
         for slot in indices if process.token == self.core.token else ():
@@ -439,14 +439,14 @@ class SimNode:
         held = self.machine.slots.get(key)
         return held.header if held is not None else None
 
-    # ------------------------------------------------------------ orders
+    # ------------------------------------------------------------ commands
 
     def execute(self, ready: Effects[NodeCommand]) -> None:
         """Persist, then act; the daemon may die after any record."""
         cluster, machine = self.cluster, self.machine
         sched, oracle = cluster.sched, cluster.oracle
         for record in ready.records:
-            if cluster.weather.torn_shells and sched.chance(cluster.weather.torn_shells):
+            if cluster.fault_model.journal_crashes and sched.chance(cluster.fault_model.journal_crashes):
                 self.kill_daemon()
                 sched.at(sched.rng.uniform(0.05, 1.0), self.start_daemon)
                 return
@@ -468,102 +468,102 @@ class SimNode:
                 oracle.freed(self.name, record["rank"], record["slot"])
                 oracle.verified_any = True
             elif kind == "copied":
-                oracle.heard(replicated_from_record(record["copied"]))
-        for order in ready.actions:
+                oracle.learned_replicated(replicated_from_record(record["copied"]))
+        for command in ready.actions:
             if sched.tracing:
-                sched.trace(self.name, show(order))
-            _ORDERS[type(order)](self, order)
+                sched.trace(self.name, show(command))
+            _HANDLERS[type(command)](self, command)
 
-    def _join(self, order: commands.SendJoin) -> None:
-        self.tell("join", self.name, self.machine.incarnation, order.inventory)
+    def _join(self, command: commands.SendJoin) -> None:
+        self.notify("join", self.name, self.machine.incarnation, command.inventory)
 
-    def _report(self, order: commands.SendReport) -> None:
-        self.tell("report", order.report)
+    def _report(self, command: commands.SendReport) -> None:
+        self.notify("report", command.report)
 
-    def _skip(self, order: commands.SendSkip) -> None:
-        self.tell("skip", order.skipped)
+    def _skip(self, command: commands.SendSkip) -> None:
+        self.notify("skip", command.skipped)
 
-    def _restored(self, order: commands.SendRestored) -> None:
-        self.tell("restored", order.restored)
+    def _restored(self, command: commands.SendRestored) -> None:
+        self.notify("restored", command.restored)
 
-    def _persist_failed(self, order: commands.SendPersistFailed) -> None:
-        self.tell("durable_failed", order.token, order.step, order.rank, order.reason)
+    def _persist_failed(self, command: commands.SendPersistFailed) -> None:
+        self.notify("durable_failed", command.token, command.step, command.rank, command.reason)
 
-    def _to_process(self, order: Any) -> None:
-        process = self.cluster.processes.get(order.writer)
+    def _to_process(self, command: Any) -> None:
+        process = self.cluster.processes.get(command.writer)
         if process is not None and process.alive and process.node is self:
-            self.cluster.sched.at(0.01, process.hear, order, self.life)
+            self.cluster.sched.at(0.01, process.on_message, command, self.daemon_run)
 
-    def _free(self, order: commands.FreeSlot) -> None:
-        held = self.machine.slots[(order.rank, order.slot)]
-        held.header = SlotHeaderInfo(SlotState.FREE, order.generation)
+    def _free(self, command: commands.FreeSlot) -> None:
+        held = self.machine.slots[(command.rank, command.slot)]
+        held.header = SlotHeaderInfo(SlotState.FREE, command.generation)
 
-    def _back(self, order: commands.BackSlot) -> None:
+    def _back(self, command: commands.BackSlot) -> None:
         assert self.cluster.memory is not None
-        self.cluster.memory.back(self, order)
+        self.cluster.memory.back(self, command)
 
-    def _release(self, order: commands.ReleaseSlot) -> None:
+    def _release(self, command: commands.ReleaseSlot) -> None:
         assert self.cluster.memory is not None
-        self.cluster.memory.release(self, order)
+        self.cluster.memory.release(self, command)
 
-    def _remove(self, order: commands.RemoveSlot) -> None:
-        del self.machine.slots[(order.rank, order.slot)]
+    def _remove(self, command: commands.RemoveSlot) -> None:
+        del self.machine.slots[(command.rank, command.slot)]
 
-    def _digest(self, order: commands.VerifySlot) -> None:
-        self.cluster.sched.at(self.cluster.sched.rng.uniform(0.05, 0.4), self._digested, self.life, order)
+    def _digest(self, command: commands.VerifySlot) -> None:
+        self.cluster.sched.at(self.cluster.sched.rng.uniform(0.05, 0.4), self._digested, self.daemon_run, command)
 
-    def _cancel_digest(self, order: commands.CancelVerify) -> None:
+    def _cancel_digest(self, command: commands.CancelVerify) -> None:
         """Only the latest cancellation arrives in time."""
-        self._canceled = (self.life, order.rank, order.slot, order.generation)
+        self._canceled = (self.daemon_run, command.rank, command.slot, command.generation)
 
-    def _digested(self, life: int, order: commands.VerifySlot) -> None:
-        if life != self.life or self.core is None:
+    def _digested(self, daemon_run: int, command: commands.VerifySlot) -> None:
+        if daemon_run != self.daemon_run or self.core is None:
             return
-        if (life, order.rank, order.slot, order.generation) == self._canceled:
-            self.execute(self.core.digest_canceled(order.rank, order.slot, order.generation))
+        if (daemon_run, command.rank, command.slot, command.generation) == self._canceled:
+            self.execute(self.core.digest_canceled(command.rank, command.slot, command.generation))
             return
-        held = self.machine.slots[(order.rank, order.slot)]
-        shard = replace(order.shard, root_digest=digest(held.content), digests=b"")
-        self.execute(self.core.digested(order.rank, order.slot, order.generation, shard))
+        held = self.machine.slots[(command.rank, command.slot)]
+        shard = replace(command.shard, root_digest=digest(held.content), digests=b"")
+        self.execute(self.core.digested(command.rank, command.slot, command.generation, shard))
 
-    def _persist(self, order: commands.StartPersist) -> None:
-        key = (self.name, order.rank, order.slot)
-        self.cluster.oracle.reading[key] = order.generation
-        self.cluster.sched.at(self.cluster.sched.rng.uniform(0.2, 2.5), self._persisted, self.life, order)
+    def _persist(self, command: commands.StartPersist) -> None:
+        key = (self.name, command.rank, command.slot)
+        self.cluster.oracle.reading[key] = command.generation
+        self.cluster.sched.at(self.cluster.sched.rng.uniform(0.2, 2.5), self._persisted, self.daemon_run, command)
 
-    def _persisted(self, life: int, order: commands.StartPersist) -> None:
+    def _persisted(self, daemon_run: int, command: commands.StartPersist) -> None:
         cluster = self.cluster
-        if life != self.life or self.core is None:
+        if daemon_run != self.daemon_run or self.core is None:
             return
-        cluster.oracle.reading.pop((self.name, order.rank, order.slot), None)
-        shard = order.shard
-        held = self.machine.slots[(order.rank, order.slot)]
+        cluster.oracle.reading.pop((self.name, command.rank, command.slot), None)
+        shard = command.shard
+        held = self.machine.slots[(command.rank, command.slot)]
         fine = digest(held.content) == shard.root_digest
-        if fine and cluster.sched.chance(cluster.weather.full_disk):
+        if fine and cluster.sched.chance(cluster.fault_model.full_disk):
             fine = False  # a full disk
-        fine = fine and (cluster.capacity is None or cluster.capacity.admit_shard(self, order))
+        fine = fine and (cluster.capacity is None or cluster.capacity.admit_shard(self, command))
         head = self.core.history.find(shard.token.epoch)
-        if fine and cluster.durable.write(shard, held.content, head.parent if head else None, order.token):
-            self.execute(self.core.persisted(order.rank, shard.checkpoint, {"at": "durable"}))
+        if fine and cluster.durable.write(shard, held.content, head.parent if head else None, command.token):
+            self.execute(self.core.persisted(command.rank, shard.checkpoint, {"at": "durable"}))
         else:
-            self.execute(self.core.persist_failed(order.rank, shard.checkpoint, "disk full or fenced"))
+            self.execute(self.core.persist_failed(command.rank, shard.checkpoint, "disk full or fenced"))
 
-    def _copy(self, order: commands.StartReplication) -> None:
-        if not order.aux_only:
-            self.protector.start(order)
-        elif self.light is not None:
-            self.light.start(order)
+    def _copy(self, command: commands.StartReplication) -> None:
+        if not command.aux_only:
+            self.replicator.start(command)
+        elif self.aux is not None:
+            self.aux.start(command)
 
-    def _copy_failed(self, order: commands.SendReplicationFailed) -> None:
-        self.tell("copy_failed", order.token, order.step, order.rank, order.reason, order.pause)
+    def _copy_failed(self, command: commands.SendReplicationFailed) -> None:
+        self.notify("copy_failed", command.token, command.step, command.rank, command.reason, command.pause)
 
-    def _nothing(self, order: Any) -> None:
-        """Logged only; a durable write that is cancelled ends by itself here."""
+    def _nothing(self, command: Any) -> None:
+        """Ignore a command that is only traced. A canceled durable write runs to its end here."""
 
     # ------------------------------------------------------------ restore
 
     def fetch(self, rank: int, shard: ShardMetadata, source: ShardAddress, done: Callable[[str], None]) -> None:
-        """Bring a shard into a slot of this node. `done` gets "" or what went wrong: "gone", "bad"."""
+        """Fetch a shard into a local slot. `done` gets "" on success, or "gone", "bad" or "no room"."""
         core, machine = self.core, self.machine
         if core is None:
             done("gone")
@@ -594,18 +594,18 @@ class SimNode:
             done("no room")
             return
         delay = self.cluster.sched.rng.uniform(0.1, 0.8)
-        self.cluster.sched.at(delay, self._fetched, self.life, place, shard, source, done)
+        self.cluster.sched.at(delay, self._fetched, self.daemon_run, place, shard, source, done)
 
     def _fetched(
         self,
-        life: int,
+        daemon_run: int,
         place: commands.ReceiveSlot,
         shard: ShardMetadata,
         source: ShardAddress,
         done: Callable[[str], None],
     ) -> None:
         cluster, core = self.cluster, self.core
-        if life != self.life or core is None:
+        if daemon_run != self.daemon_run or core is None:
             done("gone")
             return
         rank, content = place.rank, cluster.read(shard, source)
@@ -621,7 +621,7 @@ class SimNode:
         done("")
 
 
-_ORDERS: dict[type, Callable[[SimNode, Any], None]] = {
+_HANDLERS: dict[type, Callable[[SimNode, Any], None]] = {
     commands.SendJoin: SimNode._join,
     commands.SendReport: SimNode._report,
     commands.SendSkip: SimNode._skip,

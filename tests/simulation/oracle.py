@@ -41,45 +41,44 @@ from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from tests.simulation.parity import rebuilt
 from tests.simulation.scheduler import Violation
-from tests.simulation.world import Content, DurableDirectory, KeptParity, Machine
+from tests.simulation.world import Content, DurableDirectory, Machine, StoredParity
 
 __all__ = ["Oracle"]
 
 
 @dataclass
 class _Obligation:
-    """A checkpoint that must stay restorable, and where its shards lie: rank -> (node, incarnation)."""
+    """A checkpoint that must stay restorable, and its shards' locations: rank -> (node, node instance ID)."""
 
     token: FencingToken
     checkpoint: CheckpointId
     places: Mapping[int, tuple[str, str]]
-    line: int = -1
+    lineage: int = -1
     found: dict[int, tuple[int, int]] = field(default_factory=dict)
 
 
 @dataclass
-class _Copied:
-    """A checkpoint with copies on other nodes. `places`: rank -> (node, incarnation) of each that holds its shard, the
-    rank's own first."""
+class _Replicated:
+    """A replicated checkpoint. `places` maps a rank to each holder's (node, node instance ID), its own first."""
 
     token: FencingToken
     checkpoint: CheckpointId
-    line: int
+    lineage: int
     places: Mapping[int, tuple[tuple[str, str], ...]]
-    start: int
-    """The epoch whose start had them made."""
-    groups: tuple[Mapping[tuple[str, str], KeptParity], ...] = ()
-    """The parity that the members of each group keep; `places` has all of these then."""
+    replicated_in: int
+    """The fencing epoch of the attempt that replicated it."""
+    groups: tuple[Mapping[tuple[str, str], StoredParity], ...] = ()
+    """The parity stored by each group's members. With parity, `places` lists all these members."""
     evicted: bool = False
 
     @property
-    def said(self) -> ReplicatedCheckpoint:
-        """What the coordinator says of it."""
-        return ReplicatedCheckpoint(self.checkpoint, self.start)
+    def as_published(self) -> ReplicatedCheckpoint:
+        """This checkpoint as the coordinator publishes it."""
+        return ReplicatedCheckpoint(self.checkpoint, self.replicated_in)
 
 
 class Oracle:
-    """Sees everything, remembers what was promised, and raises `Violation`."""
+    """Observes the whole cluster, tracks its guarantees, and raises `Violation` when one is broken."""
 
     def __init__(self, machines: dict[str, Machine], durable: DurableDirectory) -> None:
         self.machines = machines
@@ -97,21 +96,21 @@ class Oracle:
         self.durable_obligation: tuple[FencingToken, CheckpointId] | None = None
         self.grants: dict[tuple[str, int, int], tuple[int, WriterId]] = {}
         self.reading: dict[tuple[str, int, int], int] = {}
-        self.calm_from = float("inf")
-        """Since when every word arrives, and every node has heard what was said before."""
+        self.stable_from = float("inf")
+        """The time from which no message is lost and every node has caught up."""
         self.decided: dict[tuple[FencingToken, int], tuple[int, bool]] = {}
         self.interval_began: dict[WriterId, tuple[int, tuple[int, int, int]]] = {}
         """For each trainer, its last due step or the first one under its schedule, and that schedule."""
         self.commits = 0
         self.durable_commits = 0
-        self.copied_obligation: _Copied | None = None
-        self.copied_before: _Copied | None = None
-        self.copied_unheard: _Copied | None = None
+        self.copied_obligation: _Replicated | None = None
+        self.copied_before: _Replicated | None = None
+        self.copied_unheard: _Replicated | None = None
         self.copied_commits = 0
         self.parity = False
-        """What is safe on other nodes is parity, not copies."""
-        self.keepers: dict[tuple[FencingToken, int], dict[int, tuple[tuple[str, str], ...]]] = {}
-        """(token, step) -> rank -> where its shard and the copies of it lie, as its node has said."""
+        """Whether replication uses parity instead of peer replicas."""
+        self.holders: dict[tuple[FencingToken, int], dict[int, tuple[tuple[str, str], ...]]] = {}
+        """(fencing token, step) -> rank -> the locations of its shard and peer replicas, as its node reported them."""
         self.relaid: set[FencingToken] = set()
         """The attempts in which a rank has changed its layout, or replicas had to move to other nodes."""
         self.planned_epoch = 0
@@ -119,11 +118,11 @@ class Oracle:
         self._lost: list[tuple[int, set[Content]]] = []
         """For each loss of a node, `planned_epoch` at the time, and the contents of its slots."""
 
-    # ------------------------------------------------------------ what happens
+    # ------------------------------------------------------------ observations
 
-    def trained(self, token: FencingToken, step: int, line: int) -> None:
-        """All ranks have made state(step) under this token."""
-        self.truth[(token, step)] = line
+    def trained(self, token: FencingToken, step: int, lineage: int) -> None:
+        """Record the state that all ranks have computed for a step."""
+        self.truth[(token, step)] = lineage
         self.trained_epoch = max(self.trained_epoch, token.epoch)
 
     def saved(self, shard: ShardMetadata) -> None:
@@ -131,12 +130,12 @@ class Oracle:
         self.plans.setdefault((shard.token, shard.step), set()).add(shard.plan)
 
     def decides(self, token: FencingToken, step: int, rank: int, due: bool, now: float) -> None:
-        """A rank comes to a boundary and takes a snapshot, or leaves the step out: in peace all do the same."""
-        if now < self.calm_from:
+        """Check that, once faults have stopped, all ranks agree on whether a step gets a snapshot."""
+        if now < self.stable_from:
             return
-        first, said = self.decided.setdefault((token, step), (rank, due))
-        if said != due:
-            took, left = (first, rank) if said else (rank, first)
+        first, first_due = self.decided.setdefault((token, step), (rank, due))
+        if first_due != due:
+            took, left = (first, rank) if first_due else (rank, first)
             raise Violation(f"ranks disagree: rank {took} takes step {step} and rank {left} leaves it out")
 
     def keeps_interval(self, writer: WriterId, step: int, due: bool, cadence: SnapshotCadence | None) -> None:
@@ -152,16 +151,16 @@ class Oracle:
             raise Violation(f"the interval of {active.every} is not kept: no snapshot from step {began} to {step}")
 
     def starves(self, rank: int, step: int, now: float) -> None:
-        """A rank has no slot for a step, though there are five of them: in peace copies never take so many."""
-        if now >= self.calm_from + 3.0:
+        """Fail if a rank lacks a slot after faults have stopped. Replication must never exhaust its five slots."""
+        if now >= self.stable_from + 3.0:
             raise Violation(f"rank {rank} has no slot for step {step}, though nothing fails")
 
-    def opened(self, facts: EpochMetadata, origin: FencingToken | None) -> None:
-        """An epoch (or another parent for it) has become durable at the coordinator."""
-        self.parents[facts.token] = (origin, facts.parent)
-        self.worlds[facts.token] = facts.world
+    def opened(self, metadata: EpochMetadata, origin: FencingToken | None) -> None:
+        """Record that the coordinator has stored a fencing epoch, or a new parent for it."""
+        self.parents[metadata.token] = (origin, metadata.parent)
+        self.worlds[metadata.token] = metadata.world
 
-    def on_line(self, head: FencingToken | None, token: FencingToken, step: int) -> bool:
+    def in_lineage(self, head: FencingToken | None, token: FencingToken, step: int) -> bool:
         """Whether state(step) of `token` is an ancestor of `head`, computed from what the launcher did."""
         limit: int | None = None
         seen = 0
@@ -178,7 +177,7 @@ class Oracle:
         self.grants[(node, rank, slot)] = (generation, writer)
 
     def freed(self, node: str, rank: int, slot: int) -> None:
-        """A slot's grant or content is given up in the node's journal."""
+        """Record that the node's journal has ended a slot's grant or freed its content."""
         self.grants.pop((node, rank, slot), None)
 
     def writes(self, node: str, rank: int, slot: int, generation: int, writer: WriterId) -> None:
@@ -189,12 +188,12 @@ class Oracle:
         granted = self.grants.get((node, rank, slot))
         if granted != (generation, writer):
             raise Violation(f"invariant 1: {writer} writes {where} under generation {generation}; granted: {granted}")
-        owed = self.obligation
-        if owed is not None and not self._void(owed.token, owed.checkpoint):
-            place = owed.places.get(rank)
+        obligation = self.obligation
+        if obligation is not None and not self._is_damaged(obligation.token, obligation.checkpoint):
+            place = obligation.places.get(rank)
             machine = self.machines[node]
-            mine = place == (node, machine.incarnation) and owed.found.get(rank) == (rank, slot)
-            if mine and machine.slots[(rank, slot)].content == self._want(owed, rank):
+            mine = place == (node, machine.incarnation) and obligation.found.get(rank) == (rank, slot)
+            if mine and machine.slots[(rank, slot)].content == self._expected_content(obligation, rank):
                 raise Violation(f"invariant 1: {writer} writes {where}, which holds the newest committed step")
 
     # ------------------------------------------------------------ eviction
@@ -215,11 +214,11 @@ class Oracle:
         after = self._newest_restorable(head, lost)
         if after < before and not any(step >= before for _, step in self.damaged):
             raise Violation(f"eviction: step {before} was the newest restorable checkpoint, and has been freed")
-        owed = self.obligation
-        if owed is not None and owed.token != head and not self._whole(owed):
+        obligation = self.obligation
+        if obligation is not None and obligation.token != head and not self._is_complete(obligation):
             self.obligation = None
         for copied in (self.copied_obligation, self.copied_before, self.copied_unheard):
-            if copied is not None and (copied.start < head.epoch or head in self.relaid):
+            if copied is not None and (copied.replicated_in < head.epoch or head in self.relaid):
                 copied.evicted = copied.evicted or bool(self._missing_copy(copied))
 
     def _newest_restorable(self, head: FencingToken, assumed: set[Content]) -> int:
@@ -232,8 +231,9 @@ class Oracle:
             found.update(content for _, content in entry.shards.values() if entry.complete)
         steps = (
             step
-            for (token, step), line in self.truth.items()
-            if all((line, rank) in found for rank in range(self.worlds[token])) and self.on_line(head, token, step)
+            for (token, step), lineage in self.truth.items()
+            if all((lineage, rank) in found for rank in range(self.worlds[token]))
+            and self.in_lineage(head, token, step)
             if (token, step) not in self.corrupt and len(self.plans[token, step]) == 1
         )
         return max(steps, default=-1)
@@ -248,7 +248,7 @@ class Oracle:
         nodes: Mapping[str, str],
         quarantined: Mapping[CheckpointId, str],
     ) -> None:
-        """The coordinator has committed a checkpoint in memory. `nodes`: the incarnations it takes to live."""
+        """Check a memory commit. `nodes` has the node instances that the coordinator considers alive."""
         self.commits += 1
         origin = self._origin(token, checkpoint)
         if checkpoint in quarantined:
@@ -260,32 +260,32 @@ class Oracle:
             raise Violation(f"invariant 3: {checkpoint} was committed although its replicas differ")
         if len(self.plans.get((origin, checkpoint.step), ())) > 1:
             raise Violation(f"invariant 3: {checkpoint} was committed although its ranks saved under different plans")
-        line = self.truth.get((origin, checkpoint.step))
+        lineage = self.truth.get((origin, checkpoint.step))
         for rank, (node, incarnation) in places.items():
             machine = self.machines[node]
             if not machine.up or machine.incarnation != incarnation:
                 if nodes.get(node) != incarnation:
                     raise Violation(f"invariant 3: {checkpoint} stands on {node}, whose memory is known to be gone")
-                continue  # it died a moment ago, and nobody could have told
+                continue  # the coordinator cannot know yet that the node died
             if (origin, checkpoint.step) in self.damaged:
                 continue
-            if line is None or self._find(machine, rank, (line, rank)) is None:
+            if lineage is None or self._find(machine, rank, (lineage, rank)) is None:
                 raise Violation(
                     f"invariant 3: {checkpoint} was committed, but {node} does not hold rank {rank}'s shard"
                 )
-        self.obligation = _Obligation(origin, checkpoint, dict(places), -1 if line is None else line)
+        self.obligation = _Obligation(origin, checkpoint, dict(places), -1 if lineage is None else lineage)
 
-    def kept(self, shard: ShardMetadata, own: tuple[str, str], keepers: Mapping[str, str]) -> None:
-        """Other nodes have said that they hold a rank's shard, and its own node tells the coordinator so."""
-        self.keepers.setdefault((shard.token, shard.step), {})[shard.rank] = (own, *keepers.items())
+    def kept(self, shard: ShardMetadata, own: tuple[str, str], holders: Mapping[str, str]) -> None:
+        """Record the holders that have acknowledged a rank's shard."""
+        self.holders.setdefault((shard.token, shard.step), {})[shard.rank] = (own, *holders.items())
 
     def copied(
         self, token: FencingToken | None, checkpoint: CheckpointId, nodes: Mapping[str, str], copies: int
     ) -> None:
-        """The coordinator takes a checkpoint for safe on other nodes. `nodes`: the incarnations it takes to live."""
+        """Check a peer commit. `nodes` has the node instances that the coordinator considers alive."""
         self.copied_commits += 1
         origin = self._origin(token, checkpoint)
-        places = self.keepers.get((origin, checkpoint.step), {})
+        places = self.holders.get((origin, checkpoint.step), {})
         if sorted(places) != list(range(self.worlds[origin])):
             raise Violation(f"{checkpoint} is taken for copied, but only ranks {sorted(places)} have copies")
         homes = {where[0][0] for where in places.values()}  # other nodes keep none
@@ -293,77 +293,78 @@ class Oracle:
             if len({node for node, _ in where}) <= min(copies, len(homes) - 1):
                 raise Violation(f"{checkpoint} is taken for copied, but rank {rank} has {len(where) - 1} of {copies}")
             for node, incarnation in where:
-                if not self._lives(node, incarnation) and nodes.get(node) != incarnation:
+                if not self._is_alive(node, incarnation) and nodes.get(node) != incarnation:
                     raise Violation(f"{checkpoint} is taken for copied, but {node} is known to have lost rank {rank}'s")
         self.copied_before, self.copied_unheard = self.copied_obligation, None
-        line = self.truth[(origin, checkpoint.step)]
+        lineage = self.truth[(origin, checkpoint.step)]
         assert token is not None
-        groups = self._groups(origin, checkpoint, token.epoch, line, places) if self.parity else ()
-        self.copied_obligation = _Copied(origin, checkpoint, line, dict(places), token.epoch, groups)
+        groups = self._groups(origin, checkpoint, token.epoch, lineage, places) if self.parity else ()
+        self.copied_obligation = _Replicated(origin, checkpoint, lineage, dict(places), token.epoch, groups)
 
     def _groups(
-        self, token: FencingToken, checkpoint: CheckpointId, start: int, line: int,
+        self, token: FencingToken, checkpoint: CheckpointId, replicated_in: int, lineage: int,
         places: Mapping[int, tuple[tuple[str, str], ...]],
-    ) -> tuple[Mapping[tuple[str, str], KeptParity], ...]:  # fmt: skip
-        """The parity groups of a step that is called safe in epoch `start`, as far as they live. The others of each
-        bring back any of its nodes."""
-        groups: dict[frozenset[tuple[str, str]], dict[tuple[str, str], KeptParity]] = {}
-        lying = tuple((rank, own[0]) for rank, (own, *_) in places.items())
+    ) -> tuple[Mapping[tuple[str, str], StoredParity], ...]:  # fmt: skip
+        """Return the live members' parity for each group, and check that any one member can be rebuilt."""
+        groups: dict[frozenset[tuple[str, str]], dict[tuple[str, str], StoredParity]] = {}
+        rank_nodes = tuple((rank, own[0]) for rank, (own, *_) in places.items())
         for rank, (own, *others) in places.items():
             names = frozenset((own, *others))
             if names not in groups:
-                groups[names] = {one: self._parity(one, names, checkpoint, start) for one in names if self._lives(*one)}
-            if self._void(token, checkpoint) or not all(self._lives(*other) for other in others):
-                continue  # one died a moment ago, and nobody could have told
-            facts = groups[names][others[0]].facts
-            found = facts.find(rank)
-            way = ParityRebuild(facts.group, tuple(name for name in facts.group if name != own[0]), lying, start)
-            if found is None or rebuilt(self.machines, found[1].shard, way) != (line, rank):
+                groups[names] = {
+                    one: self._parity(one, names, checkpoint, replicated_in) for one in names if self._is_alive(*one)
+                }
+            if self._is_damaged(token, checkpoint) or not all(self._is_alive(*other) for other in others):
+                continue  # the coordinator cannot know yet that a member died
+            metadata = groups[names][others[0]].metadata
+            found = metadata.find(rank)
+            rebuild = ParityRebuild(
+                metadata.group, tuple(name for name in metadata.group if name != own[0]), rank_nodes, replicated_in
+            )
+            if found is None or rebuilt(self.machines, found[1].shard, rebuild) != (lineage, rank):
                 raise Violation(f"{checkpoint} is taken for copied, but rank {rank} of {own[0]} does not come back")
         return tuple(groups.values())
 
     def _parity(
-        self, member: tuple[str, str], names: frozenset[tuple[str, str]], checkpoint: CheckpointId, start: int
-    ) -> KeptParity:
+        self, member: tuple[str, str], names: frozenset[tuple[str, str]], checkpoint: CheckpointId, replicated_in: int
+    ) -> StoredParity:
         group = {name for name, _ in names}
         for kept in self.machines[member[0]].parity.values():
-            if (kept.facts.checkpoint, kept.facts.attempt_epoch) == (checkpoint, start) and set(
-                kept.facts.group
+            if (kept.metadata.checkpoint, kept.metadata.attempt_epoch) == (checkpoint, replicated_in) and set(
+                kept.metadata.group
             ) == group:
                 return kept
         raise Violation(f"{checkpoint} is taken for copied, but {member[0]} has no parity of {sorted(group)}")
 
     @property
     def survives(self) -> bool:
-        """Whether something is safe on other nodes, all of which live."""
+        """Whether there is a replicated checkpoint whose holders are all alive."""
         copied = self.copied_obligation
         if copied is None or copied.evicted:
             return False
-        return all(self._lives(*place) for some in copied.places.values() for place in some)
+        return all(self._is_alive(*place) for some in copied.places.values() for place in some)
 
-    def wiped(self, heard: set[ReplicatedCheckpoint | None]) -> None:
-        """The coordinator has lost everything. What no node has `heard` to be safe was promised to nobody: the one
-        before it still is."""
+    def wiped(self, known: set[ReplicatedCheckpoint | None]) -> None:
+        """Record a wipe. If no node knows of the newest peer commit, only the previous one is guaranteed."""
         copied = self.copied_obligation
-        if copied is not None and copied.said not in heard:
+        if copied is not None and copied.as_published not in known:
             self.copied_unheard = self.copied_obligation
             self.copied_obligation = self.copied_before
 
-    def heard(self, copied: ReplicatedCheckpoint | None) -> None:
-        """A node hears that a checkpoint is safe on other nodes. The word may have been on its way when the coordinator
-        was wiped."""
+    def learned_replicated(self, copied: ReplicatedCheckpoint | None) -> None:
+        """Record that a node learned of a peer commit, possibly from a message sent before a coordinator wipe."""
         late = self.copied_unheard
-        if late is not None and late.said == copied:
+        if late is not None and late.as_published == copied:
             self.copied_obligation, self.copied_unheard = late, None
 
     def published(self, view: JobView) -> None:
-        """What the coordinator says to be safe on other nodes is so. It was not wiped, or all nodes have taught it."""
-        safe = self.copied_obligation.said if self.copied_obligation is not None else None
+        """Check the view's replicated checkpoint. After a wipe, call this only once all nodes have rejoined."""
+        safe = self.copied_obligation.as_published if self.copied_obligation is not None else None
         if view.replicated is not None and safe != view.replicated:
             raise Violation(f"{view.replicated} is said to be safe on other nodes, but {safe or 'nothing'} is")
 
     def became_durable(self, token: FencingToken | None, checkpoint: CheckpointId) -> None:
-        """The coordinator calls a checkpoint durable."""
+        """Check a durable commit."""
         self.durable_commits += 1
         origin = self._origin(token, checkpoint)
         self._check_durable(origin, checkpoint)
@@ -380,7 +381,7 @@ class Oracle:
     # ------------------------------------------------------------ restore
 
     def refused(self, world: int, plan: RestorePlan | None, resharded: RestorePlan) -> None:
-        """What a start of `world` ranks is given without leave to reshard (None: it is refused), and with it."""
+        """Compare the plans without and with `reshard`. The first must be None exactly if the world size differs."""
         other = resharded.checkpoint is not None and resharded.world != world
         if (plan is None) != other:
             raise Violation(
@@ -390,8 +391,10 @@ class Oracle:
             raise Violation(f"{plan.checkpoint} is chosen although {resharded.checkpoint} is there")
 
     def remains(self, places: Mapping[int, str]) -> None:
-        """All is well and the newest start has committed: nothing is left of ranks that it does not have, or has on
-        another node (`places`: where each is), but what has copies on other nodes, until something newer does."""
+        """Check that no slots of removed or moved ranks remain after the newest attempt has committed.
+
+        `places` maps each rank to its node. Slots of the newest replicated step may remain.
+        """
         copied = self.copied_obligation
         safe = (copied.token, copied.checkpoint.step) if copied is not None else None
         for name, machine in self.machines.items():
@@ -409,7 +412,7 @@ class Oracle:
         fresh: bool,
         quarantined: Mapping[CheckpointId, str],
     ) -> None:
-        """A restore plan was made from the inventories of all nodes. `free_choice`: no step was asked for."""
+        """Check a restore plan made from all nodes' inventories. `free_choice` means that no step was requested."""
         checkpoint = plan.checkpoint
         if head is not None and head.epoch < self.trained_epoch:
             raise Violation(f"the history ends at epoch {head.epoch}; epoch {self.trained_epoch} has trained")
@@ -422,78 +425,84 @@ class Oracle:
             raise Violation(f"{checkpoint} is offered although its ranks saved under different plans")
         if checkpoint in quarantined:
             raise Violation(f"invariant 13: {checkpoint} is quarantined and was offered")
-        if not self.on_line(head, plan.token, checkpoint.step):
+        if not self.in_lineage(head, plan.token, checkpoint.step):
             raise Violation(f"{checkpoint} was abandoned and is offered again")
         for promised in self._promised(head, quarantined) if free_choice else ():
             if checkpoint.step < promised.step:
                 raise Violation(f"invariant 5: {promised} is committed and there, but {checkpoint} was chosen")
 
     def nothing(self, head: FencingToken | None, quarantined: Mapping[CheckpointId, str]) -> None:
-        """Nothing was found restorable."""
+        """Check that no checkpoint was guaranteed when planning found nothing to restore."""
         for promised in self._promised(head, quarantined):
             raise Violation(f"invariant 5: {promised} is committed and there, but nothing was offered")
 
     def _promised(self, head: FencingToken | None, quarantined: Mapping[CheckpointId, str]) -> list[CheckpointId]:
-        """What must be restorable for `head`: committed in memory that still lives, or durable; and undamaged."""
+        """Return the undamaged checkpoints that must be restorable for `head`, in any tier."""
         found = []
-        owed, kept = self.obligation, self.durable_obligation
-        if owed is not None and self._whole(owed) and self.on_line(head, owed.token, owed.checkpoint.step):
-            found.append(owed.checkpoint)
-        if kept is not None and not self._void(*kept) and self.on_line(head, kept[0], kept[1].step):
+        obligation, kept = self.obligation, self.durable_obligation
+        if (
+            obligation is not None
+            and self._is_complete(obligation)
+            and self.in_lineage(head, obligation.token, obligation.checkpoint.step)
+        ):
+            found.append(obligation.checkpoint)
+        if kept is not None and not self._is_damaged(*kept) and self.in_lineage(head, kept[0], kept[1].step):
             found.append(kept[1])
         copied = self.copied_obligation
-        if copied is not None and not copied.evicted and not self._void(copied.token, copied.checkpoint):
+        if copied is not None and not copied.evicted and not self._is_damaged(copied.token, copied.checkpoint):
             enough = all if self.parity else any
             there = all(
-                self._lives(*own) or enough(self._lives(*other) for other in others)
+                self._is_alive(*own) or enough(self._is_alive(*other) for other in others)
                 for own, *others in copied.places.values()
             )
-            if there and self.on_line(head, copied.token, copied.checkpoint.step):
+            if there and self.in_lineage(head, copied.token, copied.checkpoint.step):
                 found.append(copied.checkpoint)
         return [checkpoint for checkpoint in found if checkpoint not in quarantined]
 
     def begins(self, head: FencingToken, checkpoint: CheckpointId | None) -> None:
-        """The head epoch begins from `checkpoint`: what is not on its line need not be kept any more."""
-        owed = self.obligation
-        if owed is not None and not self.on_line(head, owed.token, owed.checkpoint.step):
+        """Record that `head` resumes from `checkpoint`, which ends the guarantees outside its lineage."""
+        obligation = self.obligation
+        if obligation is not None and not self.in_lineage(head, obligation.token, obligation.checkpoint.step):
             self.obligation = None
         kept = self.durable_obligation
-        if kept is not None and not self.on_line(head, kept[0], kept[1].step):
+        if kept is not None and not self.in_lineage(head, kept[0], kept[1].step):
             self.durable_obligation = None
         copied, unheard = self.copied_obligation, self.copied_unheard
-        if copied is not None and not self.on_line(head, copied.token, copied.checkpoint.step):
+        if copied is not None and not self.in_lineage(head, copied.token, copied.checkpoint.step):
             self.copied_obligation = None
-        if unheard is not None and not self.on_line(head, unheard.token, unheard.checkpoint.step):
+        if unheard is not None and not self.in_lineage(head, unheard.token, unheard.checkpoint.step):
             self.copied_unheard = None
 
     def loaded(self, origin: FencingToken, step: int, rank: int, content: Content) -> None:
-        """A rank has loaded these bytes as state(step)."""
-        line = self.truth.get((origin, step))
-        if line is None or content != (line, rank):
+        """Check that a rank loaded exactly the state of this step."""
+        lineage = self.truth.get((origin, step))
+        if lineage is None or content != (lineage, rank):
             raise Violation(f"rank {rank} loaded bytes that are not state({step}) of epoch {origin.epoch}")
 
     # ------------------------------------------------------------ after every event
 
     def check(self) -> None:
-        """The newest committed step is where its commit said, as far as that memory lives; so is the newest copied."""
+        """Check that live nodes still hold the newest committed step and the newest replicated step."""
         self._check_copied()
-        owed = self.obligation
-        if owed is None or (self.damaged and self._void(owed.token, owed.checkpoint)):
+        obligation = self.obligation
+        if obligation is None or (self.damaged and self._is_damaged(obligation.token, obligation.checkpoint)):
             return
-        line = owed.line
-        for rank, (node, incarnation) in owed.places.items():
+        lineage = obligation.lineage
+        for rank, (node, incarnation) in obligation.places.items():
             machine = self.machines[node]
             if not machine.up or machine.incarnation != incarnation:
                 continue
-            at = owed.found.get(rank)
+            at = obligation.found.get(rank)
             if at is not None:
                 held = machine.slots.get(at)
-                if held is not None and held.content == (line, rank) and held.header.state >= SlotState.SEALED:
+                if held is not None and held.content == (lineage, rank) and held.header.state >= SlotState.SEALED:
                     continue
-            at = self._find(machine, rank, (line, rank))
+            at = self._find(machine, rank, (lineage, rank))
             if at is None:
-                raise Violation(f"invariant 5: {owed.checkpoint} is committed, and {node} has lost rank {rank}'s shard")
-            owed.found[rank] = at
+                raise Violation(
+                    f"invariant 5: {obligation.checkpoint} is committed, and {node} has lost rank {rank}'s shard"
+                )
+            obligation.found[rank] = at
         kept = self.durable_obligation
         if kept is not None and self.durable.changed:
             self.durable.changed = False
@@ -501,26 +510,26 @@ class Oracle:
 
     def _check_copied(self) -> None:
         copied = self.copied_obligation
-        if copied is None or copied.evicted or (self.damaged and self._void(copied.token, copied.checkpoint)):
+        if copied is None or copied.evicted or (self.damaged and self._is_damaged(copied.token, copied.checkpoint)):
             return
         if missing := self._missing_copy(copied):
             raise Violation(f"{copied.checkpoint} is the newest copied, and {missing}")
 
-    def _missing_copy(self, copied: _Copied) -> str:
-        for rank, (own, *keepers) in copied.places.items():
-            content = (copied.line, rank)
-            if self._lives(*own) and self._find(self.machines[own[0]], rank, content) is None:
+    def _missing_copy(self, copied: _Replicated) -> str:
+        for rank, (own, *holders) in copied.places.items():
+            content = (copied.lineage, rank)
+            if self._is_alive(*own) and self._find(self.machines[own[0]], rank, content) is None:
                 return f"{own[0]} has lost its own rank {rank}"
-            for node, incarnation in () if self.parity else keepers:
-                if self._lives(node, incarnation) and not self.machines[node].keeps(rank, content):
+            for node, incarnation in () if self.parity else holders:
+                if self._is_alive(node, incarnation) and not self.machines[node].keeps(rank, content):
                     return f"{node} has lost rank {rank}'s copy"
         for group in copied.groups:
             for (node, incarnation), kept in group.items():
-                if self._lives(node, incarnation) and kept not in self.machines[node].parity.values():
+                if self._is_alive(node, incarnation) and kept not in self.machines[node].parity.values():
                     return f"{node} has lost its parity"
         return ""
 
-    def _lives(self, node: str, incarnation: str) -> bool:
+    def _is_alive(self, node: str, incarnation: str) -> bool:
         machine = self.machines[node]
         return machine.up and machine.incarnation == incarnation
 
@@ -535,34 +544,34 @@ class Oracle:
             raise Violation(f"invariant 4: {checkpoint} is durable, but is not all there")
         if (token, checkpoint.step) in self.damaged:
             return
-        line = self.truth.get((token, checkpoint.step))
+        lineage = self.truth.get((token, checkpoint.step))
         for rank, (_, content) in entry.shards.items():
-            if content != (line, rank):
+            if content != (lineage, rank):
                 raise Violation(f"invariant 4: {checkpoint} is durable, but rank {rank}'s bytes are others")
 
     def finished(self) -> None:
-        """All ranks have finished and the last step is said to be durable: slots may go."""
-        owed, kept = self.obligation, self.durable_obligation
-        lost = owed is not None and (kept is None or kept[1].step < owed.checkpoint.step)
-        if owed is not None and lost and not self._void(owed.token, owed.checkpoint):
-            raise Violation(f"invariant 5: the job is finished, and {owed.checkpoint} is not durable")
+        """Check that a finished job's last commit is durable. Its slots may then be freed."""
+        obligation, kept = self.obligation, self.durable_obligation
+        lost = obligation is not None and (kept is None or kept[1].step < obligation.checkpoint.step)
+        if obligation is not None and lost and not self._is_damaged(obligation.token, obligation.checkpoint):
+            raise Violation(f"invariant 5: the job is finished, and {obligation.checkpoint} is not durable")
         self.obligation = None
 
-    def _void(self, token: FencingToken, checkpoint: CheckpointId) -> bool:
-        """Whether a bit was flipped in it on purpose: then nothing is promised."""
+    def _is_damaged(self, token: FencingToken, checkpoint: CheckpointId) -> bool:
+        """Return whether a bit flip was injected into the checkpoint, which voids its guarantees."""
         return (token, checkpoint.step) in self.damaged
 
-    def _want(self, owed: _Obligation, rank: int) -> Content:
-        return (owed.line, rank)
+    def _expected_content(self, obligation: _Obligation, rank: int) -> Content:
+        return (obligation.lineage, rank)
 
-    def _whole(self, owed: _Obligation) -> bool:
-        if self._void(owed.token, owed.checkpoint):
+    def _is_complete(self, obligation: _Obligation) -> bool:
+        if self._is_damaged(obligation.token, obligation.checkpoint):
             return False
-        for rank, (node, incarnation) in owed.places.items():
+        for rank, (node, incarnation) in obligation.places.items():
             machine = self.machines[node]
             if not machine.up or machine.incarnation != incarnation:
                 return False
-            if self._find(machine, rank, self._want(owed, rank)) is None:
+            if self._find(machine, rank, self._expected_content(obligation, rank)) is None:
                 return False
         return True
 

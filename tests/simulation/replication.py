@@ -12,46 +12,46 @@ from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from tests.simulation.capacity import Capacity
-from tests.simulation.world import KeptCopy, digest
+from tests.simulation.world import PeerReplica, digest
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimNode
 
-__all__ = ["Copying"]
+__all__ = ["PeerReplication"]
 
-ASK_AGAIN = 1.0
+RETRY_INTERVAL = 1.0
 TRIES = 12
 
 
 @dataclass
 class _Work:
-    """Copies that come in from one node."""
+    """Peer replicas that are being received from one node."""
 
-    order: StartReplication
+    command: StartReplication
     serial: int
     place: tuple[int, int] | None = None
     ended: bool = False
 
 
 @dataclass
-class _Asked:
-    """An order of this node's core, as far as it is carried out."""
+class _Request:
+    """The progress of one replication command of this node."""
 
-    order: StartReplication
+    command: StartReplication
     wanted: int
     left: deque[str]
     waiting: set[str] = field(default_factory=set)
     found: dict[str, str] = field(default_factory=dict)
-    """Node that keeps the copies -> the incarnation in which it said so."""
+    """Replica holder -> its node instance ID when it acknowledged."""
 
 
-class Copying:
-    """Of one life of a daemon."""
+class PeerReplication:
+    """The peer replication state of one daemon process."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
-        self._serial = node.life * 10_000  # an answer to a former life answers nothing
-        self._asked: _Asked | None = None
+        self._serial = node.daemon_run * 10_000  # replies to an earlier daemon process never match
+        self._request: _Request | None = None
         self._before: tuple[str, ...] = ()
         self._placed: CheckpointId | None = None
         self._works: dict[str, _Work] = {}
@@ -60,119 +60,121 @@ class Copying:
 
     def incoming_bytes(self, capacity: Capacity) -> int:
         """Return the size of the buffers that are being filled."""
-        return sum(capacity.shard_bytes(work.order.shards[0].world) for work in self._works.values() if work.place)
+        return sum(capacity.shard_bytes(work.command.shards[0].world) for work in self._works.values() if work.place)
 
     @property
     def _alive(self) -> bool:
         return self._node.core is not None and self._node.copying is self
 
-    # ------------------------------------------------------------ having copies kept
+    # ------------------------------------------------------------ sender
 
-    def start(self, order: StartReplication) -> None:
-        """Carry the order out; the one before ends."""
-        self._look()
+    def start(self, command: StartReplication) -> None:
+        """Execute the command, which supersedes the previous one."""
+        self._free_obsolete()
         self._serial += 1
-        self._asked = None
-        if order.checkpoint is None:
+        self._request = None
+        if command.checkpoint is None:
             return
         node, cluster = self._node, self._node.cluster
-        token = order.token
+        token = command.token
         others = [other for other in cluster.nodes.values() if other is not node]
-        seats = [
-            PlacementCandidate(other.name, overlap=int(cluster.alike))
+        candidates = [
+            PlacementCandidate(other.name, overlap=int(cluster.same_tensors))
             for other in others
             if other.core is not None and other.core.participates_in(token)
         ]
-        silent = sum(other.core is None for other in others)
-        if order.last_replicated is None or order.last_replicated.checkpoint != self._placed:
+        unresponsive = sum(other.core is None for other in others)
+        if command.last_replicated is None or command.last_replicated.checkpoint != self._placed:
             self._before = ()
-        names = rank_holders(PlacementCandidate(node.name), seats, cluster.copies)
+        names = rank_holders(PlacementCandidate(node.name), candidates, cluster.copies)
         names = (*(n for n in self._before if n in names), *(n for n in names if n not in self._before))
-        self._asked = _Asked(order, min(cluster.copies, len(seats) + silent), deque(names))
-        for _ in range(max(1, self._asked.wanted)):
+        self._request = _Request(command, min(cluster.copies, len(candidates) + unresponsive), deque(names))
+        for _ in range(max(1, self._request.wanted)):
             self._ask_next(self._serial)
 
     def _ask_next(self, serial: int) -> None:
-        asked = self._asked
-        if asked is None or serial != self._serial:
+        request = self._request
+        if request is None or serial != self._serial:
             return
-        if asked.left and len(asked.found) + len(asked.waiting) < asked.wanted:
-            name = asked.left.popleft()
-            asked.waiting.add(name)
+        if request.left and len(request.found) + len(request.waiting) < request.wanted:
+            name = request.left.popleft()
+            request.waiting.add(name)
             self._ask(serial, name, 0)
-        elif not asked.waiting:
-            self._asked = None
-            core, order = self._node.core, asked.order
-            if core is not None and order.checkpoint is not None:
-                self._node.execute(core.copy_failed(order.shards[0].rank, order.checkpoint, "no other node keeps one"))
+        elif not request.waiting:
+            self._request = None
+            core, command = self._node.core, request.command
+            if core is not None and command.checkpoint is not None:
+                self._node.execute(
+                    core.copy_failed(command.shards[0].rank, command.checkpoint, "no other node keeps one")
+                )
 
     def _ask(self, serial: int, name: str, tries: int) -> None:
-        asked = self._asked
-        if not self._alive or serial != self._serial or asked is None or name not in asked.waiting:
+        request = self._request
+        if not self._alive or serial != self._serial or request is None or name not in request.waiting:
             return
         other = self._node.cluster.nodes.get(name)
         if other is None or tries == TRIES:
             self._refused(serial, name)
             return
         sched = self._node.cluster.sched
-        sched.send(lambda: other.copying.keep(self._node, asked.order, serial))
-        sched.at(ASK_AGAIN, self._ask, serial, name, tries + 1)
+        sched.send(lambda: other.copying.keep(self._node, request.command, serial))
+        sched.at(RETRY_INTERVAL, self._ask, serial, name, tries + 1)
 
     def _refused(self, serial: int, name: str) -> None:
-        asked = self._asked
-        if self._alive and serial == self._serial and asked is not None and name in asked.waiting:
-            asked.waiting.discard(name)
+        request = self._request
+        if self._alive and serial == self._serial and request is not None and name in request.waiting:
+            request.waiting.discard(name)
             self._ask_next(serial)
 
     def _complete(self, serial: int, name: str, incarnation: str) -> None:
-        """A node has said that all copies lie there."""
-        asked, node = self._asked, self._node
-        if not self._alive or serial != self._serial or asked is None or name not in asked.waiting:
+        """Handle a holder's acknowledgment that it has stored all replicas."""
+        request, node = self._request, self._node
+        if not self._alive or serial != self._serial or request is None or name not in request.waiting:
             return
-        asked.waiting.discard(name)
-        asked.found[name] = incarnation
-        if len(asked.found) < asked.wanted:
+        request.waiting.discard(name)
+        request.found[name] = incarnation
+        if len(request.found) < request.wanted:
             self._ask_next(serial)
             return
-        self._before, self._placed, self._asked = tuple(asked.found), asked.order.checkpoint, None
-        assert asked.order.checkpoint is not None
-        for shard in asked.order.shards:
-            node.cluster.oracle.kept(shard, (node.name, node.machine.incarnation), asked.found)
-        for shard in asked.order.shards:
+        self._before, self._placed, self._request = tuple(request.found), request.command.checkpoint, None
+        assert request.command.checkpoint is not None
+        for shard in request.command.shards:
+            node.cluster.oracle.kept(shard, (node.name, node.machine.incarnation), request.found)
+        for shard in request.command.shards:
             if node.core is None:
                 return
-            place = {"nodes": list(asked.found), "light": node.cluster.alike}
-            node.execute(node.core.copied(shard.rank, asked.order.checkpoint, place))
+            place = {"nodes": list(request.found), "light": node.cluster.same_tensors}
+            node.execute(node.core.copied(shard.rank, request.command.checkpoint, place))
 
-    # ------------------------------------------------------------ keeping them
+    # ------------------------------------------------------------ replica holder
 
-    def keep(self, sender: SimNode, order: StartReplication, serial: int) -> None:
-        """Another node wants copies kept; it says so again and again."""
+    def keep(self, sender: SimNode, command: StartReplication, serial: int) -> None:
+        """Handle a request to hold peer replicas, which the sender repeats until it gets a reply."""
         node, cluster = self._node, self._node.cluster
         core, machine, coordinator = node.core, node.machine, cluster.coordinator.core
         if core is None:
             return
-        token = order.token
+        token = command.token
         if token.epoch > core.history.epoch and coordinator is not None:
             node.execute(core.apply_view(coordinator.view))
         if not self._alive:
             return
-        if token != core.token or core.is_late_replica(order.shards[0].checkpoint):
+        if token != core.token or core.is_late_replica(command.shards[0].checkpoint):
             cluster.sched.send(sender.copying._refused, serial, node.name)
             return
-        node.execute(core.learn_replicated(order.last_replicated))
+        node.execute(core.learn_replicated(command.last_replicated))
         if not self._alive:
             return
-        self.requested_in.update((shard.rank, token.epoch) for shard in order.shards)
-        if all(self._has(shard) for shard in order.shards):
+        self.requested_in.update((shard.rank, token.epoch) for shard in command.shards)
+        if all(self._has(shard) for shard in command.shards):
             cluster.sched.send(sender.copying._complete, serial, node.name, machine.incarnation)
             return
         work = self._works.get(sender.name)
-        if work is not None and work.order.checkpoint != order.checkpoint:
+        if work is not None and work.command.checkpoint != command.checkpoint:
             self._end(sender, work)
             work = None
         if work is None:
-            work = self._works[sender.name] = _Work(order, serial)
+            work = self._works[sender.name] = _Work(command, serial)
             self._fetch_next(sender, work)
 
     def _has(self, shard: ShardMetadata) -> bool:
@@ -190,20 +192,20 @@ class Copying:
     def _fetch_next(self, sender: SimNode, work: _Work) -> None:
         node, cluster = self._node, self._node.cluster
         assert node.core is not None
-        shard = next((shard for shard in work.order.shards if not self._has(shard)), None)
+        shard = next((shard for shard in work.command.shards if not self._has(shard)), None)
         if shard is None:
             self._end(sender, work)
             cluster.sched.send(sender.copying._complete, work.serial, node.name, node.machine.incarnation)
             return
         busy = [place for place in range(NUM_BUFFERS) if (shard.rank, place) in self._filling]
         safe, history = node.core.newest_replicated, node.core.history
-        place = cluster.rules.place_for(self._held(shard.rank), busy, safe, history)
+        place = cluster.rules.buffer_for(self._held(shard.rank), busy, safe, history)
         slot = None
         is_offered = sender.core is not None and sender.core.find_slot(shard.rank, shard.checkpoint) is not None
         if place is not None and is_offered and (capacity := cluster.capacity) is not None:
             node.machine.copies.pop((shard.rank, place), None)
             held = [copy.shard for copy in node.machine.copies.values()]
-            purpose = node.core.leftovers.replica_purpose(held, cluster.copies * len(work.order.shards))
+            purpose = node.core.leftovers.replica_purpose(held, cluster.copies * len(work.command.shards))
             if not capacity.allocate(node, capacity.shard_bytes(shard.world), purpose):
                 place = None
         if place is not None and sender.core is not None:  # like the daemon, pin the source only once a buffer is free
@@ -218,12 +220,14 @@ class Copying:
         if cluster.sched.tracing:
             cluster.sched.trace(node.name, f"copies rank {shard.rank} {shard.checkpoint} into place {place}")
         took = cluster.sched.rng.uniform(0.05, cluster.transfer)
-        cluster.sched.at(took, self._fetched, sender, sender.life, work, shard, (slot.index, slot.generation))
+        cluster.sched.at(took, self._fetched, sender, sender.daemon_run, work, shard, (slot.index, slot.generation))
 
-    def _fetched(self, sender: SimNode, life: int, work: _Work, shard: ShardMetadata, slot: tuple[int, int]) -> None:
+    def _fetched(
+        self, sender: SimNode, daemon_run: int, work: _Work, shard: ShardMetadata, slot: tuple[int, int]
+    ) -> None:
         node, cluster = self._node, self._node.cluster
         content = None
-        if sender.core is not None and sender.life == life:
+        if sender.core is not None and sender.daemon_run == daemon_run:
             held = sender.machine.slots.get((shard.rank, slot[0]))
             if held is not None and held.header.generation == slot[1] and digest(held.content) == shard.root_digest:
                 content = held.content
@@ -231,13 +235,13 @@ class Copying:
         if not self._alive or work.ended:
             return
         assert work.place is not None
-        if content is None or cluster.sched.chance(cluster.weather.lost_transfers):
+        if content is None or cluster.sched.chance(cluster.fault_model.lost_transfers):
             self._end(sender, work)
             cluster.sched.send(sender.copying._refused, work.serial, node.name)
             return
         self._filling.discard(work.place)
-        rests = cluster.alike and node.machine.holds(shard.token, shard.step)
-        node.machine.copies[work.place] = KeptCopy(shard, content, rests)
+        is_partial = cluster.same_tensors and node.machine.holds(shard.token, shard.step)
+        node.machine.copies[work.place] = PeerReplica(shard, content, is_partial)
         work.place = None
         self._fetch_next(sender, work)
 
@@ -248,25 +252,25 @@ class Copying:
         if self._works.get(sender.name) is work:
             del self._works[sender.name]
 
-    def _look(self) -> None:
-        """Free what nobody can want."""
+    def _free_obsolete(self) -> None:
+        """Free the peer replicas that no restore can need."""
         core, machine = self._node.core, self._node.machine
         view = core.last_view if core is not None else None
         if view is None:
             return
         for rank in {rank for rank, _ in machine.copies}:
             busy = any((rank, place) in self._filling for place in range(NUM_BUFFERS))
-            if not busy and self._node.cluster.rules.are_left(self._held(rank).values(), view.peer):
+            if not busy and self._node.cluster.rules.can_free(self._held(rank).values(), view.peer):
                 for place in range(NUM_BUFFERS):
                     machine.copies.pop((rank, place), None)
 
     def inventory(self) -> ShardInventory:
-        """What lies on this node, copies of other nodes' shards among it."""
+        """Return this node's own shards and the peer replicas that it holds."""
         assert self._node.core is not None
         own = self._node.core.inventory()
         copies = tuple(
             StoredShard(copy.shard, ShardAddress("peer", self._node.name, {"copy": place}))
             for (_, place), copy in sorted(self._node.machine.copies.items())
-            if not copy.rests or self._node.machine.holds(copy.shard.token, copy.shard.step)
+            if not copy.is_partial or self._node.machine.holds(copy.shard.token, copy.shard.step)
         )
         return replace(own, shards=(*own.shards, *copies))

@@ -9,7 +9,7 @@ from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.node.pool import MIN_SLOTS
 from tests.simulation.capacity import Capacity
 from tests.simulation.cluster import Cluster, Rules, SimCoordinator, SimNode
-from tests.simulation.fault_model import Weather
+from tests.simulation.fault_model import FaultModel
 from tests.simulation.oracle import Oracle
 from tests.simulation.scheduler import Scheduler, Violation
 from tests.simulation.slot_memory import SlotMemory
@@ -22,7 +22,7 @@ __all__ = ["Outcome", "simulate"]
 
 @dataclass
 class Outcome:
-    """What a run came to."""
+    """The result and statistics of one run."""
 
     seed: int
     events: int
@@ -31,14 +31,14 @@ class Outcome:
     rollbacks: int
     reshards: int = 0
     changes: int = 0
-    """Of the cadence."""
+    """Number of cadence changes."""
     copied: int = 0
-    lighted: int = 0
-    """Commits on other nodes."""
+    aux_replicas: int = 0
+    """Number of auxiliary-state replicas. `copied` counts peer commits."""
     replaced: int = 0
-    """Nodes that were lost for good."""
+    """Number of nodes that were permanently lost."""
     rebuilt: int = 0
-    """Shards that came back from parity."""
+    """Number of shards rebuilt from parity."""
     memory: SlotMemory | None = None
     capacity: Capacity | None = None
     violation: str = ""
@@ -50,26 +50,26 @@ def simulate(
     *,
     rules: Rules | None = None,
     trace: bool = False,
-    trouble: float = 14.0,
+    fault_seconds: float = 14.0,
     stress: tuple[str, ...] = (),
     parity: bool = False,
     sparse: bool = False,
     strides: bool = False,
     finite: bool = False,
 ) -> Outcome:
-    """Run one seed for `trouble` seconds of virtual time with faults, then until it has committed again.
+    """Run one seed with faults for `fault_seconds` of virtual time, then without faults until it commits again.
 
-    `stress` names kinds of faults (`_Faults.kinds`, "loss", "late", "reshard" or "plans") that are to strike more than
-    others; with "copies" or "parity" among them other nodes keep that, else nothing. `parity`: they keep parity,
-    whatever the seed draws. With `sparse`, slots get their memory on demand, and not all of them may fit. With
-    `strides`, or "strides" in `stress`, boundaries advance by several steps. With `finite`, memory and disk are
-    just large enough, and every attempt places its ranks again.
+    `stress` names the faults to inject more often: any of `_Faults.kinds`, "loss", "late", "reshard" or "plans". A
+    stressed run replicates only if `stress` includes "copies" or "parity". `parity` forces parity for any seed. With
+    `sparse`, slots get their memory on demand, and not all of them may fit. With `strides`, or "strides" in `stress`,
+    boundaries advance by several steps. With `finite`, memory and disk are just large enough, and every attempt places
+    its ranks again.
     """
     sched = Scheduler(seed, trace=trace)
     rng = sched.rng
     count, per = rng.choice([(1, 2), (2, 1), (2, 1), (2, 2), (3, 1)])
     durable_on = rng.random() < 0.6
-    # Of its own: seeds without copies go as they did before there were any.
+    # Separate generators, so that these draws do not affect seeds without replication.
     peers = random.Random(f"{seed} copies")
     groups = random.Random(f"{seed} parity")
     parity = parity or "parity" in stress
@@ -81,11 +81,11 @@ def simulate(
     if parity:
         count, per = groups.choice([(2, 1), (3, 1), (3, 1), (3, 2), (4, 1), (4, 1), (5, 1)])
     world = count * per
-    # Of its own, as `plans` below: what is drawn for it changes nothing else.
-    words = random.Random(f"{seed} cadence")
+    # A separate generator, like `plans` below, so that the seed's other draws do not change.
+    cadence_rng = random.Random(f"{seed} cadence")
     sinks = StrideModel.draw(seed) if strides or "strides" in stress else StrideModel()
     policy = CommitPolicy(
-        interval_fixed=words.random() < 0.3,
+        interval_fixed=cadence_rng.random() < 0.3,
         interval=(1 if rng.random() < 0.8 else 2) * sinks.unit,
         copies=copying,
         durable=durable_on,
@@ -97,64 +97,64 @@ def simulate(
     oracle = Oracle(machines, durable)
     slots = 5 if copying else 4 if durable_on else 3
     cluster = Cluster(sched, rules or Rules(), oracle, machines, durable, policy, slots, strides=sinks)
-    cluster.weather = Weather.draw(rng, len(_Faults.kinds))
+    cluster.fault_model = FaultModel.draw(rng, len(_Faults.kinds))
     sched.loss, sched.doubled = rng.choice([0.0, 0.08, 0.25]), rng.choice([0.0, 0.06, 0.25])
     sched.late = rng.choice([0.0, 0.08, 0.2])
     if stress:
-        cluster.weather.faults = tuple(8 if kind in stress else 1 for kind in _Faults.kinds)
+        cluster.fault_model.faults = tuple(8 if kind in stress else 1 for kind in _Faults.kinds)
         sched.loss = 0.35 if "loss" in stress else sched.loss
         sched.late = 0.6 if "late" in stress else sched.late
-        cluster.weather.reshards = 0.8 if "reshard" in stress else cluster.weather.reshards
+        cluster.fault_model.reshards = 0.8 if "reshard" in stress else cluster.fault_model.reshards
     if copying:
         cluster.copies = min(peers.choice([1, 1, 2]), count - 1)
         cluster.transfer = peers.choice([0.1, 1.0, 3.0])
-        cluster.alike = peers.random() < 0.5
-        cluster.weather.lost_transfers = peers.choice([0.0, 0.0, 0.05, 0.3])
+        cluster.same_tensors = peers.random() < 0.5
+        cluster.fault_model.lost_transfers = peers.choice([0.0, 0.0, 0.05, 0.3])
     if parity:
-        cluster.copies, cluster.alike = 1, False
+        cluster.copies, cluster.same_tensors = 1, False
         cluster.group = groups.choice([2, 3, 4, 4])
-        cluster.weather.unheard = groups.choice([0.0, 0.1, 0.3])
-        if not stress:  # nodes are lost once there is something to bring them back: see `_Faults.lose`
-            faults = zip(_Faults.kinds, cluster.weather.faults, strict=True)
-            cluster.weather.faults = tuple(0 if kind == "_machine" else weight for kind, weight in faults)
+        cluster.fault_model.unresponsive = groups.choice([0.0, 0.1, 0.3])
+        if not stress:  # `_Faults.lose` delays node losses until there is parity to rebuild from
+            faults = zip(_Faults.kinds, cluster.fault_model.faults, strict=True)
+            cluster.fault_model.faults = tuple(0 if kind == "_machine" else weight for kind, weight in faults)
         cluster.transfer, oracle.parity = groups.choice([0.1, 0.5, 1.0]), True
     plans = random.Random(f"{seed} plans")
-    cluster.weather.divisions = 0.4 if "plans" in stress else plans.choice([0.0, 0.0, 0.1, 0.4])
+    cluster.fault_model.dedup_changes = 0.4 if "plans" in stress else plans.choice([0.0, 0.0, 0.1, 0.4])
     cluster.plans = plans
     if count > 1 and random.Random(f"{seed} light").random() < 0.4:
-        cluster.light = seed
+        cluster.aux = seed
     if sparse:
         draw, minimum = random.Random(f"{seed} memory"), MIN_SLOTS + copying
         cluster.memory = SlotMemory(draw, minimum, affordable=draw.choice([minimum, slots]))
     if finite:
-        cluster.alike, cluster.light = False, None  # Replicas have their full size.
+        cluster.same_tensors, cluster.aux = False, None  # Replicas have their full size.
         capacity = cluster.capacity = Capacity(cluster, world, random.Random(f"{seed} capacity"))
         cluster.memory = SlotMemory(capacity.rng, capacity.slots.minimum, affordable=slots)
-        trouble *= 2
-    most = max(cluster.capacity.worlds) if cluster.capacity is not None else max(world, 4)
+        fault_seconds *= 2
+    max_world = max(cluster.capacity.worlds) if cluster.capacity is not None else max(world, 4)
     cluster.coordinator = SimCoordinator(cluster)
     for name, machine in machines.items():
         cluster.nodes[name] = SimNode(cluster, machine)
         cluster.nodes[name].boot()
-    launcher = Launcher(cluster, target=rng.randint(4, 30) * sinks.typical, world=world, most=most)
+    launcher = Launcher(cluster, target=rng.randint(4, 30) * sinks.typical, world=world, max_world=max_world)
     outcome = Outcome(seed, 0, 0, 0, 0, capacity=cluster.capacity)
     try:
         launcher.tick()
         _coordinator_timer(cluster)
-        faults = _Faults(cluster, launcher, words)
+        faults = _Faults(cluster, launcher, cadence_rng)
         for _ in range(rng.randint(6, 10) if stress else rng.randint(1, 8)):
-            sched.at(rng.uniform(0.5, trouble), faults.strike)
+            sched.at(rng.uniform(0.5, fault_seconds), faults.inject)
         for _ in range(peers.randint(0, 3) if copying and not parity else 0):
-            sched.at(peers.uniform(2.0, trouble), faults.replace)
+            sched.at(peers.uniform(2.0, fault_seconds), faults.replace)
         for _ in range(groups.randint(1, 4) if parity else 0):
-            sched.at(groups.uniform(2.0, trouble), faults.lose, trouble)
+            sched.at(groups.uniform(2.0, fault_seconds), faults.lose, fault_seconds)
         if rng.random() < 0.25:
-            faults.three_crashes(rng.uniform(2.0, trouble / 2))
-        sched.run(trouble, oracle.check)
+            faults.three_crashes(rng.uniform(2.0, fault_seconds / 2))
+        sched.run(fault_seconds, oracle.check)
         faults.heal()
         faults.change_the_cadence()
         _must_commit(cluster, launcher)
-        _must_be_tidy(cluster, launcher)
+        _must_not_leak_slots(cluster, launcher)
     except Violation as violation:
         outcome.violation = f"at {sched.now:.3f} s: {violation}"
         if trace:
@@ -163,13 +163,13 @@ def simulate(
     outcome.runs, outcome.rollbacks, outcome.reshards = launcher.runs, launcher.rollbacks, launcher.reshards
     outcome.changes = sum(record["k"] == "cadence" for record in cluster.coordinator.journal)
     outcome.copied, outcome.replaced = oracle.copied_commits, len(machines) - count
-    outcome.lighted, outcome.memory = cluster.lighted, cluster.memory
+    outcome.aux_replicas, outcome.memory = cluster.aux_replicas, cluster.memory
     outcome.rebuilt, outcome.trace = cluster.rebuilt, sched.lines
     return outcome
 
 
 def _must_commit(cluster: Cluster, launcher: Launcher) -> None:
-    """Without faults the job commits step after step again, soon; some become durable, and some safe on other nodes."""
+    """Check that, without faults, the job soon commits again in every configured tier."""
     sched, oracle = cluster.sched, cluster.oracle
     deadline = sched.now + (40.0 if cluster.capacity is None else 90.0)
     commits, durable = oracle.commits + 4, oracle.durable_commits + (1 if cluster.policy.durable else 0)
@@ -188,9 +188,8 @@ def _must_commit(cluster: Cluster, launcher: Launcher) -> None:
         sched.run(sched.now + 1.0, oracle.check)
 
 
-def _must_be_tidy(cluster: Cluster, launcher: Launcher) -> None:
-    """What an earlier start has left of ranks that are no more, or elsewhere, is gone, once every node has heard of a
-    commit of the last one."""
+def _must_not_leak_slots(cluster: Cluster, launcher: Launcher) -> None:
+    """Check that slots of removed or moved ranks are gone once all nodes know of a commit of the last attempt."""
     run = launcher.run
     if run is not None and run.training and not run.over:
         cluster.sched.run(cluster.sched.now + 2.0, cluster.oracle.check)
@@ -206,19 +205,19 @@ def _coordinator_timer(cluster: Cluster) -> None:
 
 
 class _Faults:
-    """What goes wrong."""
+    """Injects faults into the cluster."""
 
     kinds = ("_rank", "_daemon", "_machine", "_coordinator", "_wipe", "_flip", "_cadence", "_both", "_all", "_start")
 
-    def __init__(self, cluster: Cluster, launcher: Launcher, words: random.Random) -> None:
-        """`words` draws what nodes propose."""
+    def __init__(self, cluster: Cluster, launcher: Launcher, cadence_rng: random.Random) -> None:
+        """`cadence_rng` draws the nodes' cadence proposals."""
         self.cluster = cluster
         self.launcher = launcher
-        self.words = words
+        self.cadence_rng = cadence_rng
 
-    def strike(self) -> None:
-        """Something happens, at random."""
-        name = self.cluster.sched.rng.choices(self.kinds, self.cluster.weather.faults)[0]
+    def inject(self) -> None:
+        """Inject a random fault."""
+        name = self.cluster.sched.rng.choices(self.kinds, self.cluster.fault_model.faults)[0]
         getattr(self, name)()
 
     def three_crashes(self, at: float) -> None:
@@ -230,18 +229,18 @@ class _Faults:
     def _rank(self) -> None:
         run = self.launcher.run
         if run is not None and run.processes and not run.over:
-            self.cluster.sched.rng.choice(list(run.processes.values())).vanish()
+            self.cluster.sched.rng.choice(list(run.processes.values())).die()
 
     def _all(self) -> None:
         run = self.launcher.run
         if run is not None and run.training and not run.over:
             for process in run.processes.values():
                 if self.cluster.sched.chance(0.9):
-                    process.vanish()
+                    process.die()
             run.end("all ranks crash")
 
     def _start(self) -> None:
-        """A start is given up while its ranks load."""
+        """Abort an attempt while its ranks load."""
         run = self.launcher.run
         if run is not None and not run.training and not run.over:
             run.end("killed while it loads")
@@ -278,7 +277,7 @@ class _Faults:
         others = [other for other in cluster.nodes.values() if other is not node]
         known = [other.core.history for other in others if other.core is not None]
         if not any(one.highest_step and one.epoch >= cluster.oracle.trained_epoch for one in known):
-            return  # with it goes the last that knows that the job has been further
+            return  # no other node knows how far the job has trained
         if node.machine.up:
             node.power_off()
         name = f"m{len(cluster.machines)}"
@@ -290,7 +289,7 @@ class _Faults:
         sched.at(sched.rng.uniform(0.3, 2.0), self._boot, other)
 
     def lose(self, until: float) -> None:
-        """A node is lost, for good or not, once something is safe on other nodes; seldom a second one before that."""
+        """Reboot or replace a node once a step is replicated on live nodes, and occasionally before that."""
         sched = self.cluster.sched
         if self.cluster.oracle.survives or sched.chance(0.01):
             (self.replace if sched.chance(0.5) else self._machine)()
@@ -303,11 +302,11 @@ class _Faults:
 
     def _coordinator(self) -> None:
         if self.cluster.coordinator.core is not None:
-            self.cluster.coordinator.crash(wiped=False, away=self.cluster.sched.rng.choice([0.05, 1.0, 4.0]))
+            self.cluster.coordinator.crash(wiped=False, downtime=self.cluster.sched.rng.choice([0.05, 1.0, 4.0]))
 
     def _wipe(self) -> None:
         if self.cluster.coordinator.core is not None:
-            self.cluster.coordinator.crash(wiped=True, away=self.cluster.sched.rng.choice([0.05, 1.0, 4.0]))
+            self.cluster.coordinator.crash(wiped=True, downtime=self.cluster.sched.rng.choice([0.05, 1.0, 4.0]))
 
     def _both(self) -> None:
         self._all()
@@ -350,26 +349,26 @@ class _Faults:
             self.cluster.coordinator.execute(core.set_cadence(every))
 
     def _propose(self) -> None:
-        node = self.words.choice(sorted(self.cluster.nodes))
-        self.cluster.nodes[node].propose(self.words.choice([1, 1, 2, 3]), self.words.choice([0, 0, 3, 6]))
+        node = self.cadence_rng.choice(sorted(self.cluster.nodes))
+        self.cluster.nodes[node].propose(self.cadence_rng.choice([1, 1, 2, 3]), self.cadence_rng.choice([0, 0, 3, 6]))
 
     def change_the_cadence(self) -> None:
-        """In peace nodes change their minds, and all ranks agree about every step all the same."""
-        self.cluster.oracle.calm_from = self.cluster.sched.now + 2.0  # what was lost before is heard of by then
+        """Propose new cadences after faults have stopped. All ranks must still agree on every step."""
+        self.cluster.oracle.stable_from = self.cluster.sched.now + 2.0  # lost messages are resent by then
         if not self.cluster.policy.interval_fixed:
-            for _ in range(self.words.randint(1, 4)):
-                self.cluster.sched.at(self.words.uniform(0.0, 4.0), self._propose)
+            for _ in range(self.cadence_rng.randint(1, 4)):
+                self.cluster.sched.at(self.cadence_rng.uniform(0.0, 4.0), self._propose)
 
     def heal(self) -> None:
         """From now on nothing fails: what is down comes up, stale processes die."""
         cluster = self.cluster
-        cluster.weather = Weather.fair()
+        cluster.fault_model = FaultModel.fault_free()
         cluster.sched.lossy = False
         if cluster.sched.tracing:
             cluster.sched.trace("world", "PEACE")
         for process in list(cluster.processes.values()):
             if process.zombie:
-                process.vanish()
+                process.die()
         if cluster.coordinator.core is None:
             cluster.coordinator.start()
         for node in cluster.nodes.values():

@@ -43,13 +43,13 @@ from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holde
 from baftd.checkpoint.redundancy.replica_buffers import choose_buffer
 from baftd.errors import BaftError
 from tests.simulation.cluster import TIMED
-from tests.simulation.world import Bytes, DurableDirectory, KeptCopy, Machine, digest, grow
+from tests.simulation.world import Bytes, DurableDirectory, Machine, PeerReplica, digest, grow
 
 __all__ = ["Script", "run_script"]
 
 
 def run_script(text: str, coordinator: type[JobCoordinator] = JobCoordinator) -> str:
-    """The scenario with every answer filled in. Lines that begin with a command stay; all others are made anew."""
+    """Run a scenario and return its text with regenerated output. Commands and comments are kept."""
     script = Script(coordinator)
     out: list[str] = []
     for line in text.splitlines():
@@ -57,7 +57,7 @@ def run_script(text: str, coordinator: type[JobCoordinator] = JobCoordinator) ->
             continue
         out.append(line)
         if not line.startswith("#"):
-            out += [f"    {said}" for said in script.command(line)]
+            out += [f"    {entry}" for entry in script.command(line)]
             out.append("")
     return "\n".join(out).rstrip() + "\n"
 
@@ -73,11 +73,11 @@ class _Rank:
 
 
 class Script:
-    """A small cluster that does what it is told."""
+    """A small cluster that is driven by scenario commands."""
 
     def __init__(self, coordinator: type[JobCoordinator]) -> None:
         self.coordinator_class = coordinator
-        self.said: list[str] = []
+        self.output: list[str] = []
         self.machines: dict[str, Machine] = {}
         self.cores: dict[str, NodeStateMachine] = {}
         self.ranks: dict[int, _Rank] = {}
@@ -95,7 +95,7 @@ class Script:
         self.lines: dict[tuple[FencingToken, int], int] = {}
         self.line = 0
         self.pids = 100
-        self.starts = 0
+        self.attempts = 0
         self.slots = 3
         self.policy = CommitPolicy()
         self.now = 0.0
@@ -103,8 +103,8 @@ class Script:
     # ------------------------------------------------------------ commands
 
     def command(self, line: str) -> list[str]:
-        """Carry out one line, deliver everything, and return what was said."""
-        self.said = []
+        """Execute one line, deliver all messages, and return the output."""
+        self.output = []
         words = line.split()
         plain = [word for word in words[1:] if "=" not in word]
         options = dict(word.split("=", 1) for word in words[1:] if "=" in word)
@@ -112,8 +112,8 @@ class Script:
             getattr(self, f"do_{words[0]}")(*plain, **options)
             self._deliver()
         except BaftError as error:
-            self.said.append(f"{type(error).__name__}: {error}")
-        return self.said
+            self.output.append(f"{type(error).__name__}: {error}")
+        return self.output
 
     def do_cluster(
         self,
@@ -167,13 +167,13 @@ class Script:
         for rank in self.ranks.values():
             if rank.node == name and rank.alive and not rank.fenced:
                 rank.grants.clear()
-                self._declare(rank)
+                self._register(rank)
                 if rank.filling is not None:  # A trainer repeats its unacknowledged messages.
                     slot, generation, step = rank.filling
                     self._client(rank, "begin", rank.rank, rank.writer, self._token(rank), step, slot, generation)
 
     def do_away(self) -> None:
-        """The coordinator stops answering; what it has not written down is lost."""
+        """Stop the coordinator. It loses all state outside its journal."""
         self.core = None
         self.store = next_incarnation(self.store, 0)
         for name, core in self.cores.items():
@@ -186,30 +186,30 @@ class Script:
         self.do_back()
 
     def do_back(self) -> None:
-        """The coordinator is there again."""
+        """Restart the coordinator."""
         self._start_coordinator()
         for name, core in self.cores.items():
             self._node(name, core.resend())
             self._to_coordinator(name, "poll", name, self.machines[name].incarnation)
 
     def do_hold(self, name: str) -> None:
-        """What this node sends to the coordinator is held up."""
+        """Delay this node's messages to the coordinator."""
         self.held[name] = []
 
     def do_release(self, name: str) -> None:
-        """It arrives."""
+        """Deliver this node's delayed messages."""
         for method, *args in self.held.pop(name):
             self.queue.append((self._coordinator, (method, *args)))
 
     def do_plan(self) -> None:
-        """What the next start goes on from; between here and there anything may happen."""
+        """Plan the next attempt's restore. Other commands may run before `start` uses the plan."""
         assert self.core is not None
         for core in self.cores.values():
             core.hold()
         self.planned = self.core.plan(self._inventories(), world=len(self.ranks))
 
     def do_start(self, fresh: str = "") -> None:
-        """Start all ranks: plan, open, load, declare."""
+        """Start all ranks: plan, open a fencing epoch, load and register."""
         assert self.core is not None
         self._deliver()
         planned, self.planned = self.planned, None
@@ -227,7 +227,7 @@ class Script:
             rank.writer, rank.alive, rank.fenced = WriterId(self.pids, self.pids), True, False
             rank.grants.clear()
             rank.filling = None
-            self._declare(rank)
+            self._register(rank)
 
     def do_restore(self, step: str = "", at_most: str = "") -> None:
         """`baftd restore`."""
@@ -253,13 +253,13 @@ class Script:
             self._deliver()
 
     def do_begin(self, rank: str, number: str) -> None:
-        """Begin a snapshot, or skip it for want of a slot."""
+        """Begin a snapshot, or skip the step if no slot is granted."""
         mine, step = self.ranks[int(rank)], int(number)
         if not mine.alive:
             return
         assert self.token is not None
         if not mine.grants:
-            self.said.append(f"rank {rank}: no slot for step {step}")
+            self.output.append(f"rank {rank}: no slot for step {step}")
             self._skip(mine, step, "no slot")
             return
         slot, generation = mine.grants.popleft()
@@ -270,7 +270,7 @@ class Script:
         self._client(mine, "begin", mine.rank, mine.writer, self._token(mine), step, slot, generation)
 
     def do_seal(self, rank: str, number: str, silently: str = "") -> None:
-        """Complete it; silently: the process dies before it can say so."""
+        """Seal the snapshot. With `silently`, the trainer dies before it notifies the daemon."""
         mine, step = self.ranks[int(rank)], int(number)
         if not mine.alive or mine.filling is None or mine.filling[2] != step:
             return
@@ -298,43 +298,43 @@ class Script:
     def do_persist(self, fail: str = "") -> None:
         """Durable writes complete, or fail on a node."""
         running, self.persists = self.persists, []
-        for name, order in running:
-            core, shard = self.cores[name], order.shard
-            held = self.machines[name].slots[(order.rank, order.slot)]
+        for name, action in running:
+            core, shard = self.cores[name], action.shard
+            held = self.machines[name].slots[(action.rank, action.slot)]
             if fail == name:
-                self._node(name, core.persist_failed(order.rank, shard.checkpoint, "disk full"))
+                self._node(name, core.persist_failed(action.rank, shard.checkpoint, "disk full"))
             elif digest(held.content) == shard.root_digest and self.durable.write(
-                shard, held.content, None, order.token
+                shard, held.content, None, action.token
             ):
-                self._node(name, core.persisted(order.rank, shard.checkpoint, {}))
+                self._node(name, core.persisted(action.rank, shard.checkpoint, {}))
             else:
-                self._node(name, core.persist_failed(order.rank, shard.checkpoint, "fenced"))
+                self._node(name, core.persist_failed(action.rank, shard.checkpoint, "fenced"))
 
     def do_copy(self, fail: str = "") -> None:
-        """Copies complete, on the node that `keepers` names first; or a node says that nobody takes them."""
+        """Store the requested peer replicas on each node's preferred holder. The node `fail` reports a failure."""
         ordered, self.copying = sorted(self.copying.items()), {}
-        for name, order in ordered:
-            core, checkpoint = self.cores[name], order.checkpoint
+        for name, action in ordered:
+            core, checkpoint = self.cores[name], action.checkpoint
             if checkpoint is None:
                 continue
             if name == fail:
-                self._node(name, core.copy_failed(order.shards[0].rank, checkpoint, "no room"))
+                self._node(name, core.copy_failed(action.shards[0].rank, checkpoint, "no room"))
                 continue
-            keeper = rank_holders(PlacementCandidate(name), [PlacementCandidate(other) for other in self.cores], 1)[0]
-            self._node(keeper, self.cores[keeper].learn_replicated(order.last_replicated))
-            for shard in order.shards:
-                self._keep(keeper, shard, self.machines[name])
-                self._node(name, core.copied(shard.rank, checkpoint, {"nodes": [keeper]}))
+            holder = rank_holders(PlacementCandidate(name), [PlacementCandidate(other) for other in self.cores], 1)[0]
+            self._node(holder, self.cores[holder].learn_replicated(action.last_replicated))
+            for shard in action.shards:
+                self._keep(holder, shard, self.machines[name])
+                self._node(name, core.copied(shard.rank, checkpoint, {"nodes": [holder]}))
 
-    def _keep(self, keeper: str, shard: ShardMetadata, sender: Machine) -> None:
-        copies, core = self.machines[keeper].copies, self.cores[keeper]
+    def _keep(self, holder: str, shard: ShardMetadata, sender: Machine) -> None:
+        copies, core = self.machines[holder].copies, self.cores[holder]
         held = {place: copy.shard.checkpoint for (rank, place), copy in copies.items() if rank == shard.rank}
         place = choose_buffer(held, (), core.newest_replicated, core.history)
         assert place is not None
         content = next(held.content for held in sender.slots.values() if digest(held.content) == shard.root_digest)
-        copies[shard.rank, place] = KeptCopy(shard, content, rests=False)
+        copies[shard.rank, place] = PeerReplica(shard, content, is_partial=False)
         instead = f" instead of {held[place]}" if place in held else ""
-        self.said.append(f"{keeper}: keeps rank {shard.rank} of {shard.checkpoint}{instead}")
+        self.output.append(f"{holder}: keeps rank {shard.rank} of {shard.checkpoint}{instead}")
 
     def do_wait(self, seconds: str) -> None:
         """Advance the coordinator's clock."""
@@ -345,11 +345,11 @@ class Script:
         self._coordinator("want_durable", self.token, int(step), self.now)
 
     def do_deaf(self, name: str) -> None:
-        """What the coordinator says to this node is lost."""
+        """Drop the coordinator's messages to this node."""
         self.deaf.add(name)
 
     def do_hear(self, name: str) -> None:
-        """No more."""
+        """Deliver the coordinator's messages to this node again."""
         self.deaf.discard(name)
 
     def do_finish(self) -> None:
@@ -367,7 +367,7 @@ class Script:
                 held.content = (-1, 77)
 
     def do_resend(self) -> None:
-        """Every node says again what was not answered."""
+        """Resend every node's unacknowledged messages."""
         for name, core in self.cores.items():
             self._node(name, core.resend())
 
@@ -375,15 +375,15 @@ class Script:
         """Show the slots."""
         for rank in self.ranks.values():
             for line in self.cores[rank.node].describe(rank.rank):
-                self.said.append(f"rank {rank.rank} {line}")
+                self.output.append(f"rank {rank.rank} {line}")
 
     def do_status(self) -> None:
         """Show what the coordinator knows."""
         assert self.core is not None
         core = self.core
-        self.said.append(f"epoch {core.history.epoch} committed {core.committed} durable {core.durable}")
+        self.output.append(f"epoch {core.history.epoch} committed {core.committed} durable {core.durable}")
 
-    # ------------------------------------------------------------ shells
+    # ------------------------------------------------------------ daemons and coordinator
 
     def _start_coordinator(self) -> None:
         self.core = self.coordinator_class.replay("job", self.journal, store=self.store, policy=self.policy)
@@ -424,96 +424,100 @@ class Script:
 
     def _execute(self, ready: Effects[events.CoordinatorEvent]) -> None:
         self.journal += ready.records
-        for order in ready.actions:
-            if isinstance(order, CoordinatorReply):
-                self.queue.append((self._answered, (order,)))
-            elif isinstance(order, events.PublishView):
+        for action in ready.actions:
+            if isinstance(action, CoordinatorReply):
+                self.queue.append((self._answered, (action,)))
+            elif isinstance(action, events.PublishView):
                 for name in self.cores:
-                    self.queue.append((self._viewed, (name, order.view)))
-            elif isinstance(order, events.NodeJoined):
-                self.queue.append((self._joined, (order,)))
-            elif isinstance(order, events.NodeNotJoined):
-                self._node(order.node, self.cores[order.node].not_joined())
-            elif isinstance(order, events.WriteManifest):
+                    self.queue.append((self._viewed, (name, action.view)))
+            elif isinstance(action, events.NodeJoined):
+                self.queue.append((self._joined, (action,)))
+            elif isinstance(action, events.NodeNotJoined):
+                self._node(action.node, self.cores[action.node].not_joined())
+            elif isinstance(action, events.WriteManifest):
                 assert self.core is not None
-                self.durable.commit(order.checkpoint, order.token, order.origin.world, self.core.history.lineage)
-                self._to_coordinator(order.node, "manifest_written", order.checkpoint)
-            elif isinstance(order, events.CheckpointCommitted):
-                self.said.append(f"coordinator: {order.checkpoint} is committed ({order.tier})")
-            elif isinstance(order, events.StepAborted):
-                self.said.append(f"coordinator: {order.checkpoint} is dead, rank {order.rank}: {order.reason}")
-            elif isinstance(order, events.CommitWithdrawn):
-                self.said.append(f"coordinator: {order.checkpoint} has lost ranks {order.ranks}: {order.reason}")
-            elif isinstance(order, events.TierAborted) and order.tier == "peer":
-                self.said.append(f"coordinator: {order.checkpoint} is not copied, rank {order.rank}: {order.reason}")
-            elif isinstance(order, events.JobFinished):
-                self.said.append(f"coordinator: finished at {order.checkpoint} ({order.tier})")
+                self.durable.commit(action.checkpoint, action.token, action.origin.world, self.core.history.lineage)
+                self._to_coordinator(action.node, "manifest_written", action.checkpoint)
+            elif isinstance(action, events.CheckpointCommitted):
+                self.output.append(f"coordinator: {action.checkpoint} is committed ({action.tier})")
+            elif isinstance(action, events.StepAborted):
+                self.output.append(f"coordinator: {action.checkpoint} is dead, rank {action.rank}: {action.reason}")
+            elif isinstance(action, events.CommitWithdrawn):
+                self.output.append(f"coordinator: {action.checkpoint} has lost ranks {action.ranks}: {action.reason}")
+            elif isinstance(action, events.TierAborted) and action.tier == "peer":
+                self.output.append(
+                    f"coordinator: {action.checkpoint} is not copied, rank {action.rank}: {action.reason}"
+                )
+            elif isinstance(action, events.JobFinished):
+                self.output.append(f"coordinator: finished at {action.checkpoint} ({action.tier})")
 
-    def _answered(self, order: CoordinatorReply) -> None:
-        core = self.cores.get(order.node)
-        if core is not None and order.node not in self.deaf:
-            if order.verdict.value in ("fenced", "stale_node", "refused", "unknown", "quarantined"):
-                self.said.append(f"{order.node}: step {order.step} of rank {order.rank}: {order.verdict.value}")
-            self._node(order.node, core.apply_reply(order))
+    def _answered(self, action: CoordinatorReply) -> None:
+        core = self.cores.get(action.node)
+        if core is not None and action.node not in self.deaf:
+            if action.verdict.value in ("fenced", "stale_node", "refused", "unknown", "quarantined"):
+                self.output.append(f"{action.node}: step {action.step} of rank {action.rank}: {action.verdict.value}")
+            self._node(action.node, core.apply_reply(action))
 
     def _viewed(self, name: str, view: Any) -> None:
         if name in self.cores and name not in self.deaf:
             self._node(name, self.cores[name].apply_view(view))
 
-    def _joined(self, order: events.NodeJoined) -> None:
-        if order.accepted and self.machines[order.node].incarnation == order.incarnation:
-            self._node(order.node, self.cores[order.node].joined(order.view))
+    def _joined(self, action: events.NodeJoined) -> None:
+        if action.accepted and self.machines[action.node].incarnation == action.incarnation:
+            self._node(action.node, self.cores[action.node].joined(action.view))
 
     def _node(self, name: str, ready: Effects[commands.NodeCommand]) -> None:
         machine = self.machines[name]
         for record in ready.records:
             (machine.manifest if is_manifest_record(record) else machine.journal).append(record)
-        for order in ready.actions:
-            self._carry_out(name, order)
+        for action in ready.actions:
+            self._execute_command(name, action)
 
-    def _carry_out(self, name: str, order: commands.NodeCommand) -> None:
+    def _execute_command(self, name: str, action: commands.NodeCommand) -> None:
         core, machine = self.cores[name], self.machines[name]
-        if isinstance(order, commands.SendJoin):
-            self._to_coordinator(name, "join", name, machine.incarnation, order.inventory)
-        elif isinstance(order, commands.SendReport):
-            self._to_coordinator(name, "report", order.report)
-        elif isinstance(order, commands.SendSkip):
-            self._to_coordinator(name, "skip", order.skipped)
-        elif isinstance(order, commands.SendRestored):
-            self._to_coordinator(name, "restored", order.restored)
-        elif isinstance(order, commands.SendPersistFailed):
-            self._to_coordinator(name, "durable_failed", order.token, order.step, order.rank, order.reason)
-        elif isinstance(order, commands.StartReplication):
-            self.copying[name] = order
-        elif isinstance(order, commands.SendReplicationFailed):
-            self._to_coordinator(name, "copy_failed", order.token, order.step, order.rank, order.reason, order.pause)
-        elif isinstance(order, commands.GrantSlot):
-            rank = self.ranks[order.rank]
+        if isinstance(action, commands.SendJoin):
+            self._to_coordinator(name, "join", name, machine.incarnation, action.inventory)
+        elif isinstance(action, commands.SendReport):
+            self._to_coordinator(name, "report", action.report)
+        elif isinstance(action, commands.SendSkip):
+            self._to_coordinator(name, "skip", action.skipped)
+        elif isinstance(action, commands.SendRestored):
+            self._to_coordinator(name, "restored", action.restored)
+        elif isinstance(action, commands.SendPersistFailed):
+            self._to_coordinator(name, "durable_failed", action.token, action.step, action.rank, action.reason)
+        elif isinstance(action, commands.StartReplication):
+            self.copying[name] = action
+        elif isinstance(action, commands.SendReplicationFailed):
+            self._to_coordinator(
+                name, "copy_failed", action.token, action.step, action.rank, action.reason, action.pause
+            )
+        elif isinstance(action, commands.GrantSlot):
+            rank = self.ranks[action.rank]
             known = [*rank.grants, rank.filling and rank.filling[:2]]
-            if rank.writer == order.writer and (order.slot, order.generation) not in known:
-                rank.grants.append((order.slot, order.generation))
-        elif isinstance(order, commands.RefuseGrant):
-            self.said.append(f"{name}: no grant for rank {order.rank}: {order.reason}")
-        elif isinstance(order, commands.FenceWriter):
-            self.ranks[order.rank].fenced = True
-            self.said.append(f"{name}: rank {order.rank} ({order.writer}) is fenced: {order.reason}")
-        elif isinstance(order, commands.FreeSlot):
-            machine.slots[(order.rank, order.slot)].header = SlotHeaderInfo(SlotState.FREE, order.generation)
-            self.said.append(f"{name}: rank {order.rank} slot {order.slot} is free")
-        elif isinstance(order, commands.RemoveSlot):
-            del machine.slots[(order.rank, order.slot)]
-        elif isinstance(order, commands.VerifySlot):
-            content = machine.slots[(order.rank, order.slot)].content
-            shard = replace(order.shard, root_digest=digest(content), digests=b"")
-            self.said.append(f"{name}: rank {order.rank} step {shard.step} is taken from its header and digested")
-            self._node(name, core.digested(order.rank, order.slot, order.generation, shard))
-        elif isinstance(order, commands.StartPersist):
-            self.persists.append((name, order))
-            self.said.append(f"{name}: writes rank {order.rank} step {order.shard.step} to the durable tier")
-        elif isinstance(order, commands.CancelPersist):
-            self.said.append(f"{name}: stops the durable write of rank {order.rank}, {order.checkpoint}")
-        elif isinstance(order, commands.DropShard):
-            self.said.append(f"{name}: drops rank {order.rank}'s shard of {order.checkpoint}: {order.reason}")
+            if rank.writer == action.writer and (action.slot, action.generation) not in known:
+                rank.grants.append((action.slot, action.generation))
+        elif isinstance(action, commands.RefuseGrant):
+            self.output.append(f"{name}: no grant for rank {action.rank}: {action.reason}")
+        elif isinstance(action, commands.FenceWriter):
+            self.ranks[action.rank].fenced = True
+            self.output.append(f"{name}: rank {action.rank} ({action.writer}) is fenced: {action.reason}")
+        elif isinstance(action, commands.FreeSlot):
+            machine.slots[(action.rank, action.slot)].header = SlotHeaderInfo(SlotState.FREE, action.generation)
+            self.output.append(f"{name}: rank {action.rank} slot {action.slot} is free")
+        elif isinstance(action, commands.RemoveSlot):
+            del machine.slots[(action.rank, action.slot)]
+        elif isinstance(action, commands.VerifySlot):
+            content = machine.slots[(action.rank, action.slot)].content
+            shard = replace(action.shard, root_digest=digest(content), digests=b"")
+            self.output.append(f"{name}: rank {action.rank} step {shard.step} is taken from its header and digested")
+            self._node(name, core.digested(action.rank, action.slot, action.generation, shard))
+        elif isinstance(action, commands.StartPersist):
+            self.persists.append((name, action))
+            self.output.append(f"{name}: writes rank {action.rank} step {action.shard.step} to the durable tier")
+        elif isinstance(action, commands.CancelPersist):
+            self.output.append(f"{name}: stops the durable write of rank {action.rank}, {action.checkpoint}")
+        elif isinstance(action, commands.DropShard):
+            self.output.append(f"{name}: drops rank {action.rank}'s shard of {action.checkpoint}: {action.reason}")
 
     # ------------------------------------------------------------ processes
 
@@ -528,12 +532,12 @@ class Script:
 
     def _open(self, plan: RestorePlan) -> None:
         assert self.core is not None
-        self.starts += 1
-        incarnation = f"{self.starts:032x}"
+        self.attempts += 1
+        incarnation = f"{self.attempts:032x}"
         for text in plan.passed_over:
-            self.said.append(f"passed over: {text}")
+            self.output.append(f"passed over: {text}")
         sources = sorted({held.source.tier for held in plan.sources.values()})
-        self.said.append(f"begins from {plan.checkpoint or 'step 0'} {'+'.join(sources)}".rstrip())
+        self.output.append(f"begins from {plan.checkpoint or 'step 0'} {'+'.join(sources)}".rstrip())
         self._execute(
             self.core.open_epoch(incarnation, plan, world=len(self.ranks), expected=self.core.history.epoch, now=0.0)
         )
@@ -552,7 +556,7 @@ class Script:
                 machine.slots.setdefault((rank.rank, slot), Bytes())
             ready = core.receive(rank.rank, created=range(self.slots))
             self._node(rank.node, ready)
-            place = next(order for order in ready.actions if isinstance(order, commands.ReceiveSlot))
+            place = next(action for action in ready.actions if isinstance(action, commands.ReceiveSlot))
             held = machine.slots[(rank.rank, place.slot)]
             if source.source.tier == "memory":
                 key = (source.source.place["rank"], source.source.place["slot"])
@@ -564,14 +568,14 @@ class Script:
                 held.content = self.durable.checkpoints[plan.checkpoint].shards[rank.rank][1]
             held.header = SlotHeaderInfo(SlotState.VERIFIED, place.generation, source.shard)
             self._node(rank.node, core.received(rank.rank, place.slot, place.generation, source.shard))
-            self.said.append(f"{rank.node}: fetches rank {rank.rank} from {source.source.node or 'the durable tier'}")
+            self.output.append(f"{rank.node}: fetches rank {rank.rank} from {source.source.node or 'the durable tier'}")
         slot_held = core.find_slot(rank.rank, plan.checkpoint)
         assert slot_held is not None
         content = machine.slots[(rank.rank, slot_held.index)].content
         assert content == (self.line, rank.rank), f"rank {rank.rank} loaded {content}, not {(self.line, rank.rank)}"
         self._node(rank.node, core.restored(rank.rank, self.token))
 
-    def _declare(self, rank: _Rank) -> None:
+    def _register(self, rank: _Rank) -> None:
         machine = self.machines[rank.node]
         for slot in range(self.slots):
             machine.slots.setdefault((rank.rank, slot), Bytes())

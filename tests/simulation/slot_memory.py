@@ -31,10 +31,10 @@ class SlotMemory:
     released: int = 0
     denied: int = 0
 
-    def tick(self, node: SimNode, life: int) -> None:
+    def tick(self, node: SimNode, daemon_run: int) -> None:
         """Tick the node's state machine until its daemon dies."""
         core = node.core
-        if core is None or life != node.life:
+        if core is None or daemon_run != node.daemon_run:
             return
         running = {process.rank for process in node.cluster.processes.values() if process.node is node}
         idle = [rank for rank in core.allocator.unregistered_ranks() if rank not in running]
@@ -47,7 +47,7 @@ class SlotMemory:
                 node.execute(effects)
         else:
             node.execute(effects)
-        node.cluster.sched.at(TICK_SECONDS, self.tick, node, life)
+        node.cluster.sched.at(TICK_SECONDS, self.tick, node, daemon_run)
 
     def back(self, node: SimNode, command: BackSlot) -> None:
         """Start backing a slot, or fail if the rank cannot afford it."""
@@ -56,7 +56,9 @@ class SlotMemory:
         files = [node.machine.slots[(command.rank, s.index)] for s in node.core.tables[command.rank] if not s.retired]
         fits = sum(other.backed for other in files) < self.affordable
         fits &= not (node.cluster.sched.lossy and self.rng.random() < 0.1)
-        node.cluster.sched.at(self.rng.uniform(0.01, 0.6), self._finish_backing, node, node.life, command, file, fits)
+        node.cluster.sched.at(
+            self.rng.uniform(0.01, 0.6), self._finish_backing, node, node.daemon_run, command, file, fits
+        )
 
     def release(self, node: SimNode, command: ReleaseSlot) -> None:
         """Start releasing a slot. Its contents are lost at once."""
@@ -67,14 +69,14 @@ class SlotMemory:
             raise Violation(f"memory: {key} is released while it is in use")
         self.released += file.backed
         file.backed, file.content = False, (-1, 0)
-        node.cluster.sched.at(self.rng.uniform(0.01, 0.3), self._finish_release, node, node.life, command, file)
+        node.cluster.sched.at(self.rng.uniform(0.01, 0.3), self._finish_release, node, node.daemon_run, command, file)
 
-    def _finish_backing(self, node: SimNode, life: int, command: BackSlot, file: Bytes, fits: bool) -> None:
-        if node.core is None or life != node.life:
+    def _finish_backing(self, node: SimNode, daemon_run: int, command: BackSlot, file: Bytes, fits: bool) -> None:
+        if node.core is None or daemon_run != node.daemon_run:
             return
         if fits and node.cluster.capacity is not None:
             fits = node.cluster.capacity.admit_slot(node, command)
-            if life != node.life:
+            if daemon_run != node.daemon_run:
                 return
         file.backed = fits
         self.backed += fits
@@ -84,7 +86,7 @@ class SlotMemory:
             node.core.allocator.backed(*key) if fits else node.core.allocator.backing_failed(*key, "no memory")
         )
 
-    def _finish_release(self, node: SimNode, life: int, command: ReleaseSlot, file: Bytes) -> None:
-        if node.core is not None and life == node.life:
+    def _finish_release(self, node: SimNode, daemon_run: int, command: ReleaseSlot, file: Bytes) -> None:
+        if node.core is not None and daemon_run == node.daemon_run:
             file.backed = False
             node.execute(node.core.allocator.released(command.rank, command.slot, command.generation))

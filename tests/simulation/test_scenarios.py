@@ -19,22 +19,22 @@ NAMES = sorted(path.stem for path in SCENARIOS.glob("*.txt"))
 @pytest.mark.parametrize("name", NAMES)
 def test_scenario(name: str) -> None:
     path = SCENARIOS / f"{name}.txt"
-    told = path.read_text()
-    said = run_script(told)
+    expected = path.read_text()
+    actual = run_script(expected)
     if os.environ.get("BAFT_REWRITE"):
-        path.write_text(said)
-    assert said == told
+        path.write_text(actual)
+    assert actual == expected
 
 
-def test_a_former_life_of_a_node_would_commit_without_the_rule() -> None:
-    told = (SCENARIOS / "node_incarnation.txt").read_text()
-    assert "committed (memory)" not in told
-    assert "committed (memory)" in run_script(told, NoIncarnation)
+def test_a_lost_node_instance_would_count_toward_a_commit_without_withdrawal() -> None:
+    expected = (SCENARIOS / "node_incarnation.txt").read_text()
+    assert "committed (memory)" not in expected
+    assert "committed (memory)" in run_script(expected, NoIncarnation)
 
 
-def test_what_a_plan_has_chosen_would_be_freed_without_the_hold(monkeypatch: pytest.MonkeyPatch) -> None:
-    told = (SCENARIOS / "planning.txt").read_text()
+def test_the_planned_checkpoint_would_be_freed_without_the_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = (SCENARIOS / "planning.txt").read_text()
     monkeypatch.setattr(NodeStateMachine, "hold", lambda self: None)
     monkeypatch.setattr(NodeStateMachine, "release", lambda self: Effects())
-    assert "n0: rank 0 slot 1 is free" not in told
-    assert "n0: rank 0 slot 1 is free" in run_script(told)
+    assert "n0: rank 0 slot 1 is free" not in expected
+    assert "n0: rank 0 slot 1 is free" in run_script(expected)

@@ -21,8 +21,8 @@ CHUNK = 250
 @pytest.mark.sample(1)
 def test_no_seed_breaks_an_invariant(first: int) -> None:
     bad = [outcome for seed in range(first, first + CHUNK) if (outcome := simulate(seed)).violation]
-    said = "\n".join(f"python -m tests.simulation --trace --seed {o.seed}: {o.violation}" for o in bad)
-    assert not bad, said
+    message = "\n".join(f"python -m tests.simulation --trace --seed {o.seed}: {o.violation}" for o in bad)
+    assert not bad, message
 
 
 @pytest.mark.slow
@@ -49,7 +49,7 @@ def test_boundaries_of_many_steps_keep_the_invariants() -> None:
 
 
 @pytest.mark.parametrize("seed", [5158, 21313, 90490])
-def test_a_seed_that_broke_one_once_does_not_again(seed: int) -> None:
+def test_seeds_that_once_failed_keep_the_invariants(seed: int) -> None:
     """Replay seeds that once failed.
 
     5158: a slow transfer of auxiliary state pinned the only slot left for training.
@@ -60,7 +60,7 @@ def test_a_seed_that_broke_one_once_does_not_again(seed: int) -> None:
 
 
 @pytest.mark.full
-def test_runs_are_eventful() -> None:
+def test_runs_exercise_commits_restarts_resharding_and_replication() -> None:
     """A simulation in which nothing happens proves nothing."""
     outcomes = [simulate(seed) for seed in range(200)]
     assert sum(o.commits for o in outcomes) > 800
@@ -69,12 +69,12 @@ def test_runs_are_eventful() -> None:
     assert sum(o.reshards for o in outcomes) > 20
     assert sum(o.changes for o in outcomes) > 100
     assert sum(o.copied for o in outcomes) > 100
-    assert sum(o.lighted for o in outcomes) > 100
+    assert sum(o.aux_replicas for o in outcomes) > 100
     assert sum(o.replaced for o in outcomes) > 30
     assert sum(o.rebuilt for o in outcomes) > 5
 
 
-def test_a_seed_replays_in_another_process() -> None:
+def test_a_seed_gives_the_same_trace_in_separate_processes() -> None:
     texts = []
     for salt in ("0", "1"):
         command = [sys.executable, "-m", "tests.simulation", "--seed", "7", "--trace"]
@@ -87,10 +87,10 @@ def test_a_seed_replays_in_another_process() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", BROKEN)
 @pytest.mark.sample(5)
-def test_a_rule_that_is_off_is_missed(rule: str) -> None:
+def test_a_broken_rule_is_detected(rule: str) -> None:
     broken = BROKEN[rule]
     for seed in range(broken.first, broken.first + 400):
-        said = simulate(seed, rules=broken.rules, stress=broken.stress).violation
-        if re.search(broken.says, said):
+        message = simulate(seed, rules=broken.rules, stress=broken.stress).violation
+        if re.search(broken.expected, message):
             return
-    pytest.fail(f"400 seeds without the rule, and nobody said {broken.says!r}: the simulation does not test it")
+    pytest.fail(f"400 seeds without the rule, and nobody said {broken.expected!r}: the simulation does not test it")

@@ -10,10 +10,10 @@ from tests.simulation.world import shorten
 __all__ = ["show"]
 
 
-def show(order: object) -> str:
-    """An instruction in a line of the trace."""
+def show(command: object) -> str:
+    """Format a command or event as one trace line."""
     parts = []
-    for name, value in vars(order).items():
+    for name, value in vars(command).items():
         if isinstance(value, FencingToken):
             text = shorten(value)
         elif isinstance(value, ShardMetadata):
@@ -30,4 +30,4 @@ def show(order: object) -> str:
         else:
             text = str(value)
         parts.append(f"{name}={text}" if len(text) < 400 else f"{name}=...")
-    return f"{type(order).__name__} {' '.join(parts)}"
+    return f"{type(command).__name__} {' '.join(parts)}"

@@ -33,7 +33,7 @@ class Process:
         self.alive = True
         self.zombie = False
         self.fenced = False
-        self.declared = False
+        self.registered = False
         self.grants: deque[tuple[int, int]] = deque()
         self.used: dict[int, int] = {}
         self.unanswered: list[tuple[int, str, tuple[Any, ...], dict[str, Any]]] = []
@@ -42,7 +42,7 @@ class Process:
         self.boundaries = Boundaries(run.step)
         self.filling: tuple[int, int, int] | None = None
         self.layout = run.layout
-        self.division = run.division
+        self.dedup_plan = run.dedup_plan
         self.cluster.processes[writer] = self
 
     def __str__(self) -> str:
@@ -50,29 +50,29 @@ class Process:
 
     # ------------------------------------------------------------ daemon
 
-    def say(self, step: int, method: str, *args: Any, **kwargs: Any) -> None:
+    def send(self, step: int, method: str, *args: Any, **kwargs: Any) -> None:
         """Send a message that must arrive, and keep it until a newer step is committed."""
         self.unanswered.append((step, method, args, kwargs))
         del self.unanswered[:-64]
-        self._deliver(self.node.life, method, args, kwargs)
+        self._deliver(self.node.daemon_run, method, args, kwargs)
         if self.cluster.sched.lossy and self.cluster.sched.chance(0.05):
-            self._deliver(self.node.life, method, args, kwargs)
+            self._deliver(self.node.daemon_run, method, args, kwargs)
 
-    def _deliver(self, life: int, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self.cluster.sched.at(0.01, self._arrive, life, method, args, kwargs)
+    def _deliver(self, daemon_run: int, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.cluster.sched.at(0.01, self._arrive, daemon_run, method, args, kwargs)
 
-    def _arrive(self, life: int, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if life == self.node.life:
+    def _arrive(self, daemon_run: int, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if daemon_run == self.node.daemon_run:
             self.node.client(method, *args, **kwargs)
 
-    def declare(self) -> None:
+    def register_slots(self) -> None:
         """Lay out the shard, in slots of the current layout."""
         if self.fenced or not self.alive:
             return
-        self.declared = True
+        self.registered = True
         count = self.cluster.slots
         indices = range(self.layout * count, (self.layout + 1) * count)
-        self._deliver(self.node.life, "register", (self, indices), {})
+        self._deliver(self.node.daemon_run, "register", (self, indices), {})
 
     @property
     def tree(self) -> bytes:
@@ -80,38 +80,41 @@ class Process:
         return b"tree%d.%d.%d" % (self.rank, self.run.world, self.layout)
 
     def reconnect(self) -> None:
-        """The daemon is back: say again what it may not have heard."""
-        if not self.alive or self.fenced or not self.declared:
+        """Register with the restarted daemon and resend unacknowledged messages."""
+        if not self.alive or self.fenced or not self.registered:
             return
         self.grants.clear()
-        self.declare()
+        self.register_slots()
         for _, method, args, kwargs in self.unanswered:
-            self._deliver(self.node.life, method, args, kwargs)
+            self._deliver(self.node.daemon_run, method, args, kwargs)
 
-    def hear(self, order: Any, life: int) -> None:
-        """A message of the daemon."""
-        if not self.alive or life != self.node.life:
+    def on_message(self, command: Any, daemon_run: int) -> None:
+        """Handle a message from the daemon."""
+        if not self.alive or daemon_run != self.node.daemon_run:
             return
-        if isinstance(order, commands.GrantSlot):
-            if order.generation > self.used.get(order.slot, 0) and (order.slot, order.generation) not in self.grants:
-                self.grants.append((order.slot, order.generation))
-        elif isinstance(order, commands.NotifyCommitted):
-            if order.tier == "memory":
-                self.unanswered = [kept for kept in self.unanswered if kept[0] > order.step]
-        elif isinstance(order, commands.NotifyCadence):
-            self._take_cadence(order.cadence)
-        elif isinstance(order, commands.FenceWriter):
+        if isinstance(command, commands.GrantSlot):
+            if (
+                command.generation > self.used.get(command.slot, 0)
+                and (command.slot, command.generation) not in self.grants
+            ):
+                self.grants.append((command.slot, command.generation))
+        elif isinstance(command, commands.NotifyCommitted):
+            if command.tier == "memory":
+                self.unanswered = [kept for kept in self.unanswered if kept[0] > command.step]
+        elif isinstance(command, commands.NotifyCadence):
+            self._take_cadence(command.cadence)
+        elif isinstance(command, commands.FenceWriter):
             self.fenced = True
             if self.cluster.sched.chance(0.7):
-                self.cluster.sched.at(self.cluster.sched.rng.uniform(0.0, 2.0), self.vanish)
+                self.cluster.sched.at(self.cluster.sched.rng.uniform(0.0, 2.0), self.die)
 
     def _take_cadence(self, cadence: SnapshotCadence) -> None:
         known, self.cadence = self.cadence, cadence
         missed = cadence.missed(known, self.reached, self.boundaries.recent) if known is not None else None
         if missed is not None:
-            self.say(missed, "skip", self.rank, self.writer, self.token, missed, "heard of the cadence too late")
+            self.send(missed, "skip", self.rank, self.writer, self.token, missed, "heard of the cadence too late")
 
-    def vanish(self) -> None:
+    def die(self) -> None:
         """The process dies; the kernel tells the daemon."""
         if not self.alive:
             return
@@ -123,8 +126,8 @@ class Process:
 
     # ------------------------------------------------------------ snapshots
 
-    def boundary(self, step: int, line: int) -> None:
-        """State(step) exists: begin a snapshot, or say why not."""
+    def boundary(self, step: int, lineage: int) -> None:
+        """Handle a step boundary: begin a snapshot if one is due, or report a skip."""
         sched = self.cluster.sched
         if not self.alive:
             return
@@ -137,39 +140,39 @@ class Process:
         if not due:
             self.run.passed(self, step)
             return
-        if sched.chance(self.cluster.weather.new_layouts):
+        if sched.chance(self.cluster.fault_model.new_layouts):
             self.layout += 1
             self.cluster.oracle.relaid.add(self.token)
             self.grants.clear()
-            self.declare()
+            self.register_slots()
         if not self.grants:
             if self.cluster.copies and not self.cluster.policy.durable and self.cluster.memory is None:
                 self.cluster.oracle.starves(self.rank, step, sched.now)
             if self.cluster.plans.random() < 0.5:  # otherwise the report was rate-limited
-                self.say(step, "skip", self.rank, self.writer, self.token, step, "no slot", no_slot=True)
+                self.send(step, "skip", self.rank, self.writer, self.token, step, "no slot", no_slot=True)
             self.run.passed(self, step)
             return
-        if self.cluster.weather.divisions and self.cluster.plans.random() < 0.6:
-            self.division = self.run.division  # it has heard of it
+        if self.cluster.fault_model.dedup_changes and self.cluster.plans.random() < 0.6:
+            self.dedup_plan = self.run.dedup_plan  # the rank has received the new plan
         slot, generation = self.grants.popleft()
         self.used[slot] = generation
         self.filling = (slot, generation, step)
-        shard = self._shard(step, line, b"")
+        shard = self._shard(step, lineage, b"")
         self._write(slot, generation, (-1, step), SlotHeaderInfo(SlotState.FILLING, generation, shard, self.writer))
-        self.say(step, "begin", self.rank, self.writer, self.token, step, slot, generation)
+        self.send(step, "begin", self.rank, self.writer, self.token, step, slot, generation)
         slow = (
             sched.rng.uniform(0.5, 4.0)
-            if sched.chance(self.cluster.weather.slow_writers)
+            if sched.chance(self.cluster.fault_model.slow_writers)
             else sched.rng.uniform(0.1, 0.5)
         )
-        sched.at(slow, self._fill, step, slot, generation, line)
+        sched.at(slow, self._fill, step, slot, generation, lineage)
 
-    def _shard(self, step: int, line: int, root: bytes) -> ShardMetadata:
-        replica = digest((line, -1))
+    def _shard(self, step: int, lineage: int, root: bytes) -> ShardMetadata:
+        replica = digest((lineage, -1))
         if (self.token, step) in self.cluster.oracle.corrupt and self.rank == 0:
             replica = b"flipped"
         world = self.run.world
-        plan = b"plan%d" % self.division if self.cluster.weather.divisions else b""
+        plan = b"plan%d" % self.dedup_plan if self.cluster.fault_model.dedup_changes else b""
         return ShardMetadata(
             self.token, self.rank, world, step, step, self.tree, root, 100, replicas=((b"all", replica),), plan=plan
         )
@@ -182,32 +185,32 @@ class Process:
         held.content = content
         held.header = header
 
-    def _fill(self, step: int, slot: int, generation: int, line: int) -> None:
+    def _fill(self, step: int, slot: int, generation: int, lineage: int) -> None:
         if not self.alive:
             return
         sched = self.cluster.sched
         self.filling = None
-        if sched.chance(self.cluster.weather.torn_snapshots):
-            self.say(step, "skip", self.rank, self.writer, self.token, step, "torn", slot, generation)
+        if sched.chance(self.cluster.fault_model.torn_snapshots):
+            self.send(step, "skip", self.rank, self.writer, self.token, step, "torn", slot, generation)
         else:
-            content = (line, self.rank)
+            content = (lineage, self.rank)
             root = digest(content) if self.run.digests else b""
-            shard = self._shard(step, line, root)
+            shard = self._shard(step, lineage, root)
             self.cluster.oracle.saved(shard)
             self._write(slot, generation, content, SlotHeaderInfo(SlotState.SEALED, generation, shard, self.writer))
             if sched.lossy and sched.chance(0.01):
-                sched.at(0.0, self.vanish)  # sealed, and never able to say so
+                sched.at(0.0, self.die)  # dies after sealing, before it notifies the daemon
                 return
-            self.say(step, "seal", self.rank, self.writer, shard, slot, generation, digested=self.run.digests)
+            self.send(step, "seal", self.rank, self.writer, shard, slot, generation, digested=self.run.digests)
         self.run.passed(self, step)
         if self.zombie and sched.chance(0.5):
-            more = grow(line, self.token, step + 1)
-            self.cluster.oracle.trained(self.token, step + 1, more)  # a lone one is a whole job
+            more = grow(lineage, self.token, step + 1)
+            self.cluster.oracle.trained(self.token, step + 1, more)  # a single rank may be the whole job
             sched.at(0.2, self.boundary, step + 1, more)
 
 
 class Run:
-    """One start of all ranks: restore together, then step together."""
+    """One attempt, whose ranks restore together and then train in lockstep."""
 
     def __init__(
         self, launcher: Launcher, token: FencingToken, plan: RestorePlan, where: dict[int, SimNode], reshard: bool
@@ -217,26 +220,26 @@ class Run:
         self.world = len(where)
         self.layout = launcher.layout
         self.digests = self.cluster.sched.chance(0.7)
-        self.division = 1
+        self.dedup_plan = 1
         self.processes: dict[int, Process] = {}
         self.loaded: dict[int, int] = {}
         self.training = False
         self.over = False
         self.step = 0
-        self.line = 0
+        self.lineage = 0
         self.waiting: set[int] = set()
         self.quiet_since = self.cluster.sched.now
         self.fetching: set[int] = set()
 
     @property
     def several_nodes(self) -> bool:
-        """Whether there is another node that could keep copies."""
+        """Whether there is another node that could hold peer replicas."""
         return len({node.name for node in self.where.values()}) > 1
 
     # ------------------------------------------------------------ restore
 
     def restore(self) -> None:
-        """Look again at every rank that has not loaded yet."""
+        """Retry the restore for every rank that has not loaded yet."""
         if self.over or self.training:
             return
         sched = self.cluster.sched
@@ -250,15 +253,15 @@ class Run:
                 self._restore_rank(rank)
                 if self.over:
                     return
-        told = all(node.core is not None and node.core.token == self.token for node in self.where.values())
-        if told and len(self.loaded) == len(self._saved()):
+        notified = all(node.core is not None and node.core.token == self.token for node in self.where.values())
+        if notified and len(self.loaded) == len(self._saved()):
             self._train()
         else:
             sched.at(0.2, self.restore)
 
     def _mark_redundant(self) -> None:
         """Verify the sources of the shards that several nodes have, and let the other nodes evict theirs."""
-        if self.fetching or not self.launcher.all_here():
+        if self.fetching or not self.launcher.all_joined():
             return
         holders = assign_shards(self.plan, {rank: node.name for rank, node in self.where.items()}, "")
         redundant = redundant_slots(self.plan, holders, self.launcher.inventories())
@@ -281,11 +284,11 @@ class Run:
         return None
 
     def _saved(self) -> range:
-        """The ranks that saved what this start begins from; its own when it begins afresh."""
+        """Return the ranks that saved the restored checkpoint, or this attempt's ranks if there is none."""
         return range(self.plan.world if self.plan.checkpoint is not None else self.world)
 
     def _restore_rank(self, rank: int) -> None:
-        """Bring the shard of a rank that saved, and that need not be one of this start, to a node, and read it."""
+        """Fetch and read a saved rank's shard. After resharding, that rank may not exist in this attempt."""
         node = self.where[rank % self.world]
         core = node.core
         if core is None or core.token != self.token or core.history.head is None:
@@ -325,7 +328,7 @@ class Run:
     def _fetched(self, rank: int, source: StoredShard, problem: str) -> None:
         self.fetching.discard(rank)
         if self.over or self.training or not problem or source.shard.checkpoint != self.plan.checkpoint:
-            return  # of another plan: it says nothing about this one's sources
+            return  # a result for an earlier plan does not apply to this plan's sources
         if problem == "bad":
             self._bad(rank, source.source.tier, source.source.node)
         elif problem == "gone" or self.cluster.capacity is not None:
@@ -346,11 +349,11 @@ class Run:
 
     def _replan(self) -> None:
         coordinator, launcher = self.cluster.coordinator, self.launcher
-        if coordinator.core is None or not launcher.all_here():
+        if coordinator.core is None or not launcher.all_joined():
             return
         checkpoint = self.plan.checkpoint
         assert checkpoint is not None
-        found = launcher.look()
+        found = launcher.survey()
         if found is None:
             return
         if coordinator.core.token != self.token:
@@ -385,16 +388,16 @@ class Run:
         self.plan = plan
 
     def _prefer(self) -> dict[int, str]:
-        return {rank: self.where[rank % self.world].name for rank in range(self.launcher.most)}
+        return {rank: self.where[rank % self.world].name for rank in range(self.launcher.max_world)}
 
     # ------------------------------------------------------------ train
 
     def _train(self) -> None:
-        lines = set(self.loaded.values())
-        if len(lines) != 1:
+        lineages = set(self.loaded.values())
+        if len(lineages) != 1:
             raise AssertionError(f"ranks have loaded different states: {self.loaded}")
         self.training = True
-        self.line, self.step = lines.pop(), self.plan.step
+        self.lineage, self.step = lineages.pop(), self.plan.step
         if self.cluster.sched.tracing:
             self.cluster.sched.trace("launcher", f"{shorten(self.token)} trains from step {self.step}")
         for rank, node in self.where.items():
@@ -405,9 +408,9 @@ class Run:
             if rank in self.plan.sources and self.plan.sources[rank].shard.tree_digest != process.tree:
                 self.cluster.oracle.relaid.add(self.token)
             if not node.machine.up:
-                process.vanish()
+                process.die()
                 continue
-            process.declare()
+            process.register_slots()
         self.cluster.sched.at(0.3, self._advance)
 
     def _advance(self) -> None:
@@ -418,19 +421,19 @@ class Run:
             self._finish()
             return
         self.step += self.cluster.strides.next(first=self.step == self.plan.step)
-        if self.cluster.weather.divisions:
-            self.division += self.cluster.plans.random() < self.cluster.weather.divisions
-        self.line = grow(self.line, self.token, self.step)
-        self.cluster.oracle.trained(self.token, self.step, self.line)
-        if self.world > 1 and sched.chance(self.cluster.weather.corrupt):
+        if self.cluster.fault_model.dedup_changes:
+            self.dedup_plan += self.cluster.plans.random() < self.cluster.fault_model.dedup_changes
+        self.lineage = grow(self.lineage, self.token, self.step)
+        self.cluster.oracle.trained(self.token, self.step, self.lineage)
+        if self.world > 1 and sched.chance(self.cluster.fault_model.corrupt):
             self.cluster.oracle.corrupt.add((self.token, self.step))
         self.waiting = set(self.processes)
         self.quiet_since = sched.now
         for process in self.processes.values():
-            sched.at(sched.rng.uniform(0.0, 0.15), process.boundary, self.step, self.line)
+            sched.at(sched.rng.uniform(0.0, 0.15), process.boundary, self.step, self.lineage)
 
     def passed(self, process: Process, step: int) -> None:
-        """A rank's fence for this step is behind it."""
+        """Record that a rank has passed the staging barrier for this step."""
         if step == self.step and not self.over:
             self.waiting.discard(process.rank)
             if not self.waiting:
@@ -464,22 +467,22 @@ class Run:
             sched.trace("launcher", f"{shorten(self.token)} ends: {why}")
         for process in self.processes.values():
             if process.alive:
-                if sched.chance(self.cluster.weather.stale):
+                if sched.chance(self.cluster.fault_model.stale):
                     process.zombie = True
-                    sched.at(sched.rng.uniform(1.0, 10.0), process.vanish)
+                    sched.at(sched.rng.uniform(1.0, 10.0), process.die)
                 else:
-                    sched.at(sched.rng.uniform(0.0, 0.3), process.vanish)
+                    sched.at(sched.rng.uniform(0.0, 0.3), process.die)
 
 
 class Launcher:
-    """torchrun and an operator in one: starts the job, watches it, starts it again; rolls back now and then."""
+    """Acts as torchrun and as the operator: starts, monitors and restarts the job, and sometimes rolls it back."""
 
-    def __init__(self, cluster: Cluster, target: int, world: int, most: int) -> None:
-        """`world`: ranks of the first start; later ones have at most `most`."""
+    def __init__(self, cluster: Cluster, target: int, world: int, max_world: int) -> None:
+        """`world` is the first attempt's world size. Later attempts have at most `max_world` ranks."""
         self.cluster = cluster
         self.target = target
         self.world = world
-        self.most = most
+        self.max_world = max_world
         self.layout = 0
         self.reshards = 0
         self.run: Run | None = None
@@ -494,7 +497,7 @@ class Launcher:
         self.pids += 1
         return WriterId(self.pids, self.pids)
 
-    def all_here(self) -> bool:
+    def all_joined(self) -> bool:
         """Whether every daemon is up and joined."""
         core = self.cluster.coordinator.core
         return core is not None and all(
@@ -504,28 +507,30 @@ class Launcher:
 
     def inventories(self) -> list[ShardInventory]:
         """What all nodes and the durable directory hold."""
-        found = [node.protector.inventory() for node in self.cluster.nodes.values() if node.core is not None]
+        found = [node.replicator.inventory() for node in self.cluster.nodes.values() if node.core is not None]
         return [*found, self.cluster.durable.inventory()]
 
-    def look(self) -> list[ShardInventory] | None:
-        """The inventories, after what they prove to have been has taught the coordinator, as `Restorer.look` does: the
-        last word of a node that has joined may be older than its memory. None: the coordinator has died of it."""
+    def survey(self) -> list[ShardInventory] | None:
+        """Collect the inventories and merge their history into the coordinator's, as a restore does.
+
+        A node may know more than it reported when it joined. Return None if the coordinator crashes meanwhile.
+        """
         found, core = self.inventories(), self.cluster.coordinator.core
         assert core is not None
-        lessons = ShardInventory(
+        combined = ShardInventory(
             "",
             "",
             (),
-            tuple(dict.fromkeys(facts for one in found for facts in one.epochs)),
+            tuple(dict.fromkeys(metadata for one in found for metadata in one.epochs)),
             max(one.highest_step for one in found),
             (),
             tuple(dict.fromkeys(bad for one in found for bad in one.quarantined)),
         )
-        self.cluster.coordinator.execute(core.learn(lessons, self.cluster.sched.now))
+        self.cluster.coordinator.execute(core.learn(combined, self.cluster.sched.now))
         return found if self.cluster.coordinator.core is core else None
 
     def tick(self) -> None:
-        """Look at the job, twice a second."""
+        """Check the job twice a second."""
         sched, run = self.cluster.sched, self.run
         sched.at(0.5, self.tick)
         if run is not None and not run.over:
@@ -535,11 +540,11 @@ class Launcher:
             elif run.training and sched.now - run.quiet_since > 8.0:
                 run.end("it hangs")
             return
-        if not self.all_here():
+        if not self.all_joined():
             return
         core = self.cluster.coordinator.core
         assert core is not None
-        if core.history.epoch and sched.chance(self.cluster.weather.rollbacks):
+        if core.history.epoch and sched.chance(self.cluster.fault_model.rollbacks):
             self._roll_back()
             return
         self._start()
@@ -547,13 +552,13 @@ class Launcher:
     def _start(self) -> None:
         sched, core = self.cluster.sched, self.cluster.coordinator.core
         assert core is not None
-        found = self.look()
+        found = self.survey()
         if found is None:
             return
         names = list(self.cluster.nodes.values())
         shift = sched.rng.randrange(len(names)) if sched.chance(0.3) else 0
-        if sched.chance(self.cluster.weather.reshards):
-            self.world = sched.rng.randint(1, self.most)
+        if sched.chance(self.cluster.fault_model.reshards):
+            self.world = sched.rng.randint(1, self.max_world)
             self.layout += sched.rng.randint(0, 1)
         if (capacity := self.cluster.capacity) is not None:
             capacity.rng.shuffle(names)
@@ -562,7 +567,7 @@ class Launcher:
         where = {rank: names[(rank * len(names) // world + shift) % len(names)] for rank in range(world)}
         expected = core.history.epoch
         quarantined = core.history.quarantined
-        prefer = {rank: where[rank % world].name for rank in range(self.most)}
+        prefer = {rank: where[rank % world].name for rank in range(self.max_world)}
         try:
             plan = core.plan(found, world=world, reshard=True, fresh=self.fresh, prefer=prefer)
             try:
@@ -577,7 +582,7 @@ class Launcher:
             self.fresh = True
             return
         self.cluster.oracle.planned(core.token, plan, free_choice=True, fresh=self.fresh, quarantined=quarantined)
-        reshard = strict is None or sched.chance(self.cluster.weather.reshards)
+        reshard = strict is None or sched.chance(self.cluster.fault_model.reshards)
         self._open(plan, expected, world, lambda token: self._begin(token, plan, where, reshard))
 
     def _begin(self, token: FencingToken, plan: RestorePlan, where: dict[int, SimNode], reshard: bool) -> None:
@@ -591,10 +596,10 @@ class Launcher:
         self.run.restore()
 
     def _roll_back(self) -> None:
-        """`baftd restore --at-most`: an epoch of the operator's own, which no process has."""
+        """Simulate `baftd restore --at-most`, which opens a fencing epoch without any trainer."""
         sched, core = self.cluster.sched, self.cluster.coordinator.core
         assert core is not None
-        found = self.look()
+        found = self.survey()
         if found is None:
             return
         expected, quarantined = core.history.epoch, core.history.quarantined

@@ -1,7 +1,8 @@
 """The simulated physical state: each node's slots and disk, and the shared durable directory.
 
-Data is modeled by values that identify their origin. A rank's state at a step is (line, rank), where `line` hashes
-every (epoch, attempt ID, step) that led to it, so the same step number on two branches never has equal data.
+Data is modeled by values that identify their origin. A rank's state at a step is (lineage, rank), where `lineage`
+hashes every (fencing epoch, attempt ID, step) that led to it, so the same step number on two branches never has equal
+data.
 """
 
 from __future__ import annotations
@@ -25,16 +26,16 @@ __all__ = [
     "Bytes",
     "Content",
     "DurableDirectory",
-    "KeptCopy",
-    "KeptParity",
     "Machine",
+    "PeerReplica",
+    "StoredParity",
     "digest",
     "grow",
     "shorten",
 ]
 
 Content = tuple[int, int]
-"""(line, rank) of a whole state; (-1, n) is garbage."""
+"""(lineage, rank) of a complete state; (-1, n) is garbage."""
 
 DURABLE_KEEP = 2
 FREE_HEADER = SlotHeaderInfo(SlotState.FREE, 0)
@@ -45,9 +46,9 @@ def digest(content: Content) -> bytes:
     return b"%d.%d" % content
 
 
-def grow(line: int, token: FencingToken, step: int) -> int:
-    """The line after one more step under `token`."""
-    return hash((line, token.epoch, int(token.incarnation, 16), step)) & (1 << 62) - 1
+def grow(lineage: int, token: FencingToken, step: int) -> int:
+    """Return the lineage hash after one more step under `token`."""
+    return hash((lineage, token.epoch, int(token.incarnation, 16), step)) & (1 << 62) - 1
 
 
 def shorten(token: FencingToken | None) -> str:
@@ -57,7 +58,7 @@ def shorten(token: FencingToken | None) -> str:
 
 @dataclass
 class Bytes:
-    """A slot file: header and image."""
+    """A slot file: header and serialized shard."""
 
     header: SlotHeaderInfo = FREE_HEADER
     content: Content = (-1, 0)
@@ -68,25 +69,25 @@ class Bytes:
 
 
 @dataclass(frozen=True)
-class KeptCopy:
-    """A copy of another node's shard. `rests`: it lacks what this node's own slots of the step hold as well."""
+class PeerReplica:
+    """A replica of another node's shard. If `is_partial`, it omits data that is in the holder's own slots."""
 
     shard: ShardMetadata
     content: Content
-    rests: bool
+    is_partial: bool
 
 
 @dataclass(frozen=True, eq=False)
-class KeptParity:
+class StoredParity:
     """Parity of other nodes' shards."""
 
-    facts: ParityBlock
-    folded: bytes
+    metadata: ParityBlock
+    xor_bytes: bytes
 
 
 @dataclass
 class Machine:
-    """A node's hardware: memory goes with a crash, the disk stays."""
+    """A node's hardware. A crash erases its memory but not its disk."""
 
     name: str
     up: bool = True
@@ -94,10 +95,10 @@ class Machine:
     slots: dict[tuple[int, int], Bytes] = field(default_factory=dict)
     journal: list[Record] = field(default_factory=list)
     manifest: list[Record] = field(default_factory=list)
-    copies: dict[tuple[int, int], KeptCopy] = field(default_factory=dict)
-    """(rank, place) -> what is complete there."""
-    parity: dict[int, KeptParity] = field(default_factory=dict)
-    """Place -> what is complete there."""
+    copies: dict[tuple[int, int], PeerReplica] = field(default_factory=dict)
+    """(rank, buffer) -> the fully received peer replica in it."""
+    parity: dict[int, StoredParity] = field(default_factory=dict)
+    """Buffer -> the complete parity in it."""
     created: int = 0
 
     def new_slot(self, rank: int, file: Bytes) -> int:
@@ -107,14 +108,14 @@ class Machine:
         return self.created
 
     def forget(self) -> None:
-        """Everything in memory is gone."""
+        """Erase everything in memory."""
         self.slots.clear()
         self.copies.clear()
         self.parity.clear()
         self.journal.clear()
 
     def holds(self, token: FencingToken, step: int) -> bool:
-        """Whether a slot of this node has a whole shard of the step."""
+        """Return whether a slot of this node has a complete shard of the step."""
         return any(
             held.header.shard is not None
             and held.header.state >= SlotState.SEALED
@@ -123,7 +124,7 @@ class Machine:
         )
 
     def sealed(self, rank: int, token: FencingToken, step: int) -> Content | None:
-        """What lies in a slot as the whole shard of that step; None: nothing does."""
+        """Return the content of the rank's sealed slot for this step, or None."""
         return next(
             (
                 held.content
@@ -137,19 +138,19 @@ class Machine:
         )
 
     def keeps(self, rank: int, content: Content) -> bool:
-        """Whether a whole copy of these bytes lies here."""
+        """Return whether this node holds a usable peer replica of this content."""
         return any(
-            copy.content == content and (not copy.rests or self.holds(copy.shard.token, copy.shard.step))
+            copy.content == content and (not copy.is_partial or self.holds(copy.shard.token, copy.shard.step))
             for (owner, _), copy in self.copies.items()
             if owner == rank
         )
 
     def read_copy(self, rank: int, place: int, shard: ShardMetadata) -> Content | None:
-        """The bytes of that very copy; None: it is not there, or not whole any more."""
+        """Return the replica's content, or None if it is gone or depends on a slot that is gone."""
         copy = self.copies.get((rank, place)) if self.up else None
         if copy is None or (copy.shard.token, copy.shard.step) != (shard.token, shard.step):
             return None
-        return copy.content if not copy.rests or self.holds(shard.token, shard.step) else None
+        return copy.content if not copy.is_partial or self.holds(shard.token, shard.step) else None
 
 
 @dataclass
@@ -159,7 +160,7 @@ class _Durable:
     world: int
     shards: dict[int, tuple[ShardMetadata, Content]] = field(default_factory=dict)
     complete: bool = False
-    line: tuple[EpochMetadata, ...] = ()
+    lineage: tuple[EpochMetadata, ...] = ()
 
 
 class DurableDirectory:
@@ -183,21 +184,21 @@ class DurableDirectory:
         return True
 
     def commit(
-        self, checkpoint: CheckpointId, token: FencingToken, world: int, line: tuple[EpochMetadata, ...]
+        self, checkpoint: CheckpointId, token: FencingToken, world: int, lineage: tuple[EpochMetadata, ...]
     ) -> bool:
         """Write the manifest; False when it is fenced or a shard is missing."""
         entry = self.checkpoints.get(checkpoint)
         if entry is None or token.epoch < self.fence or len(entry.shards) != world:
             return False
-        entry.complete, entry.line = True, line
+        entry.complete, entry.lineage = True, lineage
         return True
 
     def inventory(self) -> ShardInventory:
-        """As the storage room would list it: complete checkpoints only, with the lineage of their manifests."""
+        """List the complete checkpoints and their manifests' lineage, as the storage package does."""
         shards, epochs = [], {}
         for entry in self.checkpoints.values():
             if entry.complete:
-                epochs.update({facts.token.epoch: facts for facts in entry.line})
+                epochs.update({metadata.token.epoch: metadata for metadata in entry.lineage})
                 shards += [StoredShard(shard, ShardAddress("durable", "", {})) for shard, _ in entry.shards.values()]
         highest = max((checkpoint.step for checkpoint in self.checkpoints), default=0)
         return ShardInventory("", "", tuple(shards), tuple(epochs.values()), highest)
@@ -209,7 +210,7 @@ class DurableDirectory:
         history: History,
         **more: Any,
     ) -> list[CheckpointId]:
-        """Apply the storage room's own retention."""
+        """Apply the storage package's retention policy."""
         listed = [
             DurableCheckpoint("job", checkpoint, "complete" if entry.complete else "incomplete", "")
             for checkpoint, entry in self.checkpoints.items()
