@@ -153,6 +153,7 @@ class BatchCursor:
     def close(self) -> None:
         """Release the iterator, which stops its workers."""
         if self._pass is not None:
+            self._pass.iterator = None
             self._pass.close()
         self.loader = self._pass = None
 

@@ -115,8 +115,7 @@ class LoaderPass:
         self._length: int | None = None
 
     def close(self) -> None:
-        """Release the iterator, which stops its workers, and remove the instrumentation."""
-        self.iterator = None
+        """Remove the instrumentation. The pass can go on, as it does if auto-attach gives up."""
         if self.recorder is not None:
             self.recorder.is_claimed = self.recorder.follows_new_iterators = False
             self.recorder.local = None

@@ -52,7 +52,8 @@ class DataPosition:
         return self._pass.position.index
 
     def close(self) -> None:
-        """Stop following the loader."""
+        """Stop following the loader, and release the iterator."""
+        self._pass.iterator = None
         self._pass.close()
 
     def state(self, *, ends_epoch: bool) -> dict[str, Any]:
