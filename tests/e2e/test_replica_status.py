@@ -28,6 +28,8 @@ def test_what_commands_say_of_copies(node_zygote: Zygote) -> None:
     with Cluster(3, zygote=node_zygote, durable_every="1 h", node_lease="2 s") as cluster:
         node = cluster["node-a"]
         start = cluster.launch(["node-a", "node-b", "node-c"], steps=1_000_000, pause=0.02, wait_at=20)
+        for rank in start.ranks:  # step 19 can commit before a rank has finished step 20
+            rank.wait_for("waiting")
         wait_until(lambda: cluster.committed("node-a", tier="peer") == 19, "copies on other nodes")
         assert node.baftd("status").code == 0
         status = job_status(node, "--verbose")

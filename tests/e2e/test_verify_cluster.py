@@ -17,6 +17,8 @@ pytestmark = pytest.mark.slow
 def test_memory_is_read_and_other_nodes_are_named(node_zygote: Zygote) -> None:
     with Cluster(2, zygote=node_zygote) as cluster:
         start = cluster.launch(["node-a", "node-b"], steps=1_000_000, pause=0.01, wait_at=20)
+        for rank in start.ranks:  # step 19 can commit before a rank has finished step 20
+            rank.wait_for("waiting")
         wait_until(lambda: cluster.committed("node-a") == 19, "the last steps")
         start.kill()
         cluster.last_copied(20)  # until then slots of the step before are freed

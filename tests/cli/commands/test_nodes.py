@@ -6,13 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._account import Account, Entry, Total
-from baftd.checkpoint.model._roster import Eviction, Roster
+from baftd.checkpoint.model._roster import Eviction, Roster, Unavailability
 from baftd.daemon.status.progress import with_roster
 from baftd.wire.messages import NodeStatus, StatusRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 from baftd.wire.messages.progress import AttemptFailure, JobProgress, Straggler
 from tests.cli.samples import STATUS
 
+BUSY = Unavailability("busy", "job x uses it")
 EVICTION = Eviction(reason="[red]ECC\x1b[2J", generation=1)
 ROSTER = Roster(
     created_at=0, started_at=90, run=1, nnodes=(2, 2), phase="running", generation=2, attempts=2, members=["c", "a"],
@@ -108,9 +109,9 @@ def test_error_text_stays_literal(cli, serve, text):
         ({"nnodes": (1, 3)}, "shrunken: the job runs on 2 of 3 nodes"),
         ({"nnodes": (1, 2), "fixed_size": 2}, "cannot reshard, so it needs exactly 2 nodes"),
         ({"phase": "forming", "nnodes": (1, 4), "fixed_size": 4, "deadline": 400}, "join timeout in 5 min"),
-        ({"phase": "forming", "nnodes": (3, 3), "unavailable": {"d": "busy"}}, "needs 1 more node"),
-        ({"unavailable": {"d": "job x uses it"}}, "unavailable"),
-        ({"unavailable": {"d": "job x uses it"}}, "job x uses it"),
+        ({"phase": "forming", "nnodes": (3, 3), "unavailable": {"d": BUSY}}, "needs 1 more node"),
+        ({"unavailable": {"d": BUSY}}, "unavailable"),
+        ({"unavailable": {"d": BUSY}}, "job x uses it"),
     ],
 )
 def test_status_and_nodes_explain_the_size(cli, serve, changes, text):

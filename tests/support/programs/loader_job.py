@@ -58,19 +58,19 @@ class Model(lightning.LightningModule):
 
 
 def own_loop(front_end, model, loader, job, stop):
-    optimizer = model.configure_optimizers()
+    optimizer, validation = model.configure_optimizers(), model.validation
     if front_end == "accelerate":
         accelerator = Accelerator(cpu=True)
         model, optimizer = accelerator.prepare(model, optimizer)
         loader = accelerator.prepare(loader) if type(loader) is DataLoader else loader
-        model.validation = model.validation and accelerator.prepare(model.validation)
+        validation = validation and accelerator.prepare(validation)
 
     def train(step, batch):
         model(**batch)["loss"].backward()
         optimizer.step()
         optimizer.zero_grad()
         with torch.no_grad():
-            for each in model.validation if model.validation and (step + 1) % EVALUATION == 0 else ():
+            for each in validation if validation and (step + 1) % EVALUATION == 0 else ():
                 model(**each)
 
     passes = (batch for _ in range(EPOCHS + 1) for batch in loader)
