@@ -36,6 +36,8 @@ def train_mindspore() -> None:
     callbacks = importlib.import_module("mindspore.train")
 
     def timer() -> Any:
+        # The stand-in for the data queue is compiled on each new node. A real device needs none.
+        importlib.import_module("scripts.harness.auto_parallel.sinking")._load_library()
         began = time.monotonic()
 
         def on_step(context: Any) -> None:
