@@ -404,7 +404,7 @@ class NodeMachine(RuleBasedStateMachine):
         if self.salvages:
             action, key = self.salvages[0], self.salvages[0].slot
             slot = self.core.tables[0].slots[key]
-            assert (slot.writer, slot.generation) == (DAEMON, action.generation), "nobody takes it meanwhile"
+            assert (slot.writer, slot.generation) == (DAEMON, action.generation), "the slot is not reused meanwhile"
             if good:
                 self.headers[key] = replace(self.headers[key], state=SlotState.VERIFIED, has_boundary_digest=False)
                 self.do("salvaged", 0, key, action.generation, action.shard, actor=DAEMON)

@@ -21,7 +21,7 @@ class SavedSlot:
 
     path: Path
     plan: ShardLayout
-    said: RankShard
+    rank_shard: RankShard
 
     def damage(self, name: str, at: int) -> None:
         """Flip one bit in byte `at` of a tensor."""

@@ -62,7 +62,7 @@ def test_a_restore_writes_only_its_tensors_and_finds_damage(
     targets = [np.full(n + 6, 0xEE, dtype=np.uint8) for n in SIZES]
 
     def restore() -> None:
-        with ShardReader(slot.said.image, engine, job="job", rank=0, threads=3) as reader:
+        with ShardReader(slot.rank_shard.image, engine, job="job", rank=0, threads=3) as reader:
             reader.copy_all((f"t{n}", out.ctypes.data + 3, n) for n, out in zip(SIZES, targets, strict=True))
             reader.verify_rest()
 

@@ -11,7 +11,7 @@ from baftd.wire.messages import Saved
 
 @pytest.mark.parametrize("note", ["", "no durable tier is on"])
 @pytest.mark.parametrize(("kept", "lost"), [(20, False), (10, True)])
-def test_steps_that_are_not_kept_are_said_whatever_else_there_is_to_say(note: str, kept: int, lost: bool) -> None:
+def test_unsaved_steps_are_reported_along_with_any_other_note(note: str, kept: int, lost: bool) -> None:
     saved = Saved(step=kept, tier="memory", note=note)
     log_finished(get_logger("test"), saved, 20, "no room.")
     assert ("since step 10 is not saved; no room" in saved.note) == lost

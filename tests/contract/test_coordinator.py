@@ -593,7 +593,7 @@ def test_a_proposed_cadence_is_published_survives_a_crash_and_can_be_replaced(st
         assert stage.view.cadence == view.cadence, "it is published, too"
         event_count = len(stage.received)
         assert await propose(coordinator, token, asked) == view
-        assert len(stage.received) == event_count, "the same again is no news"
+        assert len(stage.received) == event_count, "a repetition causes no event"
         with pytest.raises(Fenced):
             await propose(coordinator, FencingToken(1, "b" * 32), asked)
         with pytest.raises(UsageError):

@@ -496,7 +496,9 @@ def running_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "policy", POLICIES, ids=["free cadence", "durable by steps", "durable by time", "copies", "copies, seldom", "early"]
+    "policy",
+    POLICIES,
+    ids=["free cadence", "durable by steps", "durable by time", "replicas", "infrequent replicas", "early"],
 )
 def test_redis_and_the_state_machine_make_the_same_decisions(
     policy: CommitPolicy, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
@@ -537,5 +539,5 @@ def test_redis_and_the_state_machine_make_the_same_decisions(
             expected |= {"CheckpointCommitted durable", "TierAborted durable", "WriteManifest"}
         if policy.copies:
             expected |= {"CheckpointCommitted peer", "TierAborted peer"}
-        assert expected <= set(seen), "what does not happen is not tested"
+        assert expected <= set(seen), "the run must reach every case that it tests"
         loop.run_until_complete(remote.close())

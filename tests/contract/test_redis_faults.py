@@ -187,14 +187,16 @@ def test_a_restarted_server_has_a_new_store_id_and_commits_after_nodes_rejoin(
             after = await retry(lambda: a.coordinator.view("gpt"))
             assert a.coordinator.health().reachable
             assert after.store > before.store
-            assert after.committed is None, "nobody has said yet that it still holds anything"
+            assert after.committed is None, "no node has reported its shards yet"
             assert (after.lineage == before.lineage) is not empty
             for one in (a, b):  # as daemons do when the store ID changes
                 await retry(lambda one=one: one.coordinator.join("gpt", one.inventory(before)))  # type: ignore[misc]
             assert (await b.coordinator.view("gpt")).lineage == before.lineage
             assert await a.send_report(token, 0, 1) is Verdict.PENDING
             assert await b.send_report(token, 1, 1) is Verdict.COMMITTED
-            await until(lambda: a.events_of(PublishView)[-1].view.committed == CheckpointId(1, 1), "news go on")
+            await until(
+                lambda: a.events_of(PublishView)[-1].view.committed == CheckpointId(1, 1), "events arrive again"
+            )
 
     run(scenario)
 
@@ -349,7 +351,7 @@ def test_health_names_the_cause_until_it_is_gone(breaks: list[str], mends: str, 
                 server.data.rmdir()  # saving fails
                 for command in breaks:
                     send(command)
-                await until(lambda: why in a.coordinator.health().why, f"health says {why!r}")
+                await until(lambda: why in a.coordinator.health().why, f"health reports {why!r}")
                 await asyncio.sleep(0.2)
                 with pytest.raises(Unreachable, match=why):  # A read must not make it look healthy.
                     await a.coordinator.jobs()
@@ -477,10 +479,12 @@ def test_an_in_process_job_migrates_to_redis_unless_the_histories_conflict(
             assert history.quarantined == {CheckpointId(1, 3): "a bit flipped"}
             assert await a.coordinator.jobs() == ["gpt"]
             await a.coordinator.join("gpt", a.inventory())
-            assert await a.send_report(FencingToken(1, ATTEMPT_ID), 0, 1) is Verdict.PENDING, "ranks of the epoch go on"
+            assert await a.send_report(FencingToken(1, ATTEMPT_ID), 0, 1) is Verdict.PENDING, (
+                "the ranks of this fencing epoch continue"
+            )
             await begin(a.coordinator, "b" * 32)
             await a.coordinator.adopt("gpt", records)
-            assert (await a.coordinator.history("gpt")).token == FencingToken(2, "b" * 32), "it has gone on since"
+            assert (await a.coordinator.history("gpt")).token == FencingToken(2, "b" * 32), "the job has advanced since"
             with pytest.raises(BaftError, match="has a different history for it"):
                 await a.coordinator.adopt("gpt", other)
 

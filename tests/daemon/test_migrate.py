@@ -36,7 +36,7 @@ async def train_alone(settings: Settings, *jobs: str) -> None:
     coordinator = InProcessCoordinator(
         settings.state_dir, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
     )
-    await coordinator.start(NodeInfo(settings.node, "1" * 32), lambda job, news: None)
+    await coordinator.start(NodeInfo(settings.node, "1" * 32), lambda job, event: None)
     for job in jobs:
         plan = await coordinator.plan(job, [], world=1, fresh=True)
         await coordinator.open_epoch(job, "a" * 32, plan, world=1, expected=0)
@@ -53,7 +53,7 @@ def test_what_ended_halfway_is_done_again(run_dirs: RunDirs, redis_server: Redis
     def owner(job: str) -> str:
         return str(json.loads((settings.state_dir / job / "coordinator.json").read_text())["coordinator"])
 
-    async def story() -> None:
+    async def scenario() -> None:
         await train_alone(settings, "bert", "gpt", "vit")
         assert [(one.job, one.epoch) for one in await take(settings, "vit")] == [("vit", 1)]
         bert, gpt = await take(settings, ops=DiesAtTheEnd("bert"))
@@ -63,21 +63,21 @@ def test_what_ended_halfway_is_done_again(run_dirs: RunDirs, redis_server: Redis
         assert await take(settings) == [MigrationResult("bert", epoch=1)]
         assert owner("bert") == "redis"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_job_without_a_history_is_nobody_s(run_dirs: RunDirs, redis_server: RedisServer) -> None:
     settings = run_dirs.settings(redis=redis_server.url)
     (settings.state_dir / "gpt").mkdir(parents=True)
 
-    async def story() -> None:
+    async def scenario() -> None:
         coordinator = InProcessCoordinator(
             settings.state_dir, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=lambda: 0.0
         )
-        await coordinator.start(NodeInfo(settings.node, "1" * 32), lambda job, news: None)
+        await coordinator.start(NodeInfo(settings.node, "1" * 32), lambda job, event: None)
         await coordinator.view("gpt")
         await coordinator.close()
         assert await take(settings) == [MigrationResult("gpt")]
         assert not (settings.state_dir / "gpt" / "coordinator.json").exists()
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -61,7 +61,7 @@ def test_training_goes_on_without_redis(run_dirs: RunDirs, server: RedisServer, 
         ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "it is a read-only replica", "Set `redis` to its primary"),
     ],
 )
-def test_a_server_that_answers_and_refuses_is_said_to(
+def test_a_refusal_by_the_server_is_reported_with_its_cause(
     run_dirs: RunDirs, server: RedisServer, cli: Cli, breaks: str, mends: str, why: str, advice: str
 ) -> None:
     with Daemon(run_dirs, redis=server.url), server.client() as client:

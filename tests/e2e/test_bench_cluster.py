@@ -21,11 +21,11 @@ pytestmark = pytest.mark.full
 
 
 def test_quick_moves_a_shard_between_processes() -> None:
-    said = quick("cluster", "--only", "bulk", timeout=60)
-    by_name = {figure["name"]: figure for figure in said["figures"]}
+    results = quick("cluster", "--only", "bulk", timeout=60)
+    by_name = {figure["name"]: figure for figure in results["figures"]}
     assert by_name["bulk_ratio"]["goal"] == 0.8
-    assert all(figure["value"] > 0 and figure["better"] == "higher" for figure in said["figures"])
-    assert any("--quick" in note for note in said["notes"])
+    assert all(figure["value"] > 0 and figure["better"] == "higher" for figure in results["figures"])
+    assert any("--quick" in note for note in results["notes"])
 
 
 def test_quick_restores_from_each_tier(

@@ -59,7 +59,7 @@ def test_total_overhead_includes_what_every_step_costs():
     assert abs(found.value - 2.0) < 3 * found.error < 0.3
 
 
-def test_nothing_is_said_of_too_few_steps() -> None:
+def test_too_few_steps_give_no_overhead() -> None:
     assert series({"none": 0.0, "copy": 0.03}, after=0.0, steps=14).method_overhead("copy") is None
 
 
@@ -85,15 +85,15 @@ def test_quick_measures_everything(
     monkeypatch.setattr(_overhead_run, "subprocess", as_subprocess(zygote))
     monkeypatch.setattr(sys, "argv", command)
     runpy.run_path(str(ROOT / "scripts/bench/overhead.py"), run_name="__main__")
-    said = checked("overhead", capsys.readouterr().out)
-    by_name = {figure["name"]: figure for figure in said["figures"]}
+    results = checked("overhead", capsys.readouterr().out)
+    by_name = {figure["name"]: figure for figure in results["figures"]}
     assert set(by_name) >= {
         "held_ms",
         "interval_sleep_200mb_steps",
         "inside_window_percent",
         "gap_error_sleep_percent",
-    }, said["notes"]
-    notes = "\n".join(said["notes"])
+    }, results["notes"]
+    notes = "\n".join(results["notes"])
     assert "overhead_sleep_200mb_percent: step " in notes
     assert "strategy" in notes
     assert by_name["inside_window_percent"]["value"] > 50

@@ -10,27 +10,27 @@ pytestmark = pytest.mark.full
 
 
 def test_quick_makes_parity_and_rebuilds_from_it() -> None:
-    said = quick("peers", "--only", "xor", timeout=60)
-    by_name = {figure["name"]: figure for figure in said["figures"]}
+    results = quick("peers", "--only", "xor", timeout=60)
+    by_name = {figure["name"]: figure for figure in results["figures"]}
     assert {name: figure["goal"] for name, figure in by_name.items()} == {
         "xor_ratio": 0.7,
         "xor_rebuild_ratio": 0.7,
         "xor_gbps": None,
     }
     assert all(figure["value"] > 0 for figure in by_name.values())
-    assert any("--quick" in note for note in said["notes"])
+    assert any("--quick" in note for note in results["notes"])
 
 
 def test_quick_copies_between_daemons() -> None:
-    said = quick("peers", "--only", "copies", timeout=60)
-    assert {figure["name"]: figure["goal"] for figure in said["figures"]} == {"peer_ratio": 0.8}
-    assert said["figures"][0]["value"] > 0
+    results = quick("peers", "--only", "copies", timeout=60)
+    assert {figure["name"]: figure["goal"] for figure in results["figures"]} == {"peer_ratio": 0.8}
+    assert results["figures"][0]["value"] > 0
 
 
 def test_quick_trains_with_copies_and_without() -> None:
     pytest.importorskip("torch")
-    said = quick("peers", "--only", "overhead", timeout=90)
-    goals = {figure["name"]: figure["goal"] for figure in said["figures"]}
+    results = quick("peers", "--only", "overhead", timeout=90)
+    goals = {figure["name"]: figure["goal"] for figure in results["figures"]}
     assert goals == {
         "overhead_with_peers_percent": 1.0,
         "overhead_of_snapshots_percent": None,

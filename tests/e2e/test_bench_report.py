@@ -81,16 +81,16 @@ def test_json_and_table(bench: ModuleType, capsys: pytest.CaptureFixture[str]) -
     report.add("speed", (1.0, 0.1), unit="GB/s", goal=0.5, better="higher", how="so")
     report.note("absent: nothing")
     report.print(as_json=True)
-    said = json.loads(capsys.readouterr().out)
-    assert said["figures"][0]["met"] is True
-    assert said["machine"]["cores"] >= 1
+    printed = json.loads(capsys.readouterr().out)
+    assert printed["figures"][0]["met"] is True
+    assert printed["machine"]["cores"] >= 1
     report.print(as_json=False)
     text = capsys.readouterr().out
     assert "speed" in text
     assert "absent: nothing" in text
 
 
-def test_a_wild_baseline_is_said_to_prove_nothing(bench: ModuleType) -> None:
+def test_a_noisy_baseline_is_reported_as_inconclusive(bench: ModuleType) -> None:
     report = bench.Report("t")
     report.warn_if_noisy("calm", [1.0, 1.01, 0.99, 1.02, 1.0])
     report.warn_if_noisy("few", [1.0, 9.0])

@@ -12,8 +12,8 @@ pytestmark = pytest.mark.full
 
 def test_quick_commits_in_a_real_redis() -> None:
     needs_server()
-    said = quick("scale", timeout=60)
-    by_name = {figure["name"]: figure for figure in said["figures"]}
+    results = quick("scale", timeout=60)
+    by_name = {figure["name"]: figure for figure in results["figures"]}
     assert set(by_name) >= {"commit_ms_16x8", "server_ms_16x8", "redis_mb_per_checkpoint_16", "restore_plan_s_16"}
-    assert all(figure["value"] > 0 and figure["better"] == "lower" for figure in said["figures"])
-    assert any("--quick" in note for note in said["notes"])
+    assert all(figure["value"] > 0 and figure["better"] == "lower" for figure in results["figures"])
+    assert any("--quick" in note for note in results["notes"])

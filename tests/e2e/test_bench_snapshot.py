@@ -26,11 +26,11 @@ def test_stall_is_compared_with_a_baseline(tmp_path, part):
 
 @pytest.mark.timeout(180)
 def test_quick_measures_everything(tmp_path: Path) -> None:
-    said = quick("snapshot", "--disk", str(tmp_path), timeout=170)
-    assert said["machine"]["cores"] >= 1
-    by_name = {figure["name"]: figure for figure in said["figures"]}
+    results = quick("snapshot", "--disk", str(tmp_path), timeout=170)
+    assert results["machine"]["cores"] >= 1
+    by_name = {figure["name"]: figure for figure in results["figures"]}
     assert set(by_name) >= FIGURES
-    for figure in said["figures"]:
+    for figure in results["figures"]:
         assert set(figure) == {"name", "value", "se", "unit", "goal", "better", "met", "how"}
         assert figure["value"] >= 0
         assert figure["se"] >= 0

@@ -62,8 +62,8 @@ def test_a_daemon_and_redis_come_back(node_zygote: Zygote) -> None:
         start.wait_committed(start.committed + 3)
         start.kill()
         answer = cluster["node-b"].baftd("restore", "--job", "job")
-        said = re.search(r"\bstep (\d+)", answer.output)
+        step_match = re.search(r"\bstep (\d+)", answer.output)
         assert answer.code == 0, answer.output
-        assert said is not None, answer.output
-        assert int(said[1]) >= start.committed
-        assert cluster.launch(["node-a", "node-b"], steps=int(said[1]) + 10).finish() == int(said[1])
+        assert step_match is not None, answer.output
+        assert int(step_match[1]) >= start.committed
+        assert cluster.launch(["node-a", "node-b"], steps=int(step_match[1]) + 10).finish() == int(step_match[1])

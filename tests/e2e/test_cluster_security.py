@@ -217,8 +217,8 @@ def test_somebody_writes_into_redis(cluster: Cluster, job: Attempt) -> None:
         server.sadd("baft:jobs", "../../etc", b"\xff\xfe")
         goes_on(job)
         assert "../../etc" not in cluster["node-a"].baftd("list").output
-        news = [b"zz", [[b"committed", b"9.9", b"memory"]], 0]
-        for entry in (b"\xc1", msgpack.packb([1, 2, 3]), msgpack.packb(news)):
+        event = [b"zz", [[b"committed", b"9.9", b"memory"]], 0]
+        for entry in (b"\xc1", msgpack.packb([1, 2, 3]), msgpack.packb(event)):
             server.xadd("baft:{job}:news", {"n": entry})
         wait_until(lambda: "news_unreadable" in cluster["node-a"].daemon.log, "it was read")
         empty()

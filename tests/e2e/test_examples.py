@@ -57,7 +57,7 @@ def test_a_second_start_goes_on_after_the_first(command: tuple[str, ...], daemon
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_a_cluster_survives_what_its_story_tells() -> None:
+def test_the_cluster_demo_survives_its_failures() -> None:
     done = subprocess.run(
         [sys.executable, str(EXAMPLES / "cluster.py")],
         env=own_packages(),

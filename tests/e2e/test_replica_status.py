@@ -33,11 +33,11 @@ def test_what_commands_say_of_copies(node_zygote: Zygote) -> None:
         wait_until(lambda: cluster.committed("node-a", tier="peer") == 19, "copies on other nodes")
         assert node.baftd("status").code == 0
         status = job_status(node, "--verbose")
-        for said in (
+        for expected in (
             r"losing one node now costs \d+ steps?( \(.*\))?: other nodes have replicas of step \d+$",
             r"replicas of this node's ranks are on node-[bc]; this node holds replicas of ranks? \S+ \(",
         ):
-            assert re.search(rf"^  {said}", status, re.M), status
+            assert re.search(rf"^  {expected}", status, re.M), status
         doctor = node.baftd("doctor")
         finding = r"^ok +copies on other nodes +can be stored on 2 other nodes, .* free on each$"
         assert re.search(finding, doctor.output, re.M), doctor.output
@@ -57,8 +57,8 @@ def test_what_commands_say_of_copies(node_zygote: Zygote) -> None:
         flip(Path(copy[2]), 100_000)
         bad = node.baftd("verify", step, "--job", "job")
         assert bad.code == 4
-        said = rf"^BAD .* rank {copy[1]} copy {copy[2]} chunk \d+ .*; fetched again from node-[bc]$"
-        assert re.search(said, bad.output, re.M), bad.output
+        expected = rf"^BAD .* rank {copy[1]} copy {copy[2]} chunk \d+ .*; fetched again from node-[bc]$"
+        assert re.search(expected, bad.output, re.M), bad.output
         again = node.baftd("verify", step, "--job", "job")
         assert f"rank {copy[1]} copy" in again.output
         assert again.code == 0
@@ -78,8 +78,8 @@ def test_small_state_is_enough_where_other_nodes_have_the_tensors(node_zygote: Z
         start = cluster.launch(["node-a", "node-b"], steps=1_000_000, pause=0.05, replicas=True)
         start.wait_committed(30)
         output = job_status(node)
-        said = r"^  losing one node now costs \d+ steps?.*: other nodes have replicas of step (\d+)$"
-        found = re.search(said, output, re.M)
+        expected = r"^  losing one node now costs \d+ steps?.*: other nodes have replicas of step (\d+)$"
+        found = re.search(expected, output, re.M)
         assert found, output
         assert int(found[1]) > 5
         new = cluster.replace("node-b").name
@@ -87,7 +87,7 @@ def test_small_state_is_enough_where_other_nodes_have_the_tensors(node_zygote: Z
         assert cluster.launch(["node-a", new], steps=start.committed + 5, replicas=True).finish() >= int(found[1])
 
 
-def test_where_they_have_not_nothing_is_said_and_no_slot_is_kept(node_zygote: Zygote) -> None:
+def test_without_redundancy_no_replication_is_reported_and_no_slot_is_kept(node_zygote: Zygote) -> None:
     """No copies are wanted then, so none are missing."""
     with Cluster(2, zygote=node_zygote, redundancy="none", durable_every="1 h") as cluster:
         node = cluster["node-a"]
@@ -107,11 +107,11 @@ def test_what_status_says_between_the_loss_of_a_node_and_the_next_start(node_zyg
         wait_until(lambda: cluster.committed("node-a", tier="peer") >= 2, "copies on other nodes")
         cluster["node-c"].die()  # the others live on, as ranks do that wait in a collective
         wait_until(lambda: not all(one.alive for one in node.daemon.status().nodes), "the node is lost")
-        said = (
+        expected = (
             r"^  ranks have exited or are unreachable on node-c: a restart resumes from step (\d+) and loses \d+ steps?"
             r"; losing another node first costs all progress, \d+ steps"
         )
-        found = [re.search(said, job_status(cluster[name]), re.M) for name in ("node-a", "node-b")]
+        found = [re.search(expected, job_status(cluster[name]), re.M) for name in ("node-a", "node-b")]
         assert all(found), node.baftd("status").output
         start.kill()
         plan = node.baftd("restore", "--job", "job", "--dry-run")
@@ -122,8 +122,10 @@ def test_what_status_says_between_the_loss_of_a_node_and_the_next_start(node_zyg
         second.die()
         wait_until(lambda: sum(one.alive for one in node.daemon.status().nodes) == 1, "the second one is lost")
         assert node.baftd("restore", "--job", "job", "--dry-run").code == 3
-        said = r"^  ranks have exited or are unreachable on node-\w, node-\w, and no checkpoint is left to resume from$"
-        assert re.search(said, job_status(node), re.M)
+        expected = (
+            r"^  ranks have exited or are unreachable on node-\w, node-\w, and no checkpoint is left to resume from$"
+        )
+        assert re.search(expected, job_status(node), re.M)
 
 
 def test_replicas_of_the_previous_attempt_protect_a_resharded_step(node_zygote: Zygote) -> None:
@@ -137,9 +139,9 @@ def test_replicas_of_the_previous_attempt_protect_a_resharded_step(node_zygote: 
         step = again.resumed()
         for rank in again.ranks:
             rank.wait_for("waiting")
-        said = f"  losing one node now costs 0 steps: other nodes have replicas of step {step}\n"
+        expected = f"  losing one node now costs 0 steps: other nodes have replicas of step {step}\n"
         for node in cluster.nodes.values():
-            wait_until(lambda node=node: said in job_status(node), said)  # type: ignore[misc]
+            wait_until(lambda node=node: expected in job_status(node), expected)  # type: ignore[misc]
 
 
 def test_a_node_without_ranks_and_one_that_was_stopped(node_zygote: Zygote) -> None:

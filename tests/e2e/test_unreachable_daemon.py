@@ -27,8 +27,8 @@ def test_a_daemon_that_is_gone_is_named_and_brings_back_what_it_holds(node_zygot
         assert "run `baftd start` on it to recover its in-memory checkpoints" in " ".join(status.split()), status
         assert re.search(r"^  ranks have exited or are unreachable on node-b", status, re.M), status
         for arguments in (("list",), ("verify", "--job", "job")):
-            said = node.baftd(*arguments).output
-            assert re.search(rf"in-memory checkpoints on {MISSING} are unknown\. .* run `baftd start`", said), said
+            output = node.baftd(*arguments).output
+            assert re.search(rf"in-memory checkpoints on {MISSING} are unknown\. .* run `baftd start`", output), output
         plan = node.baftd("restore", "--job", "job", "--dry-run")
         assert (plan.code, bool(re.search(rf"Missing nodes: {MISSING}", plan.output))) == (3, True), plan.output
         doctor = node.baftd("doctor").output

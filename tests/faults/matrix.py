@@ -29,7 +29,7 @@ CLUSTER_FAULTS: dict[str, tuple[Action, Action]] = {
 STANDALONE_ROWS = {
     ("Redis is gone for a minute", TRAINING),
     ("clocks are an hour apart", STARTING),
-    ("a node that was given up comes back", TRAINING),
+    ("a node that counts as lost returns", TRAINING),
     ("two restores at once", STARTING),
     ("a node dies", STARTING),
     ("a node dies", FETCHING),
@@ -53,7 +53,7 @@ EXIT_PHASES: dict[str, Sequence[Mapping[str, object]]] = {
 """Phase -> options of each rank. The dying rank's snapshot is partial in the first phase, and complete otherwise."""
 
 DEATHS = {"a rank with replicas dies": True, "a rank without replicas dies": False}
-TERMINATION = ("all ranks are told to end", "ranks wait for each other")
+TERMINATION = ("all ranks get SIGTERM", "ranks wait for each other")
 
 EXIT_ROWS = {TERMINATION, *((fault, phase) for fault in DEATHS for phase in EXIT_PHASES)}
 

@@ -211,7 +211,7 @@ def test_the_committed_step_is_restored_while_the_daemon_holding_a_shard_restart
         second = cluster.launch(placement, steps=FOREVER, pause=0.01)
         ranks = list(zip(second.ranks, placement, strict=True))
         wait_until(
-            lambda: all(rank.has_connected(cluster[node].dirs) for rank, node in ranks), "the daemons hear all ranks"
+            lambda: all(rank.has_connected(cluster[node].dirs) for rank, node in ranks), "all ranks have connected"
         )
         daemon.start()
         assert second.resumed() >= first.committed
@@ -282,7 +282,7 @@ def test_a_crash_during_a_redis_outage_loses_at_most_three_steps(node_zygote: Zy
         wait_until(lambda: cluster.committed("node-a") >= 3, "step 3 is committed")
         cluster.redis.kill()
         until = time.monotonic() + 6 * RESEND_AFTER
-        wait_until(lambda: time.monotonic() > until, "several times at which reports are said again")
+        wait_until(lambda: time.monotonic() > until, "reports have been repeated several times")
         first.kill()
         reached = first.reached
         cluster.redis.start()
@@ -320,7 +320,7 @@ def test_a_replaced_node_that_returns_does_not_disturb_the_new_attempt(node_zygo
         cluster["node-b"].thaw()
         recovery_step = second.reached
         second.wait_committed(recovery_step + 20)
-        rows.append(Row("a node that was given up comes back", TRAINING, SPARE, lost, second.source, took))
+        rows.append(Row("a node that counts as lost returns", TRAINING, SPARE, lost, second.source, took))
         second.kill()
         assert cluster.launch(["node-c", "node-a"], steps=second.committed + 20).finish() >= second.committed
 

@@ -54,4 +54,4 @@ def test_an_exit_loses_a_step_only_if_a_partial_snapshot_has_no_replica(node_zyg
             again.finish()
             rows.append(Row(fault, phase, "end", EXIT_STEP - at, again.source, seconds))
             lost = int((fault, phase) == ("a rank without replicas dies", "a rank computes"))
-            assert EXIT_STEP - at == lost, f"{fault} while {phase}: went on from step {at}"
+            assert EXIT_STEP - at == lost, f"{fault} while {phase}: resumed from step {at}"

@@ -40,22 +40,22 @@ REPLICATING = "copies are made"
 Action = Callable[[Cluster, str, str], object]
 
 HOLDER_FAULTS: dict[str, tuple[Action, Action, bool]] = {
-    "a keeper of copies is cut off": (
+    "a replica holder is cut off": (
         lambda cluster, node, holder: cluster.network.cut(node, holder),
         lambda cluster, node, holder: cluster.network.heal(),
         True,
     ),
-    "a keeper of copies is slow": (
+    "a replica holder is slow": (
         lambda cluster, node, holder: cluster.network.throttle(holder, 2),
         lambda cluster, node, holder: cluster.network.throttle(holder, None),
         True,
     ),
-    "a keeper of copies freezes": (
+    "a replica holder freezes": (
         lambda cluster, node, holder: cluster[holder].daemon.freeze(),
         lambda cluster, node, holder: cluster[holder].daemon.thaw(),
         False,
     ),
-    "a keeper of copies is killed": (
+    "a replica holder is killed": (
         lambda cluster, node, holder: cluster[holder].daemon.kill(),
         lambda cluster, node, holder: cluster[holder].daemon.start(),
         False,
@@ -67,8 +67,8 @@ While a node's daemon is down, no step is committed, so there is nothing to repl
 """
 
 BAD_REPLICAS = {
-    "a keeper of copies has none of them": "says kept",
-    "a keeper of copies sends other bytes": "sends other bytes",
+    "a replica holder lacks its replicas": "says kept",
+    "a replica holder sends other bytes": "sends other bytes",
     "a bit flips in a copy": "",
 }
 """Fault -> mode of `tests.support.fakes.lying_daemon`, or "" for a normal daemon."""
@@ -84,7 +84,7 @@ PEER_ROWS = {
     *((fault, TRAINING) for fault in (*HOLDER_FAULTS, *NODE_LOSSES)),
     *((fault, FETCHING) for fault in (*BAD_REPLICAS, *HOLDER_FAULTS) if "slow" not in fault),
     ("a node dies", REPLICATING),
-    ("a keeper of copies has no room", TRAINING),
+    ("a replica holder has no free memory", TRAINING),
 }
 """The rows of these tests."""
 
@@ -257,7 +257,7 @@ def test_replicas_avoid_a_node_without_free_memory(node_zygote: Zygote, tmp_path
             wait_replicated(cluster, "node-a", 3)
             assert "node-b" not in replica_holders(cluster).values()
             row = replace_and_resume(
-                cluster, attempt, placement, ["node-a"], "a keeper of copies has no room", TRAINING
+                cluster, attempt, placement, ["node-a"], "a replica holder has no free memory", TRAINING
             )
             assert row.source == "peer"
             rows.append(row)

@@ -218,7 +218,7 @@ def test_sigterm_ends_a_rank_that_waits_for_others_to_start_or_finish(run_dirs: 
             assert lonely.wait(10) == -signal.SIGTERM
         with ranks(run_dirs, zygote, 3, {}, {"wait_at": "end"}) as (finishing, waiting):
             waiting.wait_for("waiting")
-            wait_until(lambda: has_finished_rank(daemon), "a rank has said that it is done")
+            wait_until(lambda: has_finished_rank(daemon), "a rank has reported that it has finished")
             finishing.process.terminate()
             assert finishing.wait(10) == -signal.SIGTERM
             waiting.process.terminate()

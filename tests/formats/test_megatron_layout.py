@@ -242,7 +242,7 @@ def test_stages_may_differ() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "words", "options", "said"),
+    ("changes", "words", "options", "message"),
     [
         ({"layers": 5}, "pp=2", {}, "5 layers do not divide into 2 stages (pp x vpp). Set the layers per stage: "),
         ({"heads": 2}, "tp=4", {}, "2 heads do not divide among tp = 4 ranks"),
@@ -254,12 +254,12 @@ def test_stages_may_differ() -> None:
         ({}, "pp=2", {"stage_layers": (4,)}, "layers are given for 1 stages, but there are 2"),
     ],
 )
-def test_what_does_not_fit_is_said_in_a_sentence(
-    changes: dict[str, int], words: str, options: dict[str, Any], said: str
+def test_an_impossible_layout_is_refused_with_the_reason(
+    changes: dict[str, int], words: str, options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(UsageError) as caught:
         made(small(**changes), words, **options)
-    assert said in str(caught.value)
+    assert message in str(caught.value)
 
 
 def test_the_suggested_stages_are_taken() -> None:

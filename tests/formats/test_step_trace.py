@@ -51,7 +51,7 @@ def test_as_people_save_it(data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "message"),
     [
         (b"", "f: it has no column 'Computing', 'Communication(Not Overlapped)', 'Free', 'Bubble'"),
         (TRACE_HEADER.encode(), "f: it has no steps"),
@@ -72,10 +72,10 @@ def test_as_people_save_it(data: bytes) -> None:
         (b"{}", "f: it has no column"),
     ],
 )
-def test_a_damaged_one_says_where(data: bytes, said: str) -> None:
+def test_a_damaged_one_says_where(data: bytes, message: str) -> None:
     with pytest.raises(FormatError) as caught:
         parse_step_trace(data, "f")
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(message)
 
 
 @given(st.data())

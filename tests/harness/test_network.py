@@ -27,7 +27,7 @@ def talk(forks: Zygote, place: HostNamespaces, *arguments: str) -> Forked:
     return forks.start("tests.harness.hosts_talk", arguments, env={}, cwd=ROOT, stdout=subprocess.PIPE, place=place)
 
 
-def said(process: Forked) -> list[float]:
+def printed_numbers(process: Forked) -> list[float]:
     """At its end."""
     assert process.stdout is not None
     with process.stdout as output:
@@ -46,7 +46,7 @@ def test_links_are_cut_and_healed_and_slow(forks: Zygote) -> None:
 
         def reached(host: str, other: str, seconds: str = "0.1", amount: int = 1) -> bool:
             asking = talk(forks, places[host], "ask", network.address(other), seconds, str(amount))
-            said(asking)
+            printed_numbers(asking)
             return asking.returncode == 0
 
         def assert_linked(*links: str) -> None:
@@ -77,7 +77,7 @@ def test_links_are_cut_and_healed_and_slow(forks: Zygote) -> None:
 def test_clocks_are_ahead(forks: Zygote) -> None:
     needs_namespaces()
     clocks = new_clocks(7200)
-    wall, monotonic = said(talk(forks, HostNamespaces(clocks=clocks.path, wall=3600.0), "clocks"))
+    wall, monotonic = printed_numbers(talk(forks, HostNamespaces(clocks=clocks.path, wall=3600.0), "clocks"))
     clocks.close()
     assert wall - time.time() == pytest.approx(3600, abs=30)
     assert monotonic - time.monotonic() == pytest.approx(7200, abs=30)

@@ -208,10 +208,10 @@ def test_a_holder_in_another_pid_namespace_is_seen_without_its_pid(lock_path: Pa
     ) as process:
         assert process.stdout is not None
         assert process.stderr is not None
-        said = process.stdout.readline()
-        if not said.startswith("held"):
+        line = process.stdout.readline()
+        if not line.startswith("held"):
             pytest.skip(f"no PID namespace can be made here: {process.stderr.read().strip()}")
-        assert said == "held 1\n"
+        assert line == "held 1\n"
         assert lock_holder(lock_path) is not None  # from the outer namespace even the PID can be seen
         # Asked from a namespace beside it, where the holder has no PID:
         ask = "import sys; from baftd.memory.processes import lock_holder; print(lock_holder(sys.argv[1]))"

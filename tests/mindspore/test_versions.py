@@ -33,7 +33,7 @@ def test_a_distribution_may_be_called_otherwise_than_its_package() -> None:
 
 
 @pytest.mark.parametrize(
-    ("mindspore", "numpy", "said"),
+    ("mindspore", "numpy", "message"),
     [
         ("", "1.26.4", r"not installed.*pip install 'mindspore>=.*' 'numpy.*<2'"),
         ("2.7.0", "1.26.4", "MindSpore 2.7.0 is too old.*pip install 'mindspore>=2.7.1'"),
@@ -41,8 +41,8 @@ def test_a_distribution_may_be_called_otherwise_than_its_package() -> None:
         ("2.10.0", "2.4.6", "does not work with numpy 2.4.6.*pip install 'numpy<2'"),
     ],
 )
-def test_what_cannot_work_is_said(mindspore: str, numpy: str, said: str) -> None:
-    with pytest.raises(UsageError, match=said):
+def test_unsupported_versions_are_refused(mindspore: str, numpy: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         checked(mindspore, numpy)
 
 

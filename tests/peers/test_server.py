@@ -33,11 +33,11 @@ def offer(one: Shard) -> Iterator[Offering]:
         yield made
 
 
-def call(offer: Offering, said: bytes) -> socket.socket:
-    """A connection that has said something."""
+def call(offer: Offering, payload: bytes) -> socket.socket:
+    """A connection that has sent `payload`."""
     host, port = offer.server.address.split(":")
     line = socket.create_connection((host, int(port)), timeout=10)
-    line.sendall(said)
+    line.sendall(payload)
     return line
 
 
@@ -57,10 +57,10 @@ def test_a_ticket_that_is_not_valid_is_an_error_that_says_so(offer: Offering, on
 
 
 @pytest.mark.parametrize(
-    "said", [b"GET / HTTP/1.1\r\nHost: baftd\r\nAccept: */*\r\n\r\n", b"\0" * 4096, b"BAFTBLKX" + bytes(32)]
+    "payload", [b"GET / HTTP/1.1\r\nHost: baftd\r\nAccept: */*\r\n\r\n", b"\0" * 4096, b"BAFTBLKX" + bytes(32)]
 )
-def test_garbage_is_hung_up_on_and_counted(offer: Offering, said: bytes) -> None:
-    with call(offer, said) as line, contextlib.suppress(ConnectionResetError):  # not all that was said was read
+def test_garbage_is_hung_up_on_and_counted(offer: Offering, payload: bytes) -> None:
+    with call(offer, payload) as line, contextlib.suppress(ConnectionResetError):  # not all that was sent was read
         assert line.recv(1) == b""
     assert refused(offer) == 1
 

@@ -90,7 +90,7 @@ def test_a_stolen_ticket_is_of_no_use_to_another_node(one: Shard, offer: Offerin
     assert offer.server.counters["bulk_refused"] == 1
 
 
-def test_a_certificate_that_nobody_said_gets_nowhere(one: Shard, offer: Offering) -> None:
+def test_an_unknown_certificate_is_refused(one: Shard, offer: Offering) -> None:
     stranger = tls.make_certificate()
     peer = replace(offer.peer(), tls=tls.context(stranger, [offer.server.public], server=False))
     with pytest.raises(Unreachable, match="does not trust this daemon's certificate"):

@@ -34,11 +34,11 @@ def offer(one: Shard) -> Iterator[Offering]:
         yield made
 
 
-def call(offer: Offering, said: bytes, *, host: str = "127.0.0.1") -> socket.socket:
-    """A connection from some address of this host that has said something."""
+def call(offer: Offering, payload: bytes, *, host: str = "127.0.0.1") -> socket.socket:
+    """A connection from some address of this host that has sent `payload`."""
     to, port = offer.server.address.split(":")
     line = socket.create_connection((to, int(port)), timeout=10, source_address=(host, 0))
-    line.sendall(said)
+    line.sendall(payload)
     return line
 
 
@@ -85,12 +85,12 @@ def test_who_says_a_byte_now_and_then_is_hung_up_on(
     offer: Offering, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(server, "HELLO_TIMEOUT", 0.3)
-    said = iter(hello(offer.ticket())[:-1])
+    payload = iter(hello(offer.ticket())[:-1])
 
     def ends(line: socket.socket) -> bool:
         with contextlib.suppress(BlockingIOError):
             return line.recv(1) == b""
-        line.send(bytes([next(said, 0)]))
+        line.send(bytes([next(payload, 0)]))
         return False
 
     with call(offer, b"") as line:

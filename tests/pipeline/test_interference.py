@@ -55,7 +55,7 @@ def test_what_two_kinds_of_copying_cost_together_is_shared_out_between_them() ->
     assert together == pytest.approx(2 * machine.outside * record.outside, rel=0.1)
 
 
-def test_nothing_is_said_before_there_are_steps_of_both_kinds() -> None:
+def test_no_cost_is_estimated_before_there_are_steps_of_both_kinds() -> None:
     job = Job(2, 500_000_000, 0.07, 0.035)
     assert _learn(job, 40, [True]).cost(EventKind.COPY_INSIDE) is None, "no operation is known undisturbed"
     assert _learn(job, 40, [False]).cost(EventKind.COPY_INSIDE) is None

@@ -36,7 +36,7 @@ def test_the_planned_part_of_the_budget_explains_an_interval_that_looks_too_long
 
 
 @pytest.mark.parametrize(("value", "above"), [(0.013, True), (0.0121, True), (0.0119, False), (0.0095, False)])
-def test_what_is_measured_above_the_budget_is_never_said_to_be_within(value: float, above: bool) -> None:
+def test_overhead_measured_above_the_budget_is_never_reported_as_within_it(value: float, above: bool) -> None:
     """With an error of 0.1 %: above by more than two of them, or not surely."""
     measured = Estimate(value, 0.001, 40, 0)
     why = reason(1, measured=measured)

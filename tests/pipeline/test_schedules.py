@@ -47,24 +47,24 @@ def test_a_schedule_is_the_same_when_made_from_its_records(schedule: Schedule) -
 
 
 def test_orders_by_hand() -> None:
-    assert _said(build("1F1B", 3, 4), 0) == "0F0 0F1 0F2 0B0 0F3 0B1 0B2 0B3"
-    assert _said(build("1F1B", 3, 4), 2) == "2F0 2B0 2F1 2B1 2F2 2B2 2F3 2B3"
-    assert _said(build("1F1B", 4, 2), 0) == "0F0 0F1 0B0 0B1"
-    assert _said(build("GPipe", 2, 2), 1) == "1F0 1F1 1B0 1B1"
-    assert _said(build("interleaved", 2, 2, 2), 0) == "0F0 0F1 2F0 2F1 2B0 2B1 0B0 0B1"
-    assert _said(build("interleaved", 2, 2, 2), 1) == "1F0 1F1 3F0 3B0 3F1 3B1 1B0 1B1"
-    assert _said(build("UnevenInterleaved", 2, 3, 2), 1) == "1F0 1F1 1F2 3F0 3B0 3F1 3B1 3F2 3B2 1B0 1B1 1B2"
-    assert _said(build("SeqPipe", 2, 2, 1, 2), 0) == "0F0 0F1 0F2 0B1 0F3 0B0 0B3 0B2"
-    assert _said(build("SeqPipe", 2, 2, 1, 2), 1) == "1F0 1F1 1B1 1F2 1B0 1F3 1B3 1B2"
+    assert _format_order(build("1F1B", 3, 4), 0) == "0F0 0F1 0F2 0B0 0F3 0B1 0B2 0B3"
+    assert _format_order(build("1F1B", 3, 4), 2) == "2F0 2B0 2F1 2B1 2F2 2B2 2F3 2B3"
+    assert _format_order(build("1F1B", 4, 2), 0) == "0F0 0F1 0B0 0B1"
+    assert _format_order(build("GPipe", 2, 2), 1) == "1F0 1F1 1B0 1B1"
+    assert _format_order(build("interleaved", 2, 2, 2), 0) == "0F0 0F1 2F0 2F1 2B0 2B1 0B0 0B1"
+    assert _format_order(build("interleaved", 2, 2, 2), 1) == "1F0 1F1 3F0 3B0 3F1 3B1 1B0 1B1"
+    assert _format_order(build("UnevenInterleaved", 2, 3, 2), 1) == "1F0 1F1 1F2 3F0 3B0 3F1 3B1 3F2 3B2 1B0 1B1 1B2"
+    assert _format_order(build("SeqPipe", 2, 2, 1, 2), 0) == "0F0 0F1 0F2 0B1 0F3 0B0 0B3 0B2"
+    assert _format_order(build("SeqPipe", 2, 2, 1, 2), 1) == "1F0 1F1 1B1 1F2 1B0 1F3 1B3 1B2"
     smart = "1F0 1F1 3F0 3F1 3B1 1F2 3B0 1F3 1B1 3F2 1B0 3F3 3B3 3B2 1B3 1B2"
-    assert _said(build("SeqSmartVPP", 2, 2, 2, 2), 1) == smart
-    assert _said(build("ZB-H1", 3, 4), 0) == "0F0 0F1 0F2 0I0 0F3 0W0 0I1 0W1 0I2 0W2 0I3 0W3"
-    assert _said(build("ZB-H1", 3, 4), 2) == "2F0 2I0 2F1 2I1 2F2 2I2 2F3 2W0 2I3 2W1 2W2 2W3"
-    assert _said(build("Chimera", 4, 4), 0) == "0F0 0F1 7F2 7B2 7F3 7B3 0B0 0B1"
-    assert _said(build("Chimera", 4, 4), 1) == "1F0 6F2 1F1 6F3 6B2 1B0 6B3 1B1"
+    assert _format_order(build("SeqSmartVPP", 2, 2, 2, 2), 1) == smart
+    assert _format_order(build("ZB-H1", 3, 4), 0) == "0F0 0F1 0F2 0I0 0F3 0W0 0I1 0W1 0I2 0W2 0I3 0W3"
+    assert _format_order(build("ZB-H1", 3, 4), 2) == "2F0 2I0 2F1 2I1 2F2 2I2 2F3 2W0 2I3 2W1 2W2 2W3"
+    assert _format_order(build("Chimera", 4, 4), 0) == "0F0 0F1 7F2 7B2 7F3 7B3 0B0 0B1"
+    assert _format_order(build("Chimera", 4, 4), 1) == "1F0 6F2 1F1 6F3 6B2 1B0 6B3 1B1"
 
 
-def _said(schedule: Schedule, rank: int) -> str:
+def _format_order(schedule: Schedule, rank: int) -> str:
     order = schedule.order[rank]
     return " ".join(f"{one.stage}{one.kind.name[0]}{one.micro}" for one in order if one.micro >= 0)
 
@@ -87,7 +87,7 @@ def test_pieces_of_a_sequence_that_make_no_schedule() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "ranks", "micro", "chunks", "said"),
+    ("name", "ranks", "micro", "chunks", "message"),
     [
         ("1f1b", 2, 2, None, "unknown schedule '1f1b'"),
         ("GPipe", 0, 2, None, "0 ranks"),
@@ -104,14 +104,14 @@ def test_pieces_of_a_sequence_that_make_no_schedule() -> None:
     ],
 )
 def test_numbers_that_make_no_schedule_are_refused(
-    name: str, ranks: int, micro: int, chunks: int | None, said: str
+    name: str, ranks: int, micro: int, chunks: int | None, message: str
 ) -> None:
-    with pytest.raises(UsageError, match=said):
+    with pytest.raises(UsageError, match=message):
         build(name, ranks, micro, chunks)
 
 
 @pytest.mark.parametrize(
-    ("orders", "said"),
+    ("orders", "message"),
     [
         (["0F0 0B0", "1B0 1F0"], "rank 1 runs its backward of stage 1, micro-batch 0 before its forward"),
         (["0F0 0F0 0B0", "1F0 1B0"], "rank 0 runs its forward of stage 0, micro-batch 0 twice"),
@@ -130,8 +130,8 @@ def test_numbers_that_make_no_schedule_are_refused(
         (["0F0 5F0", "1F0"], "schedule x: rank 0 lists the forward of stage 5, micro-batch 0 but does not hold"),
     ],
 )
-def test_an_order_that_cannot_be_is_refused_with_rank_and_operation(orders: list[str], said: str) -> None:
-    with pytest.raises(UsageError, match=said):
+def test_an_order_that_cannot_be_is_refused_with_rank_and_operation(orders: list[str], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         _ = Schedule.of_orders("x", [_read(order) for order in orders], [0, 1]).links
 
 

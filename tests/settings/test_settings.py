@@ -227,17 +227,17 @@ def test_an_address_in_a_store_has_no_keys(machine: Machine) -> None:
         assert settings.durable_url == kept
         assert machine.load({"durable_url": settings.shown("durable_url")}) == settings
     for wrong in ("s3://", "ftp://x", "/ckpt", "s3://key:hidden@bucket/x", "s3://bucket/x?key=hidden", "s3://b/../x"):
-        said = machine.refusal({"durable_url": wrong})
-        assert "--durable-url" in said
-        assert "hidden" not in said
+        message = machine.refusal({"durable_url": wrong})
+        assert "--durable-url" in message
+        assert "hidden" not in message
     assert "hidden" not in machine.refusal({"durable_endpoint": "http://key:hidden@minio:9000"})
     assert machine.load({"durable_endpoint": "http://minio:9000/"}).durable_endpoint == "http://minio:9000"
 
 
 def test_there_is_one_durable_tier(machine: Machine) -> None:
     machine.write("baftd.toml", 'durable_dir = "/ckpt"\n')
-    said = machine.refusal(BAFTD_DURABLE_URL="s3://bucket/x")
-    assert "durable_dir (./baftd.toml:1) and durable_url (BAFTD_DURABLE_URL)" in said
+    message = machine.refusal(BAFTD_DURABLE_URL="s3://bucket/x")
+    assert "durable_dir (./baftd.toml:1) and durable_url (BAFTD_DURABLE_URL)" in message
     settings = machine.load({"durable_dir": "off"}, BAFTD_DURABLE_URL="s3://bucket/x")
     assert settings.durable_place == "s3://bucket/x"
 
@@ -266,7 +266,7 @@ def test_settings_are_frozen() -> None:
         Settings().node = "x"  # type: ignore[misc]
 
 
-def test_degrees_of_parallelism_are_kept_as_they_were_said(machine: Machine) -> None:
+def test_degrees_of_parallelism_are_kept_as_written(machine: Machine) -> None:
     settings = machine.load(BAFTD_PARALLEL="tp=2, pp = 2,order=tp-cp-ep-dp-pp")
     assert settings.parallel == "tp=2,pp=2,order=tp-cp-ep-dp-pp"
     assert machine.load(BAFTD_PARALLEL=settings.shown("parallel")).parallel == settings.parallel

@@ -108,7 +108,7 @@ def test_steps() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("5 min", "'5 min' is a time; this interval is counted in steps"),
         ("0", "'0 steps' is not a positive number"),
@@ -121,8 +121,8 @@ def test_steps() -> None:
         ("9" * 400 + ".5", "maximum of 9,007,199,254,740,991 steps"),
     ],
 )
-def test_steps_that_make_no_sense(text: object, said: str) -> None:
-    with pytest.raises(ValueError, match=said) as refused:
+def test_steps_that_make_no_sense(text: object, message: str) -> None:
+    with pytest.raises(ValueError, match=message) as refused:
         parse_steps(text)
     assert "10 min" not in str(refused.value), "no time will do"
 

@@ -106,7 +106,7 @@ class Node:
             links=links,
         )
         self.context.bulk = await open_bulk(settings, self.context.counters, keys=bulk_tls)
-        await coordinator.start(NodeInfo(name, self.context.instance_id), lambda job, news: None)
+        await coordinator.start(NodeInfo(name, self.context.instance_id), lambda job, event: None)
         self.clients = ClientTable(lambda client: None, clock=time.monotonic, is_connected=lambda peer: False)
         self.job = await open_job(self.context, self.clients, JOB)
         await self.job.flush()

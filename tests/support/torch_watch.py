@@ -23,18 +23,18 @@ class Gate:
 
     def __init__(self) -> None:
         self.open = False
-        self.said: list[str] = []
+        self.calls: list[str] = []
 
     def open_window(self, budget: int = NO_LIMIT) -> None:
         """Record that a window opens."""
         assert not self.open
         self.open = True
-        self.said.append("open")
+        self.calls.append("open")
 
     def close_window(self, outside: int = 0) -> None:
         """Record that the window closes."""
         self.open = False
-        self.said.append("close")
+        self.calls.append("close")
 
 
 class Watch:

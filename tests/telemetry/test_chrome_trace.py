@@ -174,7 +174,7 @@ def test_a_window_says_what_was_granted_used_and_left() -> None:
 
 
 @pytest.mark.parametrize("amount", [NO_LIMIT, (1 << 53) - 1, (1 << 64) - 1])
-def test_no_limit_is_said_in_words(amount: int) -> None:
+def test_no_limit_is_shown_in_words(amount: int) -> None:
     seen = [Event(EventKind.WINDOW, int(EventKind.WAIT_RECV), 0, at(4), at(8), amount)]
     (window,) = slices(chrome_trace("gpt", [one_step(events=seen)]))["rank 3: windows"]
     assert window["args"] == {"step": 41, "window": 0, "used": 0, "granted": "no limit"}

@@ -184,7 +184,9 @@ def test_before_the_first_update_nothing_is_declared(daemon: Daemon) -> None:
 
 
 @pytest.mark.slow
-def test_an_unfinished_accumulation_is_skipped_and_said_once(daemon: Daemon, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unfinished_accumulation_is_skipped_and_logged_once(
+    daemon: Daemon, caplog: pytest.LogCaptureFixture
+) -> None:
     loop = Loop()
     with attached(daemon, loop) as ckpt, caplog.at_level(logging.WARNING):
         ckpt.resume()
@@ -193,8 +195,8 @@ def test_an_unfinished_accumulation_is_skipped_and_said_once(daemon: Daemon, cap
             loop.gradients()
             ckpt.step()
         assert ckpt.counters.sealed == 1
-        said = [r for r in caplog.records if "accumulation is in progress" in r.getMessage() and "torch" in r.name]
-        assert len(said) == 1
+        records = [r for r in caplog.records if "accumulation is in progress" in r.getMessage() and "torch" in r.name]
+        assert len(records) == 1
         loop.optimizer.step()
         loop.optimizer.zero_grad()
         ckpt.step()
@@ -414,7 +416,7 @@ def test_a_state_dict_that_raises_skips_the_snapshot_and_not_the_training(
         assert "ValueError: I am not well" in "\n".join(r.getMessage() for r in caplog.records)
 
 
-def test_strict_raises_at_the_call_what_is_otherwise_only_said(daemon: Daemon) -> None:
+def test_strict_raises_at_the_call_what_is_otherwise_only_logged(daemon: Daemon) -> None:
     loop = Loop()
     with attached(daemon, loop, strict=True, extra={"x": Unwell()}) as ckpt:
         ckpt.resume()

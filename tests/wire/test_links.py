@@ -304,11 +304,11 @@ def test_strangers_that_do_not_speak_zeromq() -> None:
         async with Mesh() as mesh:
             asking, asked = await mesh.add("a"), await mesh.add("b", heartbeat=QUICK)
             host, _, port = asked.address.removeprefix("tcp://").rpartition(":")
-            for said in (b"GET / HTTP/1.1\r\n\r\n", bytes(range(256)) * 64, b""):
+            for payload in (b"GET / HTTP/1.1\r\n\r\n", bytes(range(256)) * 64, b""):
                 reader, writer = await asyncio.open_connection(host, int(port))
-                writer.write(said)
+                writer.write(payload)
                 assert (await asking.request("b", question("a"), timeout=5)).inventories == [b"a"]
-                if not said:  # half open: the daemon hangs up
+                if not payload:  # half open: the daemon hangs up
                     await asyncio.wait_for(reader.read(), 10)
                 writer.close()
                 with contextlib.suppress(ConnectionError):
@@ -359,7 +359,7 @@ def test_an_answer_that_is_none() -> None:
     run(test)
 
 
-def test_what_a_peer_said_before_it_hung_up_counts() -> None:
+def test_what_a_peer_sent_before_it_disconnected_counts() -> None:
     async def test() -> None:
         async with Mesh() as mesh:
             asking = await mesh.add("a")

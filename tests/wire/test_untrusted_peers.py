@@ -100,9 +100,9 @@ def test_who_gets_no_further_than_the_greeting_is_named(tmp_path: Path, caplog: 
                 await until(lambda field=field: b.counters.refused.get(field), f"{field} is counted")
 
     run(test)
-    said = logged(caplog)
-    assert "a connection from 127.0.0.1 has the key" in said
-    assert "used a wrong key" in said
+    messages = logged(caplog)
+    assert "a connection from 127.0.0.1 has the key" in messages
+    assert "used a wrong key" in messages
 
 
 class Everybody(AllowList):

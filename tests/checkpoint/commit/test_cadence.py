@@ -100,7 +100,7 @@ def test_a_late_rank_finds_its_newest_missed_step_unless_it_saved_a_later_one(
     if missed is not None:
         assert missed in lost
     newest = max([*held, missed or 0], default=0)
-    assert all(step <= newest for step in lost), "the rank's word about a newer step declares all before it dead"
+    assert all(step <= newest for step in lost), "the rank's report of a newer step aborts all earlier ones"
     assert (missed is None) == (max(lost, default=0) <= max(held, default=0))
 
 
@@ -130,7 +130,7 @@ def test_the_job_uses_the_longest_proposed_interval() -> None:
     assert (core.view.cadence_by or proposal(9, 1)).rank == 5
     assert views(more)
     core.propose(token(1), INSTANCE, proposal(1, 1, rank=5))
-    assert core.view.cadence.every == 3, "what a node takes back counts no more"
+    assert core.view.cadence.every == 3, "a withdrawn proposal no longer counts"
     assert (core.view.cadence_by or proposal(9, 1)).rank == 2
 
 
@@ -142,7 +142,7 @@ def test_a_repeated_proposal_is_ignored_and_a_new_reason_is_only_published() -> 
     assert core.propose(token(1), INSTANCE, proposal(1, 1)) == Effects()
     assert core.view.version == version
     effects = core.propose(token(1), INSTANCE, proposal(0, 3, why="for another reason"))
-    assert (effects.records, len(views(effects))) == ((), 1), "a new reason is told, and not worth a write to disk"
+    assert (effects.records, len(views(effects))) == ((), 1), "a new reason is published, but not written to disk"
 
 
 def test_the_longest_probe_interval_wins_unless_a_node_disables_probes() -> None:
@@ -164,7 +164,7 @@ def test_the_proposal_of_a_lost_node_is_dropped() -> None:
     assert [record["k"] for record in lost.records] == ["cadence"]
     assert views(lost)[-1].cadence.every == 2
     core.node_lost("n0", INSTANCE, "too")
-    assert core.view.cadence.every == 2, "with nobody left it stays as it is"
+    assert core.view.cadence.every == 2, "without any proposal, the interval is unchanged"
 
 
 def test_a_proposal_is_dropped_when_its_node_joins_with_a_new_instance_id() -> None:
@@ -172,7 +172,7 @@ def test_a_proposal_is_dropped_when_its_node_joins_with_a_new_instance_id() -> N
     core.propose(token(1), INSTANCE, proposal(0, 2))
     core.propose(token(1), INSTANCE, proposal(1, 9))
     core.join("n1", INSTANCE, None, 0.0)
-    assert core.view.cadence.every == 9, "a daemon that was restarted beside its slots"
+    assert core.view.cadence.every == 9, "a restarted daemon that still has its slots"
     joined = core.join("n1", NEXT_INSTANCE, None, 0.0)
     assert core.view.cadence.every == 2
     assert [record["k"] for record in joined.records] == ["cadence"]
@@ -218,7 +218,7 @@ def test_the_margin_allows_for_unreported_progress_between_snapshots() -> None:
     informed = coordinator(interval=100)
     commit_step(informed, 200)
     informed.propose(token(1), INSTANCE, proposal(0, 1, step=231))
-    assert informed.view.cadence.from_step == 231 + CADENCE_MARGIN, "unless the node says where they are"
+    assert informed.view.cadence.from_step == 231 + CADENCE_MARGIN, "unless the node reports their step"
 
 
 def test_the_margin_is_measured_in_seconds_when_steps_are_short() -> None:
@@ -243,7 +243,7 @@ def test_a_new_attempt_inherits_the_cadence_but_not_the_proposals() -> None:
     with pytest.raises(Fenced):
         core.propose(token(1), INSTANCE, proposal(0, 9))
     core.propose(token(2), INSTANCE, proposal(1, 2))
-    assert core.view.cadence.every == 2, "n0's ranks of the former start are no more"
+    assert core.view.cadence.every == 2, "n0's ranks of the previous attempt are gone"
 
 
 @pytest.mark.parametrize("compacted", [True, False])
@@ -284,7 +284,7 @@ def test_excess_changes_are_deferred_until_pending_ones_take_effect() -> None:
     assert core.view.cadence.every == 5
     assert len(core.view.cadence.earlier) <= 6
     commit_step(core, core.view.cadence.from_step + 1)
-    assert core.view.cadence.every == 8, "the last word comes into force without being said again"
+    assert core.view.cadence.every == 8, "the last proposal takes effect without being repeated"
 
 
 @given(st.integers(0, 2**32), st.integers(2, 60), st.sampled_from([0.1, 0.4, 1.0]))

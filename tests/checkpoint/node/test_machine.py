@@ -112,7 +112,7 @@ def test_the_newest_unreported_step_is_kept_until_a_wiped_coordinator_commits_it
     seal_next(machine)  # reported, and not answered
     machine.do("coordinator_unreachable")
     newest = seal_next(machine)
-    assert machine.processes[0].grant is None, "what a process waits for is not given up for the step after it"
+    assert machine.processes[0].grant is None, "an awaited step is not dropped for the next one"
     machine.coordinator_restarts(wiped=True)
     machine.do("resend")
     machine.deliver_all()

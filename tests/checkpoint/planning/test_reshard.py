@@ -82,7 +82,7 @@ def test_resharding_reads_every_element_once_with_the_right_value(
     shards = SavedShards.of(before)
     plans = check_reshard(shards, tensors, after)
     again = check_reshard(SavedShards.of({rank: before[rank] for rank in sorted(before, reverse=True)}), tensors, after)
-    assert again == plans, "the same reads, whatever the order of the images"
+    assert again == plans, "the same reads, whatever the order of the shards"
     for rank, planned in plans.items():
         for plan in planned:
             assert (
@@ -186,7 +186,7 @@ def test_neighbouring_parts_are_read_from_one_shard() -> None:
     assert ranks == [1] * 4
     (ranks,) = sources(plan_reads(saved, [want("w", 8, 4)], rank=2))
     assert ranks[:2] == [2, 2]
-    assert ranks[2] == ranks[3], "what the own image lacks comes from one other"
+    assert ranks[2] == ranks[3], "what the rank's own shard lacks comes from one other"
 
 
 def test_replicas_share_the_load() -> None:
@@ -197,7 +197,7 @@ def test_replicas_share_the_load() -> None:
         plan_reads(saved, [want(name, 100) for name in names], rank=reader, load=load)
     assert set(load.values()) == {8 * 12 * 400 // 4}
     firsts = {sources(plan_reads(saved, [want("t0", 100)], rank=reader))[0][0] for reader in range(10, 18)}
-    assert firsts == {0, 1, 2, 3}, "readers that know nothing of each other do not all begin at one image"
+    assert firsts == {0, 1, 2, 3}, "independent readers do not all begin at one shard"
     assert sources(plan_reads(saved, [want("t3", 100)], rank=2)) == [[2]]
 
 

@@ -92,7 +92,7 @@ def test_dense_models_move_between_all_degrees(before: str, after: str, deduplic
         own = {
             read.source.rank == rank for rank, rank_plans in plans.items() for plan in rank_plans for read in plan.reads
         }
-        assert own <= {True}, "where nothing changes each rank reads its own image"
+        assert own <= {True}, "with an unchanged layout, each rank reads its own shard"
     check(new, assign_deduplicated(new), old)
 
 

@@ -261,7 +261,7 @@ def test_parity_of_two_attempts_is_never_mixed() -> None:
             for one in found
             if one.shard.rank == 0 and (rebuild := ParityRebuild.from_source(one.source))
         }
-        assert attempts <= {2}, "node b has parity of the first start that this takes"
+        assert attempts <= {2}, "a rebuild of the first attempt would need node b's parity"
         return set(range(3)) - {one.shard.rank for one in found}
 
     assert lost({"a": [before["a"], after["a"]], "c": [after["c"], before["c"]]}) == set()

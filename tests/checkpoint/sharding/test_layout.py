@@ -290,7 +290,7 @@ def test_a_layout_is_built_from_registered_entries() -> None:
     assert layout.tensor("w").aliases == ("tied",)
     assert layout.tensor("m").held == {0: flat_boxes((3, 3), 0, 5), 1: flat_boxes((3, 3), 5, 9)}
     assert layout.tensor("two").held[0] == rows(7, 8) + rows(0, 3)
-    assert layout.tensor("stat").kind == "volatile", "one rank's word is enough"
+    assert layout.tensor("stat").kind == "volatile", "one rank's report is enough"
     assert layout.tensor("rng", 1).owner == 1
     assert len(layout.places) == 2
 
@@ -308,7 +308,7 @@ def test_foreign_types_are_sharded_only_if_their_elements_are_whole_bytes() -> N
     assert (layout.tensor("q", 0).shape, layout.tensor("q", 0).itemsize) == ((2,), 1), "as bytes"
     parts = [entry("q", (3,), ((3 * k, 3 * k + 3),), (6,), dtype="INT4", nbytes=2) for k in range(2)]
     apart = Layout.of_entries({0: parts})
-    assert [tensor.name for tensor in apart.tensors] == ["q@0:3", "q@3:6"], "half bytes cannot be cut"
+    assert [tensor.name for tensor in apart.tensors] == ["q@0:3", "q@3:6"], "half bytes cannot be sharded"
 
 
 @pytest.mark.parametrize(

@@ -161,7 +161,7 @@ def test_an_export_works_through_links_to_an_empty_directory(cli: Cli, tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "message"),
     [
         ("nothing", "{base}/nothing is a link to {base}/not-there, which does not exist."),
         ("loop", "{base}/loop is a link that cannot be followed"),
@@ -176,8 +176,8 @@ def test_an_export_works_through_links_to_an_empty_directory(cli: Cli, tmp_path:
         ("mount", "{base}/mount is a mount point"),
     ],
 )
-def test_what_is_no_place_for_an_export_is_said_in_one_sentence(
-    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, said: str
+def test_an_invalid_destination_is_reported_in_one_sentence(
+    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, message: str
 ) -> None:
     durable(cli.dirs, 4)
     (tmp_path / "nothing").symlink_to("not-there")
@@ -193,7 +193,7 @@ def test_what_is_no_place_for_an_export_is_said_in_one_sentence(
     code, out, err = cli(*given)
     assert code in (2, 5)
     assert out == ""
-    assert said.format(base=tmp_path) in err
+    assert message.format(base=tmp_path) in err
     assert "durable_dir" not in err
     assert "Traceback" not in err
     assert len([line for line in err.splitlines() if line.startswith("baftd")]) == 1

@@ -141,7 +141,7 @@ def test_who_stops_a_daemon_hears_what_lies_in_memory_alone(run_dirs: RunDirs, c
 def test_threads_that_hang_keep_no_daemon(disk: HangingDisk) -> None:
     """Questions fail at once while one hangs, so that threads are left; and the daemon ends without them."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         workers = WorkerPools(storage_timeout=0.2, shutdown_timeout=0.2)
         disk.answers.clear()
         with pytest.raises(Degraded, match="has not responded"):
@@ -156,11 +156,11 @@ def test_threads_that_hang_keep_no_daemon(disk: HangingDisk) -> None:
         disk.answers.set()
         assert workers.close()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_directory_that_is_slow_is_none_that_hangs(disk: HangingDisk, tmp_path: Path) -> None:
-    async def story() -> list[str]:
+    async def scenario() -> list[str]:
         workers = WorkerPools(storage_timeout=0.5)
         files = with_heartbeat(disk, workers.record_storage_response)
 
@@ -175,7 +175,7 @@ def test_a_directory_that_is_slow_is_none_that_hangs(disk: HangingDisk, tmp_path
         finally:
             workers.close()
 
-    assert asyncio.run(story()) == ["read"]
+    assert asyncio.run(scenario()) == ["read"]
 
 
 def test_work_aside_is_left_behind() -> None:

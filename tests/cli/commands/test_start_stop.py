@@ -213,10 +213,10 @@ def test_doctor_knows_the_daemon(daemon: Daemon) -> None:
     assert "daemon settings" not in found
     done = Shell(daemon.dirs)("doctor", "--json", memory_retention="5 min", exit_wait="7 s")
     found = {finding["name"]: finding for finding in json.loads(done.stdout)["findings"]}
-    said = found["daemon settings"]["text"]
-    assert f"durable_dir is {daemon.dirs.durable} in the daemon, off here" in said
-    assert "memory_retention is " in said
-    assert "exit_wait" not in said, "that is for training processes"
+    finding_text = found["daemon settings"]["text"]
+    assert f"durable_dir is {daemon.dirs.durable} in the daemon, off here" in finding_text
+    assert "memory_retention is " in finding_text
+    assert "exit_wait" not in finding_text, "that is for training processes"
 
 
 def test_a_shm_dir_that_is_not_there_is_not_made_on_a_disk(shell: Shell) -> None:

@@ -167,7 +167,7 @@ def test_status(cli: Cli, serve: Serve) -> None:
 
 
 @pytest.mark.parametrize(
-    ("loss", "said"),
+    ("loss", "expected"),
     [
         (
             NodeLossStatus(steps=6, step=1184, tier="peer", seconds=12.0),
@@ -210,12 +210,12 @@ def test_status(cli: Cli, serve: Serve) -> None:
     ],
     ids=["copied", "starting", "late", "failing", "none wanted", "parity", "lost one", "lost one, durable"],
 )
-def test_status_says_what_the_loss_of_a_node_costs(cli: Cli, serve: Serve, loss: NodeLossStatus, said: str) -> None:
+def test_status_says_what_the_loss_of_a_node_costs(cli: Cli, serve: Serve, loss: NodeLossStatus, expected: str) -> None:
     copies = {"copies_on": ["b"], "copies_kept": [2, 3], "copies_bytes": 2048}
     job = msgspec.structs.replace(STATUS.jobs[0], node_loss=loss, **copies)
     serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
     code, out = run_status(cli)
-    assert f"  {said}\n" in out
+    assert f"  {expected}\n" in out
     replicas = "  replicas of this node's ranks are on b; this node holds replicas of ranks 2-3 (2.00 KiB)\n"
     assert replicas in run_status(cli, "--verbose")[1]
     assert code == (5 if loss.late else 0)
@@ -229,8 +229,8 @@ def test_status_says_why_no_step_is_complete(cli: Cli, serve: Serve, late: bool)
     job = msgspec.structs.replace(STATUS.jobs[0], incomplete=found)
     serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
     code, out = run_status(cli)
-    said = "no snapshot has completed for 12 min (41 in a row); latest failure: step 41, rank 2: no room; "
-    assert f"  {'degraded: ' if late else ''}{said}" in out
+    expected = "no snapshot has completed for 12 min (41 in a row); latest failure: step 41, rank 2: no room; "
+    assert f"  {'degraded: ' if late else ''}{expected}" in out
     assert code == (5 if late else 0)
 
 
@@ -240,14 +240,14 @@ def test_status_calls_parity_by_its_name(cli: Cli, serve: Serve) -> None:
     assert "  parity of this node's ranks is on b, c\n" in cli("status", "--verbose")[1]
 
 
-@pytest.mark.parametrize(("states", "said"), [(["dead", "left"], True), (["dead", "training"], False), ([], False)])
+@pytest.mark.parametrize(("states", "reported"), [(["dead", "left"], True), (["dead", "training"], False), ([], False)])
 def test_status_of_a_job_that_has_ended_names_the_next_command(
-    cli: Cli, serve: Serve, states: list[str], said: bool
+    cli: Cli, serve: Serve, states: list[str], reported: bool
 ) -> None:
     clients = [ClientStatus(rank=rank, pid=7, state=state, slots=[]) for rank, state in enumerate(states)]
     job = msgspec.structs.replace(STATUS.jobs[0], clients=clients)
     serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
-    assert (f"`baftd restore --job {job.job} --dry-run`" in cli("status")[1]) is said
+    assert (f"`baftd restore --job {job.job} --dry-run`" in cli("status")[1]) is reported
 
 
 def test_status_says_why_there_are_fewer_copies_than_wanted(cli: Cli, serve: Serve) -> None:

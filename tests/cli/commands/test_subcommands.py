@@ -319,9 +319,9 @@ def test_start_says_when_the_durable_directory_cannot_be_used(
     monkeypatch.setattr(os, "access", lambda *_: False)
     for directory in (Path("/proc/sys"), tmp_path / "not" / "there"):
         startup._warn_if_durable_unusable(replace(settings, durable_dir=directory))
-        said = capsys.readouterr().err
-        assert str(directory) in said
-        assert "stay in memory" in said
+        stderr = capsys.readouterr().err
+        assert str(directory) in stderr
+        assert "stay in memory" in stderr
 
 
 def test_config_show(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:

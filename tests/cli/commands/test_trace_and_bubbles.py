@@ -97,10 +97,10 @@ def test_spans_of_steps(cli: Cli, serve: Serve, tmp_path: Path, text: str, first
 
 def test_a_span_without_an_end_is_told_without_one(cli: Cli, serve: Serve, tmp_path: Path) -> None:
     serve({TraceRequest: trace(rank_step(0, 12), kept=(12, 12))})
-    for text, said in (("5:", "steps from 5 on"), ("5:12", "steps 5 to 12"), ("12:14", "steps 12 to 14")):
+    for text, message in (("5:", "steps from 5 on"), ("5:12", "steps 5 to 12"), ("12:14", "steps 12 to 14")):
         code, out, _ = cli("trace", "--job", "gpt", "--steps", text, "-o", str(tmp_path / "t.json"))
         assert code == 0
-        assert f"requested {said}; only steps 12 to 12 are retained" in out
+        assert f"requested {message}; only steps 12 to 12 are retained" in out
         assert "9007199254740991" not in out
 
 
@@ -162,7 +162,7 @@ def test_a_file_that_cannot_be_written(cli: Cli, serve: Serve, tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("path", "said"),
+    ("path", "message"),
     [
         ("", "-o: the file name is empty."),
         (".", "-o . is a directory."),
@@ -171,11 +171,11 @@ def test_a_file_that_cannot_be_written(cli: Cli, serve: Serve, tmp_path: Path) -
         ("none/", "-o none/ names a directory that does not exist."),
     ],
 )
-def test_what_names_no_file_is_refused_before_anybody_is_asked(cli: Cli, path: str, said: str) -> None:
+def test_what_names_no_file_is_refused_before_anybody_is_asked(cli: Cli, path: str, message: str) -> None:
     (cli.dirs.base / "d").mkdir()
     code, out, err = cli("trace", "--job", "gpt", "-o", path)
     assert (code, out) == (2, "")
-    assert said in err, "and no daemon is missed"
+    assert message in err, "and no daemon is missed"
 
 
 def test_a_trace_into_a_pipe(cli: Cli, serve: Serve, tmp_path: Path) -> None:

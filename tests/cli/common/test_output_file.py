@@ -145,11 +145,11 @@ def test_links_in_a_circle_stay(tmp_path: Path) -> None:
 
 
 def test_what_names_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for path, said in (("", "empty"), (".", "directory"), ("/", "directory"), (str(tmp_path), "directory"),
+    for path, message in (("", "empty"), (".", "directory"), ("/", "directory"), (str(tmp_path), "directory"),
                        (f"{tmp_path}/none/", "does not exist")):  # fmt: skip
-        with pytest.raises(UsageError, match=said):
+        with pytest.raises(UsageError, match=message):
             check_output(path, "-o")
-        with pytest.raises(UsageError, match=said):
+        with pytest.raises(UsageError, match=message):
             write_output(path, b"", "-o")
     seen = os.stat(tmp_path)
     disk = os.stat_result((stat.S_IFBLK | 0o660, *tuple(seen)[1:]))

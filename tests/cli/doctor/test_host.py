@@ -221,8 +221,8 @@ def test_copies_on_other_nodes() -> None:
     assert failing.text.endswith("no replicas for 17 min: node c: no room")
     lost = msgspec.structs.replace(late, node_loss=NodeLossStatus(steps=9, step=0, gone=True, goes_on=7))
     (waiting,) = check_replication(cluster(jobs=[lost]), enabled=True)
-    said = "Run `baftd start` on gone: the job continues if its ranks are still alive. Otherwise, restart the job."
-    assert (waiting.state, waiting.advice) == ("warn", said)
+    advice = "Run `baftd start` on gone: the job continues if its ranks are still alive. Otherwise, restart the job."
+    assert (waiting.state, waiting.advice) == ("warn", advice)
     here = [node for node in healthy.nodes if node.alive]
     (waiting,) = check_replication(cluster(jobs=[lost], nodes=here), enabled=True)
     assert (waiting.state, waiting.advice) == ("warn", "Restart the job to create new replicas.")

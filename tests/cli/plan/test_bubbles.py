@@ -183,8 +183,8 @@ def test_no_interval_is_long_enough(cli: Cli, given: tuple[str, ...]) -> None:
     assert code == 0
     assert re.search(r"^1F1B .* - +never +-", out, re.MULTILINE)
     assert "every 1048576 steps" not in out
-    said = r"^1F1B: no interval is long enough: a snapshot of stage \d \(4\.00 MiB\) is expected to cost \d"
-    assert re.search(said, out, re.MULTILINE)
+    pattern = r"^1F1B: no interval is long enough: a snapshot of stage \d \(4\.00 MiB\) is expected to cost \d"
+    assert re.search(pattern, out, re.MULTILINE)
     assert "even once in 1,048,576 steps" in out
     assert "(budget 1.00%)" in out
     assert "bubbles: 1 micro-batch, " in out
@@ -213,7 +213,7 @@ def test_the_table(cli: Cli, given: tuple[str, ...]) -> None:
     assert "copy rate 4 GB/s (assumed; set --copy-rate)" in out
 
 
-def test_without_its_flags_nothing_is_said_of_bubbles(cli: Cli, given: tuple[str, ...]) -> None:
+def test_bubbles_are_omitted_without_their_flags(cli: Cli, given: tuple[str, ...]) -> None:
     _, found = cli.json(*given)
     assert "bubbles" not in found
 
@@ -230,7 +230,7 @@ def test_a_model_by_numbers(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "message"),
     [
         (("--micro", "8"), "--micro also requires --forward-ms or --step-ms."),
         (("--forward-ms", "3"), "--forward-ms also requires --micro."),
@@ -253,10 +253,10 @@ def test_a_model_by_numbers(cli: Cli) -> None:
         (("--micro", "8", "--forward-ms", "3", "--copy-rate", "4"), "'4' has no unit"),
     ],
 )
-def test_flags_that_miss_or_contradict(cli: Cli, given: tuple[str, ...], flags: tuple[str, ...], said: str) -> None:
+def test_flags_that_miss_or_contradict(cli: Cli, given: tuple[str, ...], flags: tuple[str, ...], message: str) -> None:
     code, _, err = cli(*given, *flags)
     assert code == 2
-    assert said in err
+    assert message in err
 
 
 def test_an_accelerator_overlaps_what_its_bubbles_cannot_hold(cli: Cli, given: tuple[str, ...]) -> None:

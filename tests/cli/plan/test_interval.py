@@ -122,7 +122,7 @@ def test_a_daemon_tells_its_settings_and_what_it_measured(run_dirs: RunDirs) -> 
 
 
 @pytest.mark.parametrize("name", ["one", "four"])
-def test_an_interval_that_is_set_is_kept_and_what_it_costs_is_said(cli: Cli, files: dict[str, str], name: str) -> None:
+def test_a_fixed_interval_is_kept_and_its_cost_is_reported(cli: Cli, files: dict[str, str], name: str) -> None:
     given = ("--layout", files[name], "--redundancy", "replicas", *STEP, "--micro", "4")
     for interval, within in (("2 steps", False), ("100000 steps", True)):
         found = bubbles_of(cli, *given, "--interval", interval)
@@ -178,7 +178,7 @@ def test_one_stage_for_which_no_interval_is_long_enough(cli: Cli, one: tuple[str
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "message"),
     [
         (
             ("--step-ms", "100", "--schedules", "1F1B"),
@@ -189,8 +189,8 @@ def test_one_stage_for_which_no_interval_is_long_enough(cli: Cli, one: tuple[str
     ],
 )
 def test_flags_of_a_pipeline_say_that_there_is_none(
-    cli: Cli, one: tuple[str, ...], flags: tuple[str, ...], said: str
+    cli: Cli, one: tuple[str, ...], flags: tuple[str, ...], message: str
 ) -> None:
     code, _, err = cli("plan", *one, *flags)
     assert code == 2
-    assert said in err
+    assert message in err

@@ -247,31 +247,31 @@ def test_what_is_missing_among_strategy_files(cli: Cli, tmp_path: Path) -> None:
     folder = tmp_path / "job"
     given = ("plan", "--mindspore", str(folder), "--shapes", shapes)
 
-    def said(*more: str) -> str:
+    def plan_output(*more: str) -> str:
         code, _, err = cli(*given, *more)
         assert code != 0
         return err
 
     shutil.copytree(DATA / "first" / "dp2mp2pp2", folder)
     for flag in ("--world", "--pp"):
-        assert f"{flag} 0: a job needs at least one rank" in said(flag, "0")
+        assert f"{flag} 0: a job needs at least one rank" in plan_output(flag, "0")
     (last,) = folder.glob("strategy*rank7.ckpt")
     last.rename(folder / "strategy_7.ckpt")
-    err = said()
+    err = plan_output()
     assert f"{folder}: rank 7 of 8 has no strategy file (2 stages of 4 ranks according to dev_matrix)" in err
     assert "Skipped files without rank<N> in the name: strategy_7.ckpt." in err
     for path in folder.glob("group*rank7.pb"):
         path.unlink()
-    assert "rank 7 of 8 has no strategy file" in said()
+    assert "rank 7 of 8 has no strategy file" in plan_output()
     for path in folder.glob("strategy*rank[456].ckpt"):
         path.unlink()
-    assert "rank 4 of 8 has no strategy file" in said()  # as the group files say
+    assert "rank 4 of 8 has no strategy file" in plan_output()  # as the group files say
     shutil.rmtree(folder)
     shutil.copytree(DATA / "first" / "dp2mp2pp2", folder)
     (other,) = (DATA / "first" / "dp1mp1pp4").glob("strategy*rank0.ckpt")
     (first,) = folder.glob("strategy*rank0.ckpt")
     shutil.copyfile(other, first)
-    err = said()
+    err = plan_output()
     assert f"{first}: tensor " in err
     assert "sharded over 1 devices (dev_matrix [1]), but the stage of rank 0 has 4" in err
 

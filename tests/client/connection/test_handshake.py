@@ -11,7 +11,7 @@ from baftd.telemetry import get_logger
 from baftd.wire.messages import Progress, ResumeProgress
 
 
-def test_what_a_start_waits_for_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_reason_for_a_long_wait_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     tell = ProgressLogger(get_logger("client"))
     behind = "waiting for an earlier start that still trains: rank 0 (pid 17)"

@@ -521,9 +521,9 @@ def test_without_the_extension_the_fallback_says_so_once(
         engine = load_engine(None)
         assert engine.name == "python"
         engine.stop()
-    said = [r for r in caplog.records if "python_engine" in r.getMessage()]
-    assert len(said) == 1
-    assert "libxxhash-dev" in said[0].getMessage()
+    records = [r for r in caplog.records if "python_engine" in r.getMessage()]
+    assert len(records) == 1
+    assert "libxxhash-dev" in records[0].getMessage()
     with pytest.raises(UsageError, match="not built"):
         load_engine(None, prefer="native")
 

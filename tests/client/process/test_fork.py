@@ -142,11 +142,11 @@ def test_a_childs_session_is_inert(where: Places, daemon: ScriptedDaemon) -> Non
     with Trainer(where) as trainer:
         trainer.join()
         trainer.boundary()
-        said = in_child(lambda: calls(trainer))
-        assert said[0].startswith("forked")
-        assert said[1:3] == ["nothing", "None"]
-        assert "belongs to the parent" in said[3]
-        assert said[4] == "False"
+        outcomes = in_child(lambda: calls(trainer))
+        assert outcomes[0].startswith("forked")
+        assert outcomes[1:3] == ["nothing", "None"]
+        assert "belongs to the parent" in outcomes[3]
+        assert outcomes[4] == "False"
         assert trainer.fence().kind is OutcomeKind.SEALED
         assert daemon.wait_for(Seal)[0].step == 1
 

@@ -49,7 +49,7 @@ def test_rank_is_what_the_launcher_says(environ: str | dict[str, str], rank: int
 @pytest.mark.parametrize(
     "environ", [{}, {"PATH": "/bin"}, {"RANK": "", "WORLD_SIZE": ""}, {"SLURM_NTASKS": "4"}, {"MASTER_PORT": "1"}]
 )
-def test_without_a_launcher_it_is_rank_0_of_1_and_said_so(environ: str | dict[str, str]) -> None:
+def test_a_process_without_a_launcher_is_rank_0_of_1(environ: str | dict[str, str]) -> None:
     info = find_rank(variables(environ))
     assert (info.rank, info.world, info.launched) == (0, 1, False)
 

@@ -42,7 +42,7 @@ def python_engine() -> Iterator[CopyEngine]:
 
 def opened(slots: list[SavedSlot], engine: CopyEngine, **options: Any) -> SavedShards:
     options = {"job": "job", "world": len(slots), "step": 7, **options}
-    return SavedShards([slot.said for slot in slots], engine, **options)
+    return SavedShards([slot.rank_shard for slot in slots], engine, **options)
 
 
 def whole(tensor: Tensor, *ranges: tuple[int, int], **more: Any) -> tuple[TensorEntry, bytes]:
@@ -229,7 +229,7 @@ def test_images_that_are_not_those_of_the_plan_are_refused(tmp_path: Path, pytho
     with pytest.raises(UsageError, match="restored"):
         shards.read_array(fill, np.zeros(4, dtype=np.float32))
     with pytest.raises(FormatError, match=r"expected 3 shards for step 7, got 2; missing: \[1\]"):
-        SavedShards([slots[0].said, slots[2].said], python_engine, job="job", world=3, step=7)
+        SavedShards([slots[0].rank_shard, slots[2].rank_shard], python_engine, job="job", world=3, step=7)
     with pytest.raises(FormatError, match="holds step 7 of 3 ranks, not step 8 of 3"):
         opened(slots, python_engine, step=8)
     with pytest.raises(FormatError, match="not rank 0 of other"):

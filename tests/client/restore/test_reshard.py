@@ -38,7 +38,7 @@ class Starts:
         self.number = 0
 
     def run(self, world: int, *, steps: int = 2, **options: Any) -> list[dict[str, Any]]:
-        """What each rank said."""
+        """Return the result of each rank."""
         self.number += 1
         arguments = [json.dumps({"steps": steps, **options})]
         with ExitStack() as stack:
@@ -54,23 +54,23 @@ class Starts:
                         stdout=subprocess.PIPE, stderr=log,
                     )
                 )  # fmt: skip
-            said = []
+            results = []
             for process in ranks:
                 assert process.stdout is not None
                 with process.stdout as output:
                     lines = output.read().splitlines()
                 process.wait(60)
                 assert lines, "a rank ended without a word: see its log"
-                said.append(json.loads(lines[-1]))
-        return said
+                results.append(json.loads(lines[-1]))
+        return results
 
     def go_on(self, world: int, step: int, *, reshard: bool = True, **options: Any) -> list[dict[str, Any]]:
         """A start that must find `step`, every element of it right, and commit two more."""
-        said = self.run(world, resume={"reshard": reshard}, **options)
-        assert [one.get("step") for one in said] == [step] * world, said
-        assert [one["wrong"] for one in said] == [[]] * world
-        assert [one["committed"] for one in said] == [step + 2] * world
-        return said
+        results = self.run(world, resume={"reshard": reshard}, **options)
+        assert [one.get("step") for one in results] == [step] * world, results
+        assert [one["wrong"] for one in results] == [[]] * world
+        assert [one["committed"] for one in results] == [step + 2] * world
+        return results
 
 
 @pytest.mark.slow
@@ -119,7 +119,7 @@ def saved_by_two(directory: Path, small: Any = None) -> Callable[[Resume], Resum
     for rank in range(2):
         own = entry_of(tensor_of("own", "F64", (2,), rank), Held(((0, 2),), False))
         entries = [entry_of(whole, Held(((rank, rank + 1), (0, 3)), False)), (bare(own[0]), own[1])]
-        slots.append(write_slot(directory, rank, 2, entries, small).said)
+        slots.append(write_slot(directory, rank, 2, entries, small).rank_shard)
     token = WireToken(2, INCARNATION)
     return lambda _: ResumePlan(token=token, step=7, updates=7, epoch=1, world=2, shards=slots, tier="memory")
 

@@ -75,7 +75,7 @@ def test_without_a_gate_everything_is_copied_before_the_launch(
         launch(trainer, fires=False)
     counters = trainer.session.counters
     assert (counters.sealed, counters.torn, counters.skipped) == (4, 0, {})
-    assert caplog.text.count("no_gate") == 1, "said once"
+    assert caplog.text.count("no_gate") == 1, "logged once"
 
 
 def test_behind_a_gate_that_was_seen_the_plan_is_carried_out(trainer: Trainer, daemon: ScriptedDaemon) -> None:
@@ -173,7 +173,7 @@ def test_a_plan_that_makes_no_sense_costs_no_step(trainer: Trainer, daemon: Scri
     assert sum(trainer.session.counters.skipped.values()) == 1
 
 
-def test_nothing_is_said_of_a_launch_without_a_snapshot(trainer: Trainer) -> None:
+def test_a_launch_without_a_snapshot_is_not_reported(trainer: Trainer) -> None:
     clock = trainer.session.clock_windows
     learn(trainer)
     assert not clock.step_begin()

@@ -62,7 +62,7 @@ def saved(
 
 
 def opened(slots: list[SavedSlot], engine: CopyEngine) -> SavedShards:
-    return SavedShards([slot.said for slot in slots], engine, job="job", world=len(slots), step=7)
+    return SavedShards([slot.rank_shard for slot in slots], engine, job="job", world=len(slots), step=7)
 
 
 # ---------------------------------------------------------------------------------------------- restoring

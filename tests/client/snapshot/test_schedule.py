@@ -40,9 +40,9 @@ def push(trainer: Trainer, daemon: ScriptedDaemon, from_step: int, every: int, p
 def test_a_late_cadence_is_answered_with_the_newest_step_that_was_left_out(where: Places) -> None:
     with where.daemon(every=10) as daemon, started(where, daemon) as trainer:
         push(trainer, daemon, 11, 3)
-        said = daemon.wait_for(Skip)[0]
-        assert said.step == 12, "14 and 13 are not taken by it"
-        assert "cadence" in said.reason
+        skip = daemon.wait_for(Skip)[0]
+        assert skip.step == 12, "14 and 13 are not taken by it"
+        assert "cadence" in skip.reason
         assert trainer.session._state.late_cadences == 1
         assert trainer.one_step().kind is OutcomeKind.SEALED, "step 15 is taken as everywhere"
 
@@ -64,17 +64,17 @@ def test_an_open_step_is_told_of_when_its_state_changes(where: Places, change: s
     with where.daemon(every=10) as daemon, started(where, daemon) as trainer:
         push(trainer, daemon, 11, 7)
         {"fence": trainer.fence, "boundary": trainer.one_step, "finish": trainer.session.finish}[change]()
-        assert [said.step for said in daemon.wait_for(Skip)] == [14]
+        assert [skip.step for skip in daemon.wait_for(Skip)] == [14]
 
 
 def test_steps_before_an_open_one_are_told_of_at_once(where: Places) -> None:
     with where.daemon(every=10) as daemon, started(where, daemon) as trainer:
         push(trainer, daemon, 10, 2)
-        assert [said.step for said in daemon.wait_for(Skip)] == [12]
+        assert [skip.step for skip in daemon.wait_for(Skip)] == [12]
         trainer.step -= 1
         assert trainer.boundary(force=True).kind is OutcomeKind.BEGAN
         assert trainer.fence().kind is OutcomeKind.SEALED
-        assert [said.step for said in daemon.wait_for(Seal, count=3)][-1] == 14
+        assert [seal.step for seal in daemon.wait_for(Seal, count=3)][-1] == 14
 
 
 def test_a_cadence_that_comes_in_time_needs_no_skip(where: Places) -> None:
@@ -153,8 +153,8 @@ def test_slots_that_do_not_fit_are_told_of_at_once_and_tried_again_when_due(
         for _ in range(9):
             assert trainer.one_step().kind is OutcomeKind.NOT_DUE
         assert len(daemon.wait_for(Declare)) == 1
-        said = [record.getMessage() for record in caplog.records if "12 GB are needed" in record.getMessage()]
-        assert len(said) == 1
+        messages = [record.getMessage() for record in caplog.records if "12 GB are needed" in record.getMessage()]
+        assert len(messages) == 1
         assert trainer.session.counters.skipped == {}
         assert not [message for message in daemon.received if isinstance(message, Skip)], "no step is dead for it"
         daemon.refuse.clear()
@@ -201,7 +201,7 @@ REFUSED: dict[Spoil, tuple[type[BaftError], str]] = {
 def test_a_strict_session_raises_what_was_refused_early_at_its_next_call(
     where: Places, spoil: Spoil, call: str, strict: bool
 ) -> None:
-    error, said = REFUSED[spoil]
+    error, message = REFUSED[spoil]
     options = {"declare_timeout": "200 ms"}
     with where.daemon(every=10) as daemon, early(where, daemon, strict=strict, options=options) as trainer:
         spoil(trainer, daemon)
@@ -210,7 +210,7 @@ def test_a_strict_session_raises_what_was_refused_early_at_its_next_call(
             "boundary": trainer.boundary, "fence": trainer.fence, "pass_by": lambda: trainer.session.pass_by(2),
         }  # fmt: skip
         if strict:
-            with pytest.raises(error, match=said):
+            with pytest.raises(error, match=message):
                 calls[call]()
         calls[call]()  # once is enough
         assert trainer.session.counters.skipped == {}

@@ -439,12 +439,12 @@ def test_every_period_is_told_of_once_with_its_events(where: Places) -> None:
 
 
 def test_the_schedule_is_declared(where: Places, daemon: ScriptedDaemon) -> None:
-    said = ScheduleInfo(name="Schedule1F1B", ranks=4, place=1, stages=4, own=[1], micro=8)
+    schedule_info = ScheduleInfo(name="Schedule1F1B", ranks=4, place=1, stages=4, own=[1], micro=8)
     with Trainer(where) as trainer:
-        trainer.session.schedule = said
+        trainer.session.schedule = schedule_info
         trainer.join()
         trainer.one_step()
-    assert daemon.wait_for(Declare)[0].schedule == said
+    assert daemon.wait_for(Declare)[0].schedule == schedule_info
 
 
 def test_a_forced_snapshot_of_the_same_step_goes_on_with_its_period(where: Places) -> None:

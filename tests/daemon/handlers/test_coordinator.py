@@ -28,8 +28,8 @@ def test_what_a_start_began_from_is_soon_tried_again(before: bool) -> None:
         core._record_replicated(ReplicatedCheckpoint(step, 1))
     assert core.token is not None
     core.restored(RestoreReport(core.store, "n0", "1" * 32, core.token, 0, step, (0,)), 0.0)
-    (_, news) = core.copy_failed(core.token, step.step, 0, "no room", 0.0, 0.0).actions
-    assert isinstance(news, PublishView)
+    (_, event) = core.copy_failed(core.token, step.step, 0, "no room", 0.0, 0.0).actions
+    assert isinstance(event, PublishView)
     ticks: list[float] = []
     anything: Any = SimpleNamespace(
         clock=lambda: 0.0,
@@ -43,5 +43,5 @@ def test_what_a_start_began_from_is_soon_tried_again(before: bool) -> None:
         view=None,
         name="job",
     )
-    CoordinatorHandler(anything, {"job": anything}, lambda job: None, ticks.append)._dispatch(anything, news)
+    CoordinatorHandler(anything, {"job": anything}, lambda job: None, ticks.append)._dispatch(anything, event)
     assert ticks == [1.0]

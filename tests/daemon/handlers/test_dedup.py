@@ -209,8 +209,8 @@ def test_durable(
         assert [one["saved"] for one in start.hear()] == ["durable"] * 3
         start.hear()
         start.close()
-        code, said, _ = cli("verify", "2", "--job", "divided")
-        assert code == 0, said
+        code, output, _ = cli("verify", "2", "--job", "divided")
+        assert code == 0, output
         daemon.kill()  # told to end it would make the newest step durable
     for path in run_dirs.shm.iterdir():
         shutil.rmtree(path)
@@ -225,8 +225,8 @@ def test_durable(
     with Daemon(run_dirs, **settings):
         assert divided(job.run(3, 2, kill=True))
         assert job.extras == [{"lr": 0.5, "seed": rank} for rank in range(3)]
-        code, said, _ = cli("restore", "--job", "divided", "--at-most", "4", "--durable-dir", durable)
-        assert code == 0, said
-        assert "step 2 " in said or "step 4 " in said
-        begins = 4 if "step 4 " in said else 2
+        code, output, _ = cli("restore", "--job", "divided", "--at-most", "4", "--durable-dir", durable)
+        assert code == 0, output
+        assert "step 2 " in output or "step 4 " in output
+        begins = 4 if "step 4 " in output else 2
         assert divided(job.run(2, begins, own=False, resume={"reshard": True}))

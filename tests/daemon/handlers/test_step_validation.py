@@ -101,11 +101,11 @@ def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, fa
         assert job.counters["dead"] == job.counters["skipped"] == 0
         assert daemon.status().counters["internal_errors"] == 0
         if counted:
-            assert f"reported step {FAR[far] + 3} (" in said_once(daemon)
+            assert f"reported step {FAR[far] + 3} (" in logged_once(daemon)
         assert honest.request(Ping(), Pong).id
 
 
-def said_once(daemon: Daemon) -> str:
+def logged_once(daemon: Daemon) -> str:
     (line,) = [line for line in daemon.log.splitlines() if "step_refused" in line]
     return line
 
@@ -121,7 +121,7 @@ def test_a_job_that_begins_where_nothing_is_known_is_refused_one_message(run_dir
         assert job_of(daemon).counters["steps_refused"] == 1
         assert (
             "reported step 50001 (begin), but the latest known step of job gpt is 0: it is accepted once"
-            in said_once(daemon)
+            in logged_once(daemon)
         )
         train(ranks, 50_002, 50_005)
         assert job_of(daemon).counters["steps_refused"] == 1

@@ -38,7 +38,7 @@ def test_a_node_joins_again_when_an_epoch_began_and_was_lost_meanwhile(
                 else:
                     again.set()
                 ready = emptied.join(node.context.node, node.context.instance_id, inventory, 0.0)
-                return next(news for news in ready.actions if isinstance(news, NodeJoined))
+                return next(event for event in ready.actions if isinstance(event, NodeJoined))
 
             monkeypatch.setattr(node.context.coordinator, "join", join)
             job.apply(job.machine.not_joined())

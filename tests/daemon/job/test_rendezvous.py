@@ -54,14 +54,15 @@ def test_all_ranks_of_all_nodes_complete_it_once() -> None:
     assert rendezvous.phase(A, 3.0).kind == "ready"
 
 
-@pytest.mark.parametrize("said", [(True, False), (False, True), (False, False)])
-def test_one_rank_speaks_for_all(said: tuple[bool, bool]) -> None:
+@pytest.mark.parametrize("reshard_flags", [(True, False), (False, True), (False, False)])
+def test_one_rank_speaks_for_all(reshard_flags: tuple[bool, bool]) -> None:
     rendezvous = machine()
     here = [
-        RankPresence(rank=rank, pid=100 + rank, state="resumes", reshard=reshard) for rank, reshard in enumerate(said)
+        RankPresence(rank=rank, pid=100 + rank, state="resumes", reshard=reshard)
+        for rank, reshard in enumerate(reshard_flags)
     ]
     rendezvous.report_ranks(A, 2, "n", here, 0.0)
-    assert rendezvous.check(0.0, None)[0].reshard is any(said)
+    assert rendezvous.check(0.0, None)[0].reshard is any(reshard_flags)
 
 
 def test_nobody_trains_before_all_have_loaded() -> None:

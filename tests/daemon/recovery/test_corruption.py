@@ -83,7 +83,7 @@ def test_a_damaged_durable_file_is_passed_over(run_dirs: RunDirs, name: str, how
 @pytest.mark.parametrize("what", ["journal", "history", "manifest"])
 @pytest.mark.parametrize("how", ["flipped", "truncated"])
 @pytest.mark.sample(2)
-def test_damaged_records_are_said_and_lose_nothing(run_dirs: RunDirs, daemon: Daemon, what: str, how: str) -> None:
+def test_damaged_records_are_reported_and_lose_nothing(run_dirs: RunDirs, daemon: Daemon, what: str, how: str) -> None:
     with TrainerProcess(run_dirs, steps=9, kill={"step": 6}) as trainer:
         trainer.wait()
     daemon.terminate()

@@ -84,7 +84,7 @@ def test_a_start_waits_for_an_operators_restore(run_dirs: RunDirs) -> None:
     asyncio.run(asyncio.wait_for(start(), 60))
 
 
-def test_news_that_were_given_up_for_newer_ones_may_fail(run_dirs: RunDirs) -> None:
+def test_a_superseded_request_may_fail(run_dirs: RunDirs) -> None:
     """A leader whose daemon is gone is no fault of this one. The question may miss that it was cancelled."""
     given_up = []
 
@@ -133,11 +133,11 @@ def test_that_all_have_come_is_told_at_once(run_dirs: RunDirs) -> None:
 
             async def say(rank: int) -> list[int]:
                 here = [RankPresence(rank=rank, pid=1, state="resumes")]
-                news = RendezvousRequest(
+                request = RendezvousRequest(
                     node=f"{node}-{rank}", job=job.name, incarnation="1" * 32, world=2, ranks=here, known="waiting",
                     complete=False,
                 )  # fmt: skip
-                phase = await service.leader.handle_report(news.node, news)
+                phase = await service.leader.handle_report(request.node, request)
                 assert phase.phase == "waiting"
                 return phase.missing
 
@@ -175,10 +175,10 @@ def test_a_new_leader_finds_less_than_the_one_before(run_dirs: RunDirs, first: L
             await coordinator.join(job.name, known)
             members = [RankPresence(rank=0, pid=1, state=first), RankPresence(rank=1, pid=2, state="resumes")]
             node = service.settings.node
-            news = RendezvousRequest(node=node, job=job.name, incarnation=token.incarnation, world=2, ranks=members)
-            phase = await service.leader.handle_report(node, news)
+            request = RendezvousRequest(node=node, job=job.name, incarnation=token.incarnation, world=2, ranks=members)
+            phase = await service.leader.handle_report(node, request)
             while phase.phase == "waiting":
-                phase = await service.leader.handle_report(node, news)
+                phase = await service.leader.handle_report(node, request)
             head = (await coordinator.history(job.name)).head
             assert head is not None
             assert head.parent is not None

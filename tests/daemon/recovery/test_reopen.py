@@ -44,7 +44,7 @@ def test_nobody_hears_that_nothing_is_there(run_dirs: RunDirs, other: RunDirs, r
             train(ranks, 1, 2)
         daemon.kill()
 
-    async def story() -> None:
+    async def scenario() -> None:
         slow = Slow(run_dirs.settings(redis=redis_server.url))
         asking = Service(other.settings(redis=redis_server.url, node="node-b"))
         serving = [asyncio.ensure_future(service.serve()) for service in (slow, asking)]
@@ -66,4 +66,4 @@ def test_nobody_hears_that_nothing_is_there(run_dirs: RunDirs, other: RunDirs, r
                 service.stop()
             await asyncio.gather(*serving)
 
-    asyncio.run(asyncio.wait_for(story(), 60))
+    asyncio.run(asyncio.wait_for(scenario(), 60))

@@ -235,8 +235,8 @@ def _cannot_load(run_dirs: RunDirs, spoiled: bool) -> None:
         together(ranks, WireRank.leave)
     with start_of(run_dirs, 2, C, reshard=True) as ranks:
         checked(plans(ranks)[0], 4, 2 if spoiled else 3)
-        said = " ".join(plans(ranks)[0].passed_over)
-        assert ("step 3 (fencing epoch 1): no verified shard of rank 3" in said) == spoiled
+        reasons = " ".join(plans(ranks)[0].passed_over)
+        assert ("step 3 (fencing epoch 1): no verified shard of rank 3" in reasons) == spoiled
 
 
 def test_an_operator_s_restore_and_then_another_world(run_dirs: RunDirs, started: Started) -> None:
@@ -302,8 +302,8 @@ def test_both_generations_are_counted_before_anything_is_made(run_dirs: RunDirs,
         together(ranks, WireRank.restored)
         with pytest.raises(NoRoom) as refused:
             ranks[1].declare(tensors(1, elements=1 << 38))
-        said = r"own slots 513 GiB \+ slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve"
-        assert re.search(said, str(refused.value))
+        pattern = r"own slots 513 GiB \+ slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve"
+        assert re.search(pattern, str(refused.value))
         train(ranks, 3, 3)
         together(ranks, WireRank.leave)
     assert daemon.status().counters["internal_errors"] == 0
@@ -344,8 +344,8 @@ def test_what_must_be_fetched_is_counted_before_the_first_byte(run_dirs: RunDirs
     for path in sorted(look_for(run_dirs.shm, "*"), reverse=True):
         path.unlink() if path.is_file() else path.rmdir()
     daemon = started(memory_reserve="1 TiB")
-    said = r"slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve 1\.00 TiB"
-    with pytest.raises(NoRoom, match=said), start_of(run_dirs, 1, B, reshard=True):
+    pattern = r"slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve 1\.00 TiB"
+    with pytest.raises(NoRoom, match=pattern), start_of(run_dirs, 1, B, reshard=True):
         pytest.fail("it does not fit")
     assert look_for(run_dirs.shm, "*.slot-*") == []
 

@@ -342,9 +342,7 @@ def test_a_second_attempt_does_not_wait_for_what_the_first_one_lacked(shm_path: 
 
 
 @pytest.mark.slow
-def test_what_a_member_has_said_in_an_older_start_does_not_count(
-    shm_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_members_report_from_an_older_attempt_is_ignored(shm_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its ranks may be others now, of the same step: what the newer start began from."""
 
     async def body() -> None:

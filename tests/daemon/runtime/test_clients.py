@@ -64,7 +64,7 @@ def table(deaths: Deaths) -> ClientTable:
 
 
 def test_a_death_is_seen_at_once_and_told_once() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         deaths = Deaths()
         clients = table(deaths)
         process = sleeper()
@@ -81,11 +81,11 @@ def test_a_death_is_seen_at_once_and_told_once() -> None:
         assert len(deaths.seen) == 1
         clients.close()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_one_that_has_finished_may_end() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         deaths = Deaths()
         clients = table(deaths)
         process = sleeper()
@@ -98,11 +98,11 @@ def test_one_that_has_finished_may_end() -> None:
         assert deaths.seen == []
         clients.close()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_rank_of_a_live_process_is_not_given_away_and_that_of_a_dead_one_is() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         deaths = Deaths()
         clients = table(deaths)
         first, second = sleeper(), sleeper()
@@ -118,11 +118,11 @@ def test_a_rank_of_a_live_process_is_not_given_away_and_that_of_a_dead_one_is() 
         second.communicate()
         clients.close()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_without_a_visible_pid_the_lock_tells(shm_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         lock = shm_path / "rank-00000.lock"
         lock.touch()
         process = holder(lock)
@@ -138,4 +138,4 @@ def test_without_a_visible_pid_the_lock_tells(shm_path: Path) -> None:
         assert deaths.seen == [known]
         clients.close()
 
-    asyncio.run(story())
+    asyncio.run(scenario())

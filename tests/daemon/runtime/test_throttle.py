@@ -250,13 +250,13 @@ def test_the_end_of_the_daemon_lets_all_go(workers: WorkerPools) -> None:
                 work(THROTTLE_QUANTUM)
         return False
 
-    async def story() -> bool:
+    async def scenario() -> bool:
         task = asyncio.ensure_future(workers.background(paced))
         assert await asyncio.to_thread(begun.wait, 10)
         workers.stop()
         return await asyncio.wait_for(task, 20)
 
-    assert asyncio.run(story())
+    assert asyncio.run(scenario())
     assert workers.create_work("digest", 1, within=100.0).is_expedited, "what begins then is not held back either"
 
 
@@ -372,7 +372,7 @@ def assert_starved_work_finishes(pool: str, *, within: float | None, hurried: bo
         while time.thread_time() - began < 0.5:  # and never asks whether it is late
             hashlib.sha256(bytes(1 << 20)).digest()  # the GIL is free meanwhile
 
-    async def story() -> None:
+    async def scenario() -> None:
         with workers.create_work("durable", 10 * THROTTLE_QUANTUM, within=within) as paced:
             running = asyncio.ensure_future(getattr(workers, pool)(work, throttle=paced))
             assert await asyncio.to_thread(begun.wait, 30)
@@ -383,7 +383,7 @@ def assert_starved_work_finishes(pool: str, *, within: float | None, hurried: bo
         assert paced.late == (not hurried)
 
     try:
-        asyncio.run(story())
+        asyncio.run(scenario())
     finally:
         workers.close()
 

@@ -174,10 +174,10 @@ def test_a_jump_counts_once_a_next_step_confirms_it(run_dirs: RunDirs) -> None:
 def test_a_plan_that_cannot_be_sent_keeps_no_other_rank_from_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever the policy makes of a rank's data: it is said once, counted, and the rank keeps the plan it had."""
     sent: list[CopyPlan] = []
-    said: list[tuple[str, Any]] = []
+    warnings: list[tuple[str, Any]] = []
     token = FencingToken(1, "a" * 32)
     clients = [SimpleNamespace(rank=rank, alive=True, token=token, peer=rank) for rank in range(2)]
-    log = SimpleNamespace(warning=lambda event, **fields: said.append((event, fields)), debug=lambda *_, **__: None)
+    log = SimpleNamespace(warning=lambda event, **fields: warnings.append((event, fields)), debug=lambda *_, **__: None)
     job: Any = SimpleNamespace(
         name="gpt", view=None, log=log, counters=Counters(JOB_COUNTERS),
         clients=SimpleNamespace(of_job=lambda name: clients), progress=SimpleNamespace(begin_attempt=lambda: None),
@@ -204,7 +204,7 @@ def test_a_plan_that_cannot_be_sent_keeps_no_other_rank_from_its_own(monkeypatch
     assert [(plan.rank, plan.generation) for plan in sent] == [(0, 1), *((1, number) for number in range(1, 6))]
     assert job.counters["plans_refused"] == 4
     assert job.counters["copy_plans"] == 6
-    ((event, fields),) = said
+    ((event, fields),) = warnings
     assert (event, fields["rank"]) == ("plan_refused", 0)
     assert fields["why"]
     pacing.on_reconnect(cast("Client", clients[0]))
@@ -212,7 +212,7 @@ def test_a_plan_that_cannot_be_sent_keeps_no_other_rank_from_its_own(monkeypatch
     decide(RankPlan((2,)))
     assert [(plan.windows, plan.generation) for plan in sent if plan.rank == 0][-1] == ([2], 2)
     decide(RankPlan((MOST + 1,)))
-    assert len(said) == 2, "it was well in between"
+    assert len(warnings) == 2, "it was well in between"
 
 
 def test_counters_stay_at_what_a_message_takes() -> None:

@@ -81,9 +81,9 @@ def test_whatever_differs_is_told_again_and_not_at_every_step(known: tuple[int, 
     bench = Bench(JOBS)
     assert bench.tells(0, known) == 0, "word of it may be on its way"
     assert [bench.tells(SHORTLY, known) for _ in range(9)] == [0, 0, 1, 1, 1, 2, 2, 2, 3]
-    said = bench.sent[0]
-    assert (said.from_step, said.every, said.probe, said.earlier) == (40, 5, 8, [(0, 1, 0)])
-    assert said.token == messages.WireToken(3, A)
+    update = bench.sent[0]
+    assert (update.from_step, update.every, update.probe, update.earlier) == (40, 5, 8, [(0, 1, 0)])
+    assert update.token == messages.WireToken(3, A)
     assert bench.tells(LONG, (40, 5, 8)) == 3
     assert bench.tells(LONG, (40, 5, 8)) == 3
 

@@ -227,7 +227,7 @@ def test_steps_that_the_interval_leaves_out_count_as_reached(run_dirs: RunDirs) 
         assert job_of(daemon).highest_step == 18
 
 
-def test_said_twice_counts_once(run_dirs: RunDirs) -> None:
+def test_repeated_timings_count_once(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 1) as ranks:
         (rank,) = ranks
         train(ranks, 1, 4)

@@ -14,7 +14,7 @@ from baftd.pipeline.schedules import build
 from baftd.wire.messages import ScheduleInfo
 
 
-def said(name: str, ranks: int, micro: int, chunks: int = 1) -> dict[int, ScheduleInfo]:
+def schedule_infos(name: str, ranks: int, micro: int, chunks: int = 1) -> dict[int, ScheduleInfo]:
     """What each rank of a pipeline says."""
     schedule = build(name, ranks, micro, chunks)
     return {
@@ -30,7 +30,7 @@ def said(name: str, ranks: int, micro: int, chunks: int = 1) -> dict[int, Schedu
     ("name", "chunks"), [("Schedule1F1B", 1), ("ScheduleGPipe", 1), ("ScheduleInterleaved1F1B", 2)]
 )
 def test_all_ranks_orders_make_the_schedule_of_that_name(name: str, chunks: int) -> None:
-    told = said(name, 3, 6, chunks)
+    told = schedule_infos(name, 3, 6, chunks)
     found = build_schedules(told)
     expected = build(name, 3, 6, chunks)
     for rank in range(3):
@@ -44,7 +44,7 @@ def test_all_ranks_orders_make_the_schedule_of_that_name(name: str, chunks: int)
 
 
 def test_copies_of_a_pipeline_share_a_schedule_and_an_unknown_name_will_do_with_all_orders() -> None:
-    told = said("Schedule1F1B", 2, 4)
+    told = schedule_infos("Schedule1F1B", 2, 4)
     copies = {**told, **{rank + 2: one for rank, one in told.items()}}
     found = build_schedules(copies)
     assert found[0][0] == found[3][0]
@@ -88,7 +88,7 @@ def test_pieces_of_sequences_make_another_schedule() -> None:
 
 
 def test_what_the_journal_keeps_comes_back() -> None:
-    one = msgspec.structs.replace(said("Schedule1F1B", 2, 4)[1], pieces=2, idle=0.25)
+    one = msgspec.structs.replace(schedule_infos("Schedule1F1B", 2, 4)[1], pieces=2, idle=0.25)
     assert schedule_from_record(schedule_to_record(one)) == one
     older = {key: value for key, value in (schedule_to_record(one) or {}).items() if key not in ("pieces", "idle")}
     assert schedule_from_record(older) == msgspec.structs.replace(one, pieces=1, idle=0.0)

@@ -14,7 +14,7 @@ from baftd.wire.messages import ScheduleInfo
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.fakes.paced_rank import Machine, PacedRank
 
-SAID = ScheduleInfo(name="SeqPipe", ranks=4, place=2, stages=4, own=[2], micro=4, pieces=2)
+SCHEDULE_INFO = ScheduleInfo(name="SeqPipe", ranks=4, place=2, stages=4, own=[2], micro=4, pieces=2)
 STEP = Machine(busy=20.0, windows=(4.0, 4.0))
 SECONDS = 0.048
 
@@ -41,7 +41,7 @@ def test_windows_follow_the_schedule_and_then_the_profile(run_dirs: RunDirs) -> 
             rank.restored()
             found = []
             for turn, idle in enumerate((0.0, 0.6)):
-                rank.lay_out(msgspec.structs.replace(SAID, idle=idle))
+                rank.lay_out(msgspec.structs.replace(SCHEDULE_INFO, idle=idle))
                 timed = windows(rank, 1 + 5000 * turn)
                 gaps = clock_gaps(build("SeqPipe", 4, 4, 1, 2), 2, SECONDS, idle)
                 middles = [(begin + end) / 2 for begin, end in gaps]

@@ -169,7 +169,7 @@ def test_a_stuck_node_loses_the_slot_and_training_goes_on(shm_path: Path) -> Non
     asyncio.run(body())
 
 
-def test_what_is_not_there_any_more_is_said_and_not_pinned(shm_path: Path) -> None:
+def test_a_missing_shard_is_reported_and_not_pinned(shm_path: Path) -> None:
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path)) as (a, b, _):
             held = held_by(a)

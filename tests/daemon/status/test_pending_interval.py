@@ -9,7 +9,7 @@ from scripts.harness.daemon import Daemon, RunDirs
 from tests.daemon.pacing_helpers import AUTO, SLOW, job_of, paced, train, until
 
 
-def test_a_change_that_is_ahead_is_said_with_its_step_and_cost(run_dirs: RunDirs) -> None:
+def test_a_pending_change_is_reported_with_its_step_and_cost(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 1, machine=SLOW) as ranks:
         ahead: list[PacingStatus] = []
 

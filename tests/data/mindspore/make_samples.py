@@ -339,8 +339,8 @@ def pack(case: str, raw: Path, out: Path) -> None:
         for line in (raw / f"layout_rank{rank}.txt").read_text().splitlines():
             lines.setdefault(line, []).append(rank)
     for content, ranks in strategies.items():
-        (out / f"strategy_{said(ranks)}.{ending}").write_bytes(content)
-    (out / "layout.txt").write_text("".join(f"{said(ranks)} {line}\n" for line, ranks in lines.items()))
+        (out / f"strategy_{format_ranks(ranks)}.{ending}").write_bytes(content)
+    (out / "layout.txt").write_text("".join(f"{format_ranks(ranks)} {line}\n" for line, ranks in lines.items()))
     options = CASES[case][3]
     # The JSON form has split shapes for dimensions that are cut twice, and MindSpore's own tools cannot read that.
     transformed = {} if options.get("nested") and options.get("json") else by_transform(case, raw, out)
@@ -352,14 +352,14 @@ def pack(case: str, raw: Path, out: Path) -> None:
             boxes: dict[str, list[int]] = {}
             for rank, box in found.get(name, {"ranks": {}})["ranks"].items():
                 boxes.setdefault(",".join(f"{start}:{stop}" for start, stop in box), []).append(int(rank))
-            one[key] = {box: said(ranks) for box, ranks in boxes.items()}
+            one[key] = {box: format_ranks(ranks) for box, ranks in boxes.items()}
         if one["transform"] == one["load"]:
             one["transform"] = "same"
         tensors.append(f"{json.dumps(name)}: {json.dumps(one)}")
     (out / "slices.json").write_text("{\n" + ",\n".join(tensors) + "\n}\n")
 
 
-def said(ranks: list[int]) -> str:
+def format_ranks(ranks: list[int]) -> str:
     """Ranks in short: "0-3", "0,2,4-5"."""
     parts: list[list[int]] = []
     for rank in sorted(ranks):

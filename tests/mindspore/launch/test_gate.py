@@ -29,5 +29,5 @@ def test_a_slow_copy_beside_the_update(
     assert found["torn"] == torn, "compared byte for byte with the state of the boundary"
     assert found["sealed"] == STEPS - torn
     assert sum(found["beside"]) == beside, "the first one is copied at the end of its step"
-    said = "[no_gate]" in ended.outputs[0]
-    assert said == (kind in ("late", "twice")), "a gate that is not there, or not to be trusted, is told of"
+    warned = "[no_gate]" in ended.outputs[0]
+    assert warned == (kind in ("late", "twice")), "a gate that is not there, or not to be trusted, is told of"

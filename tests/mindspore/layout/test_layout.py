@@ -107,8 +107,8 @@ def test_every_scheduler_makes_a_schedule_in_the_daemon(
     scheduler: str, more: dict[str, Any], name: str, stages: int
 ) -> None:
     parallel = ParallelConfig("semi_auto_parallel", 4, scheduler, **({"interleave": True, "micro": 8} | more))
-    said = {rank: schedule_of(parallel, rank, 8, idle=0.25) for rank in range(8)}
-    told = {rank: one for rank, one in said.items() if one is not None}
+    schedules = {rank: schedule_of(parallel, rank, 8, idle=0.25) for rank in range(8)}
+    told = {rank: one for rank, one in schedules.items() if one is not None}
     assert len(told) == 8
     held = [stage for rank in range(0, 8, 2) for stage in told[rank].own]
     assert sorted(held) == list(range(stages))

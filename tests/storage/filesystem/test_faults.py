@@ -134,7 +134,7 @@ def test_room_is_asked_for_before_anything_is_written(shm: Path, disk: Path) -> 
         slot.write(tier_in(disk, FaultyFiles(refuse)), "gpt")
 
 
-def test_a_temporary_that_cannot_be_removed_is_said(shm: Path, disk: Path) -> None:
+def test_a_temporary_that_cannot_be_removed_is_reported(shm: Path, disk: Path) -> None:
     def refuse(op: Op, count: int) -> None:
         if op.kind in ("fsync", "unlink") and "safetensors" in op.path:
             raise OSError(errno.EIO, "Input/output error")

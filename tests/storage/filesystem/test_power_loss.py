@@ -65,11 +65,15 @@ def lies(files: MemoryFiles) -> list[str]:
                     elif len(stored_bytes(tree, directory, ShardManifest.decode(manifest, path))) != part.nbytes:
                         found.append(f"{path} names the shard of rank {part.rank}, which is not there")
             elif name.endswith(".manifest"):
-                said = ShardManifest.decode(data, path)
-                shard = stored_bytes(tree, directory, said)
-                now = [xxhash.xxh3_128_digest(shard[offset : offset + size]) for offset, size in said.chunks()]
-                bad = [number for number, digest in enumerate(now) if digest != said.digests[16 * number :][:16]]
-                if bad or len(shard) != said.nbytes:
+                shard_manifest = ShardManifest.decode(data, path)
+                shard = stored_bytes(tree, directory, shard_manifest)
+                now = [
+                    xxhash.xxh3_128_digest(shard[offset : offset + size]) for offset, size in shard_manifest.chunks()
+                ]
+                bad = [
+                    number for number, digest in enumerate(now) if digest != shard_manifest.digests[16 * number :][:16]
+                ]
+                if bad or len(shard) != shard_manifest.nbytes:
                     found.append(f"{path}: {len(shard)} bytes, chunks {bad} are not there")
             elif name.startswith("EPOCH-"):
                 FenceRecord.decode(data, path)

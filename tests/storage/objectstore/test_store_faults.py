@@ -235,13 +235,13 @@ def test_a_sweep_removes_what_nobody_can_complete(object_server: ObjectServer, s
 def test_refusals_are_one_sentence_without_keys(
     object_server: ObjectServer, shm: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said: list[str] = []
+    messages: list[str] = []
 
     def refused(url: str, endpoint: str) -> str:
         with pytest.raises(Degraded) as caught:
             make_slot(shm).write(ObjectTier(url, node="n0", endpoint=endpoint), "gpt")
-        said.append(str(caught.value))
-        return said[-1]
+        messages.append(str(caught.value))
+        return messages[-1]
 
     assert "the bucket does not exist" in refused(f"{object_server.scheme}://no-such-bucket/x", object_server.endpoint)
     with socket.socket() as closed:  # Bound but not listening, so connections are refused.
@@ -253,7 +253,7 @@ def test_refusals_are_one_sentence_without_keys(
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setenv("AWS_METADATA_ENDPOINT", f"http://127.0.0.1:{closed.getsockname()[1]}")
         assert "no credentials were found for the store" in refused("s3://checkpoints/x", object_server.endpoint)
-    for text in said:
+    for text in messages:
         assert len(text) < 300
         assert not any(value in text for name, value in KEYS.items() if name != "AWS_REGION")
 

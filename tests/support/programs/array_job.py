@@ -100,14 +100,14 @@ def main() -> int:
         ckpt.step()
     ckpt.fence()
     settled = ckpt.session.settle(20)
-    said = {
+    summary = {
         "step": first,
         "wrong": wrong,
         "extra": ckpt.extra_restored,
         "not_carried": list(ckpt.not_carried),
         "committed": ckpt.counters.committed_memory if settled else None,
     }
-    print(json.dumps(said), flush=True)
+    print(json.dumps(summary), flush=True)
     ckpt.close()
     return 0
 

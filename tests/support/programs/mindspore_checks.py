@@ -238,10 +238,10 @@ def check_a_parameter_that_is_changed_before_the_update_costs_its_snapshot() -> 
         loop.boundary()
     assert loop.ckpt._session.clock_windows._copy_overlaps, "the copy is concurrent with the next step"
     loop.net.first.weight.asnumpy()[...] += 1.0
-    with Logged() as said:
+    with Logged() as logged:
         loop.step(3)
     assert loop.ckpt.counters.torn == 1
-    assert "first.weight" in said.text
+    assert "first.weight" in logged.text
     loop.ckpt.close()
 
 
@@ -435,12 +435,12 @@ def check_an_imported_checkpoint_may_have_weights_alone_and_more_than_the_job() 
 
     before = Net()
     loop = take_in("weights", before)
-    with Logged() as said:
+    with Logged() as logged:
         assert loop.ckpt.resume() == 5
     assert loop.net.first.weight.get_bytes() == before.first.weight.get_bytes()
     assert loop.net.last.bias.get_bytes() == before.last.bias.get_bytes()
-    assert re.search(r"\[begins_anew\] .*moment1\.first\.weight", said.text)
-    assert re.search(r"\[not_taken\] .*: loss_scale could", said.text)
+    assert re.search(r"\[begins_anew\] .*moment1\.first\.weight", logged.text)
+    assert re.search(r"\[not_taken\] .*: loss_scale could", logged.text)
     loop.ckpt.close()
     loop = take_in("less", before.first)
     with pytest.raises(ModelMismatch, match=r"last\.weight: not in the checkpoint"):
@@ -461,14 +461,14 @@ def check_wrong_arguments_get_one_sentence() -> None:
     """Say what is wrong and how to fix it."""
     net = Net()
     optimizer = nn.Adam(net.trainable_params(), 1e-2)
-    for arguments, said in (
+    for arguments, message in (
         ((net.trainable_params(), optimizer), "invalid network.*got list"),
         ((net, "adam"), "expected a mindspore.nn.Optimizer, got str"),
     ):
-        with pytest.raises(UsageError, match=said):
+        with pytest.raises(UsageError, match=message):
             baft_mindspore.attach(*arguments, job="wrong")
-    for more, said in (({"stable": ["no.such.*"]}, "no.such.*"), ({"extra": {"a": 3}}, "extra['a'] is a int")):
-        with pytest.raises(UsageError, match=re.escape(said)):
+    for more, message in (({"stable": ["no.such.*"]}, "no.such.*"), ({"extra": {"a": 3}}, "extra['a'] is a int")):
+        with pytest.raises(UsageError, match=re.escape(message)):
             baft_mindspore.attach(net, optimizer, job="wrong", **more)  # type: ignore[arg-type]
 
 

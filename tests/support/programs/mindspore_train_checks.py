@@ -207,15 +207,15 @@ def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -
         name = "operations" if operations else "order"
         dataset.config.set_fast_recovery(False)
         whole = start(name, operations=operations)
-        with Logged() as said:
+        with Logged() as logged:
             assert start(f"{name}-again", EPOCH + 3, operations=operations) == whole[: EPOCH + 3]
             assert start(f"{name}-again", operations=operations) == whole[EPOCH + 2 :]
-        assert "other_draws" not in said.text
+        assert "other_draws" not in logged.text
         dataset.config.set_fast_recovery(True)
-        with Logged() as said:
+        with Logged() as logged:
             start(f"{name}-fast", EPOCH + 3, operations=operations)
             assert (start(f"{name}-fast", operations=operations) != whole[EPOCH + 2 :]) == operations
-        assert "other_draws" in said.text
+        assert "other_draws" in logged.text
     images = dataset.NumpySlicesDataset(np.ones((2, 4, 4, 1), np.float32))
     assert is_reproducible(images.map([dataset.vision.Rescale(0.5, 0), dataset.vision.HWC2CHW()]))
     assert not is_reproducible(images.map([dataset.vision.Rescale(0.5, 0), RandomHorizontalFlip()]))
@@ -268,10 +268,10 @@ def check_a_compiled_cell_may_use_all_that_its_optimizers_have() -> None:
     model = Model(cell)
     baft = baft_mindspore.BaftCallback("two", model, audit=1)
     rows = np.random.RandomState(1).randn(EPOCH * 4, WIDTH).astype(np.float32)
-    with Logged() as said:
+    with Logged() as logged:
         model.train(1, dataset.NumpySlicesDataset((rows,), ["x"]).batch(4), callbacks=[Settled(baft), baft])
     assert (baft.counters.sealed, baft.counters.torn) == (EPOCH, 0)
-    assert "no_gate" not in said.text
+    assert "no_gate" not in logged.text
 
 
 def check_sink_mode_resumes_the_data_and_checkpoint_interval_after_build() -> None:

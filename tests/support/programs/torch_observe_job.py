@@ -89,7 +89,7 @@ class Seen:
         self.recorder = Recorder()
         self.windows = Windows(self.recorder)
         self.gate = Gate()
-        self.said: list[str] = []
+        self.warnings: list[str] = []
         self.begin()
 
     def begin(self) -> None:
@@ -101,7 +101,7 @@ class Seen:
 
     def observe(self, schedule: Any) -> PipelineObserver:
         """Attach an observer to the schedule."""
-        return PipelineObserver(schedule, self.recorder, self.windows, warn=self.said.append)
+        return PipelineObserver(schedule, self.recorder, self.windows, warn=self.warnings.append)
 
     def events(self) -> list[Event]:
         """Return the step's events so far, checking that none was lost and that no window is open."""
@@ -245,11 +245,16 @@ def check_schedule(name: str, rank: int, world: int) -> None:
     observer = seen.observe(job.schedule)
     assert seen.windows.sources == ("pipeline",)
     expected = job.expected()
-    said = describe_schedule(job.schedule)
-    assert said is not None
-    assert list(unpack_order(said.order)) == (expected if job.table() else [])
-    assert (said.name, said.ranks, said.place, said.micro) == (name, world, rank, MICRO)
-    assert (said.own, said.stages) == (job.mine, len(job.whole))
+    schedule_info = describe_schedule(job.schedule)
+    assert schedule_info is not None
+    assert list(unpack_order(schedule_info.order)) == (expected if job.table() else [])
+    assert (schedule_info.name, schedule_info.ranks, schedule_info.place, schedule_info.micro) == (
+        name,
+        world,
+        rank,
+        MICRO,
+    )
+    assert (schedule_info.own, schedule_info.stages) == (job.mine, len(job.whole))
     waits: Counter[EventKind] = Counter()
     for number in range(3):
         seen.begin()
@@ -271,7 +276,7 @@ def check_schedule(name: str, rank: int, world: int) -> None:
     assert seen.events() == []
     job.check_gradients(0)
     assert not observer.infers_waits
-    assert seen.said == []
+    assert seen.warnings == []
     assert seen.windows.sources == ()
     print(f"rank {rank} of {name} saw {len(expected)} operations and {sum(waits.values())} waits: {dict(waits)}")
 
@@ -331,7 +336,7 @@ def check_hidden(rank: int, world: int) -> None:
         seen = Seen()
         observer = seen.observe(job.schedule)
         assert observer.infers_waits
-        assert "has no _batch_p2p and _wait_batch_p2p" in seen.said[0]
+        assert "has no _batch_p2p and _wait_batch_p2p" in seen.warnings[0]
         for number in range(2):
             seen.begin()
             with waited() as works:
@@ -346,7 +351,7 @@ def check_hidden(rank: int, world: int) -> None:
             assert {event.kind for event in events if event.kind in WAITS} == {EventKind.WAIT_MIXED}
             job.check_gradients(number)
         observer.detach()
-        assert len(seen.said) == 1
+        assert len(seen.warnings) == 1
         assert untouched(job, module)
 
 
@@ -395,8 +400,8 @@ def check_own_waits(rank: int, world: int) -> None:
                 assert any(opened <= begin and end <= closed for opened, closed in seen.gate.opened)
         job.check_gradients(number)
     assert observer.infers_waits
-    assert len(seen.said) == 1
-    assert "does not call _wait_batch_p2p" in seen.said[0]
+    assert len(seen.warnings) == 1
+    assert "does not call _wait_batch_p2p" in seen.warnings[0]
     observer.detach()
     assert untouched(job)
 

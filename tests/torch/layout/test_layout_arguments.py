@@ -297,14 +297,14 @@ def test_a_base_name_loses_only_what_the_adapter_put_there() -> None:
 
 def test_a_declaration_by_hand_goes_before_all_others() -> None:
     model = holder(a=numbered(2, 3), b=numbered(2, 3), c=numbered(2, 3), flat=numbered(5), d=numbered(2, 3))
-    said = {
+    declared = {
         "model.a": ((8, 3), [(2, 4), (0, 3)]),
         "model.b": ((8, 3), [[(2, 3), (0, 3)], [(7, 8), (0, 3)]]),
         "*.c": "replicated",
         "model.flat": ((4, 3), [(4, 9)]),
         "model.*": "own",
     }
-    state = state_of(model, layout=said)
+    state = state_of(model, layout=declared)
     found = [(entry.name, entry.shape, entry.global_shape, entry.ranges) for entry in entries_of(state)]
     assert found == [
         ("model.a", (2, 3), (8, 3), ((2, 4), (0, 3))),
@@ -325,7 +325,7 @@ def test_a_declaration_by_hand_goes_before_all_others() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("declared", "why"),
     [
         (((8, 3), [(7, 9), (0, 3)]), "outside the global shape"),
         (((8, 3), [(0, 3), (0, 3)]), r"do not match the local shape \[2, 3\]"),
@@ -337,9 +337,9 @@ def test_a_declaration_by_hand_goes_before_all_others() -> None:
         (((8, 3), [(0, 1, 2)]), r"invalid attach\(layout=\) value"),
     ],
 )
-def test_a_declaration_that_does_not_fit_names_tensor_rank_and_range(said: Any, why: str) -> None:
+def test_a_declaration_that_does_not_fit_names_tensor_rank_and_range(declared: Any, why: str) -> None:
     with pytest.raises(LayoutError, match=why) as caught:
-        state_of(holder(w=numbered(2, 3)), rank=1, world=2, layout={"model.w": said})
+        state_of(holder(w=numbered(2, 3)), rank=1, world=2, layout={"model.w": declared})
     assert (caught.value.tensor, caught.value.rank) == ("model.w", 1)
 
 

@@ -205,15 +205,15 @@ def test_fully_shard_over_tensor_parallel_where_sizes_do_not_divide() -> None:
 
 
 def test_partial_sums_and_unknown_placements_are_parts_of_nothing() -> None:
-    def said(*placements: Any, mesh: tuple[int, ...] = (2, 2)) -> Any:
+    def runs_for(*placements: Any, mesh: tuple[int, ...] = (2, 2)) -> Any:
         return runs_of(Sharded((4, 4), Mesh(mesh, (0, 1), ("dp", "tp")), placements))
 
-    found = said(Shard(0), Partial())
+    found = runs_for(Shard(0), Partial())
     assert isinstance(found, str)
     assert "partial sum" in found
     assert "'tp'" in found
-    assert not isinstance(said(Shard(0), Partial(), mesh=(2, 1)), str)  # a sum of one term is whole
-    assert "not supported" in said(Shard(5), Replicate())
+    assert not isinstance(runs_for(Shard(0), Partial(), mesh=(2, 1)), str)  # a sum of one term is whole
+    assert "not supported" in runs_for(Shard(5), Replicate())
     outside = Sharded((4,), Mesh((2,), None), (Shard(0),))  # type: ignore[arg-type]
     assert runs_of(outside) == "this rank is not in its device mesh"
 

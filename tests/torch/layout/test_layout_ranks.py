@@ -59,20 +59,24 @@ def test_attach_says_once_what_stays_with_its_rank(caplog: pytest.LogCaptureFixt
         with caplog.at_level("WARNING"):
             ckpt = baft_torch.attach(model, [], job="sums", settings=settings)
         ckpt.close()
-    said = [record.getMessage() for record in caplog.records if "own_tensors" in record.getMessage()]
-    assert len(said) == 1
-    assert "model.a and similar tensors (3 in all)" in said[0]
-    assert "partial sum" in said[0]
+    messages = [record.getMessage() for record in caplog.records if "own_tensors" in record.getMessage()]
+    assert len(messages) == 1
+    assert "model.a and similar tensors (3 in all)" in messages[0]
+    assert "partial sum" in messages[0]
 
 
 def test_a_tensor_of_several_ranges_goes_through_a_daemon_and_comes_back(daemon: Daemon) -> None:
     settings = daemon.dirs.settings(**daemon.more)
-    said = {"model.w": ((4, 3), [[(2, 4), (0, 3)], [(0, 2), (0, 3)]]), "model.b": ((2, 3), [(0, 6)])}
+    declared = {"model.w": ((4, 3), [[(2, 4), (0, 3)], [(0, 2), (0, 3)]]), "model.b": ((2, 3), [(0, 6)])}
 
     def start(value: float) -> tuple[torch.nn.Module, torch.optim.Optimizer, baft_torch.Checkpointer]:
         model = holder(w=torch.nn.Parameter(torch.full((4, 3), value)), b=torch.nn.Parameter(torch.full((6,), value)))
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-        return model, optimizer, baft_torch.attach(model, optimizer, job="cut", layout=said, settings=settings, audit=1)
+        return (
+            model,
+            optimizer,
+            baft_torch.attach(model, optimizer, job="cut", layout=declared, settings=settings, audit=1),
+        )
 
     def update(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
         for k, param in enumerate(model.parameters()):

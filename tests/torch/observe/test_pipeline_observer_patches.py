@@ -193,7 +193,7 @@ class OfItsOwn(Stage):
 def test_arguments_reach_the_stage_as_they_were_given(schedule: Any, kind: type[Stage]) -> None:
     bare: Any = kind()
     schedule._stage = stage = kind()
-    said: list[Any] = []
+    reported: list[Any] = []
 
     def step(stage: Any) -> list[Any]:
         return [
@@ -204,11 +204,11 @@ def test_arguments_reach_the_stage_as_they_were_given(schedule: Any, kind: type[
             stage.backward_one_chunk(bwd_chunk_id=2, full_backward=True),
         ]
 
-    schedule.step = lambda: said.extend(step(stage))
+    schedule.step = lambda: reported.extend(step(stage))
     seen = Seen()
     observer = seen.observe(schedule)
     schedule.step()
-    assert said == step(stage) == step(bare)
+    assert reported == step(stage) == step(bare)
     operations = [(event.kind, event.micro) for event in seen.events() if event.kind in OPERATIONS]
     assert operations == [(F, 0), (F, 1), (B, 0), (INPUT, 1), (B, 2)]
     observer.detach()
@@ -394,7 +394,7 @@ class Word:
         self.stage_index, self.microbatch_index, self.sub_actions = stage, micro, sub
 
 
-def said(row: list[Word | None], micro: int = 2) -> list[tuple[EventKind, int, int]]:
+def reported_order(row: list[Word | None], micro: int = 2) -> list[tuple[EventKind, int, int]]:
     """The order that a schedule with this row of the table says."""
     schedule = types.SimpleNamespace(_stage=Stage(), _n_microbatches=micro, pipeline_order={1: row})
     found = describe_schedule(schedule)
@@ -403,25 +403,27 @@ def said(row: list[Word | None], micro: int = 2) -> list[tuple[EventKind, int, i
     return list(unpack_order(found.order))
 
 
-def test_an_order_is_said_only_where_it_holds_together() -> None:
+def test_an_order_is_reported_only_if_it_is_consistent() -> None:
     forwards = [Word("F", 1, 0), Word("F", 1, 1)]
     backwards = [Word("B", 1, 0), Word("B", 1, 1)]
     whole = [(F, 1, 0), (F, 1, 1), (B, 1, 0), (B, 1, 1)]
-    assert said([None, *forwards, Word("SEND_F", 1, 0), *backwards, Word("REDUCE_GRAD", 1)]) == [
+    assert reported_order([None, *forwards, Word("SEND_F", 1, 0), *backwards, Word("REDUCE_GRAD", 1)]) == [
         *whole, (REDUCE, 1, -1),
     ]  # fmt: skip
-    assert said([Word("F", 1, 1), Word("F", 1, 2), *backwards]) == whole, "torch's 1F1B counts the last stage from 1"
-    assert said([forwards[0], Word("OVERLAP_F_B", -1, None, (forwards[1], backwards[0])), backwards[1]]) == [
+    assert reported_order([Word("F", 1, 1), Word("F", 1, 2), *backwards]) == whole, (
+        "torch's 1F1B counts the last stage from 1"
+    )
+    assert reported_order([forwards[0], Word("OVERLAP_F_B", -1, None, (forwards[1], backwards[0])), backwards[1]]) == [
         whole[0], whole[1], whole[2], whole[3],
     ]  # fmt: skip
     halves = [Word(text, 1, micro) for micro in range(2) for text in "IW"]
-    assert said([*forwards, *halves]) == [*whole[:2], (INPUT, 1, 0), (W, 1, 0), (INPUT, 1, 1), (W, 1, 1)]
-    assert said([*forwards, backwards[0]]) == [], "a micro-batch that never goes back"
-    assert said([*forwards, backwards[0], backwards[0]]) == []
-    assert said([*forwards, *backwards, Word("NEW", 1, 0)]) == [], "a word that nobody knows"
-    assert said([*forwards, *backwards, Word("F", 0, 0)]) == [], "another rank's stage"
-    assert said([*forwards, *backwards], micro=3) == []
-    assert said([]) == []
+    assert reported_order([*forwards, *halves]) == [*whole[:2], (INPUT, 1, 0), (W, 1, 0), (INPUT, 1, 1), (W, 1, 1)]
+    assert reported_order([*forwards, backwards[0]]) == [], "a micro-batch that never goes back"
+    assert reported_order([*forwards, backwards[0], backwards[0]]) == []
+    assert reported_order([*forwards, *backwards, Word("NEW", 1, 0)]) == [], "a word that nobody knows"
+    assert reported_order([*forwards, *backwards, Word("F", 0, 0)]) == [], "another rank's stage"
+    assert reported_order([*forwards, *backwards], micro=3) == []
+    assert reported_order([]) == []
 
 
 def test_a_schedule_without_stages_says_nothing() -> None:

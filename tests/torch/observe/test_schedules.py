@@ -103,10 +103,10 @@ def test_stages_lie_on_the_ranks_where_torch_has_them(name: str) -> None:
 class _Stage:
     """A stage that computes nothing and notes what it is asked for."""
 
-    def __init__(self, rank: int, ranks: int, said: list[str]) -> None:
+    def __init__(self, rank: int, ranks: int, calls: list[str]) -> None:
         self.stage_index, self.num_stages, self.group_rank, self.group_size = rank, ranks, rank, ranks
         self.is_first, self.is_last = rank == 0, rank == ranks - 1
-        self._said = said
+        self._calls = calls
         self.release_fwd_send_outputs = mock.Mock()  # called by torch 2.16
 
     def get_fwd_recv_ops(self, micro: int) -> list[str]:
@@ -122,31 +122,31 @@ class _Stage:
         return [] if self.is_first else [f"send B{micro}"]
 
     def forward_one_chunk(self, micro: int, *_: object, **__: object) -> None:
-        self._said.append(f"run F{micro}")
+        self._calls.append(f"run F{micro}")
 
     def backward_one_chunk(self, micro: int, **_: object) -> None:
-        self._said.append(f"run B{micro}")
+        self._calls.append(f"run B{micro}")
 
     def perform_reduce_grad(self, _: int) -> None:
-        self._said.append("reduce")
+        self._calls.append("reduce")
 
 
 def _ours(name: str, rank: int, ranks: int, micro: int) -> list[str]:
-    said = []
+    calls = []
     for action in operations._Linker(build(name, ranks, micro))._actions(rank):
         if isinstance(action, operations._Run):
             if action.needs is not None:
-                said.append(f"over receive {_letter(action.needs)}")
+                calls.append(f"over receive {_letter(action.needs)}")
             kind, _, number = action.operation
-            said.append("reduce" if kind is EventKind.REDUCE else f"run {kind.name[0]}{number}")
+            calls.append("reduce" if kind is EventKind.REDUCE else f"run {kind.name[0]}{number}")
         else:
             word = {
                 operations._Send: "fire send",
                 operations._PostRecv: "fire receive",
                 operations._WaitSend: "over send",
             }[type(action)]
-            said.append(f"{word} {_letter(action.message)}")
-    return said
+            calls.append(f"{word} {_letter(action.message)}")
+    return calls
 
 
 def _letter(message: operations._Message) -> str:
@@ -159,21 +159,21 @@ def _letter(message: operations._Message) -> str:
 def test_every_send_receive_and_wait_comes_where_torch_has_it(
     name: str, ranks: int, micro: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said: list[str] = []
+    calls: list[str] = []
 
     def fire(operations: list[str], desc: str | None = None) -> list[str]:
-        said.extend(f"fire {one}" for one in operations)
+        calls.extend(f"fire {one}" for one in operations)
         return operations
 
     monkeypatch.setattr(torch_schedules, "_batch_p2p", fire)
     monkeypatch.setattr(
         torch_schedules, "_sorted_batch_p2p", lambda operations, desc=None: {0: fire(operations)} if operations else {}
     )
-    monkeypatch.setattr(torch_schedules, "_wait_batch_p2p", lambda work: said.extend(f"over {one}" for one in work))
+    monkeypatch.setattr(torch_schedules, "_wait_batch_p2p", lambda work: calls.extend(f"over {one}" for one in work))
     kind = getattr(torch_schedules, name)
     for method in ("_check_inputs", "_initialize_stage", "_maybe_compute_loss", "_maybe_get_loss", "_update_losses"):
         monkeypatch.setattr(kind, method, mock.Mock(return_value=([()] * micro, [{}] * micro)))
     for rank in range(ranks):
-        said.clear()
-        kind(_Stage(rank, ranks, said), micro)._step_microbatches()
-        assert said == _ours(name, rank, ranks, micro), rank
+        calls.clear()
+        kind(_Stage(rank, ranks, calls), micro)._step_microbatches()
+        assert calls == _ours(name, rank, ranks, micro), rank

@@ -82,7 +82,7 @@ def test_every_wait_for_a_collective_is_a_window(name: str, group: None, watchin
     assert len(windows) == len(waits) >= 1
     assert {event.stage for event in windows} == {COLLECTIVE}
     assert [event.micro for event in windows] == list(range(len(windows)))
-    assert watch.gate.said == ["open", "close"] * len(windows)
+    assert watch.gate.calls == ["open", "close"] * len(windows)
 
 
 def test_a_collective_that_is_never_waited_for_opens_nothing(group: None, watching: Callable[..., Watch]) -> None:
@@ -99,7 +99,7 @@ def test_a_wait_that_raises_closes_its_window(group: None, watching: Callable[..
     watch = watching()
     with pytest.raises(TypeError):
         Work.wait("no work")
-    assert watch.gate.said == ["open", "close"]
+    assert watch.gate.calls == ["open", "close"]
     dist.barrier()
     assert watch.windows_of() == [COLLECTIVE, COLLECTIVE]
 
@@ -243,7 +243,7 @@ def test_a_wait_in_the_tail_is_the_tails_window(group: None, watching: Callable[
     events = watch.events()
     assert [EventKind(event.stage) for event in events if event.kind is EventKind.WINDOW] == [TAIL]
     assert sorted(event.kind for event in events) == [COLLECTIVE, TAIL, EventKind.WINDOW]
-    assert watch.gate.said == ["open", "close"]
+    assert watch.gate.calls == ["open", "close"]
 
 
 def test_a_backward_pass_that_raises_does_not_hide_the_next(watching: Callable[..., Watch]) -> None:

@@ -56,9 +56,9 @@ def not_carried(ended: Ended) -> set[str]:
     """What every rank said."""
     found = set()
     for text in ended.outputs:
-        said = re.search(r"not carried: (.*)", text)
-        assert said is not None, text
-        found.add(said[1])
+        match = re.search(r"not carried: (.*)", text)
+        assert match is not None, text
+        found.add(match[1])
     assert len(found) == 1, found
     return set(found.pop().split(",")) - {""}
 

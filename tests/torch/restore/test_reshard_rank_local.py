@@ -132,7 +132,7 @@ def with_statistics(rank: int, world: int, value: float, **told: Any) -> tuple[n
     return norm, state_of(norm, rank=rank, world=world, **told)
 
 
-def test_buffers_of_each_rank_are_refused_until_it_is_said_that_one_is_meant() -> None:
+def test_differing_buffers_are_refused_unless_marked_as_replicated() -> None:
     images = {rank: take(with_statistics(rank, 2, 1.0 + rank)[1]) for rank in range(2)}
     live, state = with_statistics(0, 1, 9.0)
     with pytest.raises(ModelMismatch, match=r"buffer 'model\.running_mean' differs between ranks 0, 1") as caught:
