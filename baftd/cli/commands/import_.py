@@ -50,6 +50,7 @@ from baftd.input_files import within_memory
 
 if TYPE_CHECKING:
     from baftd.checkpoint.model.history import History
+    from baftd.convert._adapters import Adapter
     from baftd.convert.importer import ImportPlan
     from baftd.settings import Settings
     from baftd.storage.base.interface import DurableCheckpoint, Tier
@@ -97,6 +98,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @within_memory("import this checkpoint")
 def run(arguments: argparse.Namespace) -> int:
     """Validate the files, check the job's existing progress and write the step to the durable tier."""
+    from baftd.convert._adapters import find_adapter
     from baftd.convert._archive import is_archive
     from baftd.convert.dcp.reader import is_dcp_directory
     from baftd.convert.importer import import_checkpoint
@@ -110,13 +112,13 @@ def run(arguments: argparse.Namespace) -> int:
     begin = time.monotonic()
     line = ProgressLine(silent=arguments.json)
     job_progress = _JobProgress.of(arguments.job, settings, status, tier)
-    is_dcp = is_dcp_directory(arguments.dir)
-    open_source = _open_dcp if is_dcp else _open_mindspore
+    open_source = _open_dcp if is_dcp_directory(arguments.dir) else _open_mindspore
     if is_archive(arguments.dir):
         open_source = _open_archive
         if job_progress.highest is not None:
             raise UsageError(f"job {arguments.job} already exists.", hint="Import the archive under a new job name.")
     with closing(line), open_source(arguments, lambda step: job_progress.check(arguments.job, step), line) as source:
+        adapter = find_adapter(source.shards[0].aux_state)
         total = sum(entry.nbytes for shard in source.shards for entry in shard.entries)
         checkpoint = CheckpointId(job_progress.epoch + 1, source.step)
         imported = import_checkpoint(
@@ -131,21 +133,7 @@ def run(arguments: argparse.Namespace) -> int:
             inexact=source.inexact,
             progress=lambda done: line.show("writing", min(done, total), total, unit="bytes"),
         )
-    _print_result(arguments, imported, total, source.notes, time.monotonic() - begin)
-    if arguments.json:
-        return 0
-    if source.inexact:
-        print_line(f'Train with job="{arguments.job}" to resume from it.')
-    elif not is_dcp:
-        print_line(
-            "The job's next resume() loads this step, with baft_mindspore. With a different number of ranks, call "
-            "resume(reshard=True)."
-        )
-    elif getattr(arguments, "for") == "dcp":
-        print_line("The job's next CheckpointStore opens this step.")
-    else:
-        print_line("The job's next resume(reshard=True) loads this step, with any number of ranks.")
-        print_line("The job must use baft_torch.attach() itself, not a trainer's integration.")
+    _print_result(arguments, imported, adapter, total, source.notes, time.monotonic() - begin)
     return 0
 
 
@@ -218,11 +206,17 @@ def _refuse_options(arguments: argparse.Namespace, options: Iterable[str], what:
 
 
 def _print_result(
-    arguments: argparse.Namespace, imported: DurableCheckpoint, nbytes: int, notes: list[str], seconds: float
+    arguments: argparse.Namespace,
+    imported: DurableCheckpoint,
+    adapter: Adapter,
+    nbytes: int,
+    notes: list[str],
+    seconds: float,
 ) -> None:
     step, epoch = imported.checkpoint.step, imported.checkpoint.epoch
     if arguments.json:
         fields = {"job": imported.job, "epoch": epoch, "step": step, "world": imported.world, "path": imported.path}
+        fields["adapters"] = [adapter.module]
         print_json("import", {**fields, "bytes": nbytes, "notes": notes, "seconds": round(seconds, 3)})
         return
     ranks = pluralize(imported.world, "rank")
@@ -233,6 +227,8 @@ def _print_result(
     print_line(f"  {imported.path}")
     for note in notes:
         print_line(f"note: {note}")
+    print_line(f'{adapter.module} can resume this step, with job="{imported.job}".')
+    print_line(adapter.usage)
 
 
 # ---------------------------------------------------------------- existing state of the job

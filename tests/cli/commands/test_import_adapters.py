@@ -1,4 +1,4 @@
-"""Whatever `baftd import` accepts is resumed by its adapter, and refused with an explanation by the others."""
+"""The adapter that `baftd import` names resumes the step, and the other frameworks' adapters refuse it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ IMPORTS = {
     "ms-safetensors": ("ms.safetensors",),
     "ms-converted": ("pt.safetensors",),
 }
-MINDSPORE = [job for job in IMPORTS if job.startswith("ms-")]
 
 
 def write_sources() -> None:
@@ -40,40 +39,70 @@ def write_sources() -> None:
     weights, moments = get_state_dict(model, torch.optim.AdamW(model.parameters()))
     dcp.save({"model": weights, "optimizer": moments}, checkpoint_id="dcp")
     dcp.save({"model": weights}, checkpoint_id="dcp-weights")
-    Path("ms.ckpt").write_bytes(record_beginning("weight", "Float32", WEIGHT.shape, WEIGHT.nbytes) + WEIGHT.tobytes())
+    header = record_beginning("model.weight", "Float32", WEIGHT.shape, WEIGHT.nbytes)
+    Path("ms.ckpt").write_bytes(header + WEIGHT.tobytes())
     for writer in ("ms", "pt"):
-        save_file({"weight": WEIGHT}, f"{writer}.safetensors", {"format": writer})
+        save_file({"model.weight": WEIGHT}, f"{writer}.safetensors", {"format": writer})
+
+
+def import_step(cli: Cli, job: str, *arguments: str) -> list[str]:
+    """Import a step, and return the adapters that the command names."""
+    code, document = cli.json("import", *arguments, "--job", job)
+    assert code == 0, document
+    assert ("initial_step" in str(document["notes"])) == (job == "ms-converted")
+    return list(document["adapters"])
+
+
+def run_adapter(cli: Cli, adapter: str, *jobs: str) -> subprocess.CompletedProcess[str]:
+    environ = cli.dirs.environ()
+    if adapter == "jax":
+        environ |= {"PYTHONPATH": f"{framework_path('jax')}{os.pathsep}{environ['PYTHONPATH']}", "JAX_PLATFORMS": "cpu"}
+    command = [sys.executable, str(ROOT / "tests/support/programs/resume_imports.py"), adapter, *jobs]
+    run = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=180, check=False)
+    assert run.returncode == 0, run.stderr
+    return run
 
 
 @pytest.mark.full
 @pytest.mark.timeout(400)
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 @pytest.mark.parametrize(
-    ("adapter", "resumable", "error"),
+    ("adapter", "module", "error"),
     [
-        ("torch", ["dcp", "dcp-weights"], "ModelMismatch"),
-        ("dcp", ["dcp-verbatim"], "UsageError"),
-        ("mindspore", MINDSPORE, "ModelMismatch"),
-        ("numpy", MINDSPORE, "LayoutError"),
-        ("jax", [], "ModelMismatch"),
+        ("torch", "baft_torch", "ModelMismatch"),
+        ("dcp", "baft_torch.integrations.dcp", "UsageError"),
+        ("mindspore", "baft_mindspore", "ModelMismatch"),
+        ("jax", "baft_jax", "ModelMismatch"),
+        ("numpy", "baft_client", None),  # it reads the tensors of any job by their stored names
     ],
 )
-def test_each_format_with_each_adapter(cli: Cli, adapter: str, resumable: list[str], error: str) -> None:
+def test_each_format_with_each_adapter(cli: Cli, adapter: str, module: str, error: str | None) -> None:
     write_sources()
-    environ = cli.dirs.environ()
-    if adapter == "jax":
-        environ |= {"PYTHONPATH": f"{framework_path('jax')}{os.pathsep}{environ['PYTHONPATH']}", "JAX_PLATFORMS": "cpu"}
     with Daemon(cli.dirs, durable_dir=str(cli.dirs.durable)):
-        for job, arguments in IMPORTS.items():
-            code, document = cli.json("import", *arguments, "--job", job, "--step", "500")
+        named = {job: import_step(cli, job, *arguments, "--step", "500") for job, arguments in IMPORTS.items()}
+        run_adapter(cli, adapter, "trained")
+        for job in ("trained", "dcp", "dcp-verbatim", "ms-ckpt"):
+            archive = f"{job}-archive"
+            options = ("--format", "archive", "--bits", "8", "--tables", "model.weight", "--to", archive)
+            code, document = cli.json("export", "--job", job, *options)
             assert code == 0, document
-            assert ("initial_step" in str(document["notes"])) == (job == "ms-converted")
-        command = [sys.executable, str(ROOT / "tests/support/programs/resume_imports.py"), adapter, *IMPORTS]
-        run = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=300, check=False)
-    assert run.returncode == 0, run.stderr
-    expected = {job: [500, 12.0] if job in resumable else error for job in IMPORTS}
+            named[archive] = import_step(cli, archive, archive)
+        run = run_adapter(cli, adapter, *named)
+    assert named.pop("trained-archive") == [module]
+    assert {*map(tuple, named.values())} == {("baft_torch",), ("baft_torch.integrations.dcp",), ("baft_mindspore",)}
+    expected = {job: [500, 12.0] if module in named[job] or error is None else error for job in named}
+    expected["trained-archive"] = [1, 12.0]
     assert json.loads(run.stdout.splitlines()[-1]) == expected, run.stderr
     assert ("optimizer keeps its initial state" in run.stderr) == (adapter == "torch")
+
+
+def test_the_text_names_the_adapter_and_its_call(cli: Cli) -> None:
+    save_file({"weight": WEIGHT}, "ms.safetensors", {"format": "ms"})
+    options = ("ms.safetensors", "--step", "500", "--durable-dir", str(cli.dirs.durable))
+    code, out, _ = cli("import", *options, "--job", "text")
+    assert code == 0
+    assert 'baft_mindspore can resume this step, with job="text".\nCall resume()' in out
+    assert import_step(cli, "json", *options) == ["baft_mindspore"]
 
 
 def test_what_no_adapter_could_resume_is_refused(cli: Cli) -> None:
