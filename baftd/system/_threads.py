@@ -34,6 +34,7 @@ class ThreadBudget:
         results: dict[int, R] = {}
         errors: list[BaseException] = []
         helpers: list[threading.Thread] = []
+        busy_locks: list[threading.Lock] = []
 
         def run(is_helper: bool) -> None:
             while True:
@@ -49,6 +50,10 @@ class ThreadBudget:
                 except BaseException as error:  # noqa: BLE001 - raised below, once all threads have stopped
                     errors.append(error)
 
+        def assist(busy: threading.Lock) -> None:
+            with busy:
+                run(is_helper=True)
+
         def add_helpers() -> None:
             helpers[:] = [helper for helper in helpers if helper.is_alive()]
             for _ in range(min(len(pending), self.per_pass - 1 - len(helpers))):
@@ -56,10 +61,11 @@ class ThreadBudget:
                     if self._spare <= 0:
                         return
                     self._spare -= 1
-                helper = threading.Thread(target=run, args=(True,), name="baftd-helper", daemon=True)
+                busy_locks.append(threading.Lock())
+                helper = threading.Thread(target=assist, args=(busy_locks[-1],), name="baftd-helper", daemon=True)
                 try:
                     helper.start()
-                except RuntimeError:  # the process may have no more threads; the others do the work
+                except RuntimeError:  # no more threads, or the interpreter is exiting; the others do the work
                     with self._lock:
                         self._spare += 1
                     return
@@ -67,10 +73,22 @@ class ThreadBudget:
 
         with self._lock:
             self._spare -= 1
-        run(is_helper=False)
+        try:
+            run(is_helper=False)
+        except BaseException as error:  # noqa: BLE001 - an interrupt between two items; raised below
+            errors.append(error)
+        # The caller may free the memory next, so even an interrupt waits. That takes locks, because an interrupted
+        # `join` can mark a running thread as stopped. A helper that has not begun finds nothing to do.
+        while busy_locks:
+            try:
+                with busy_locks[-1]:
+                    busy_locks.pop()
+            except BaseException as error:  # noqa: BLE001 - raised below
+                errors.append(error)
         for helper in helpers:
             helper.join()
         if errors:
+            pending.clear()  # a helper whose `start` was interrupted may still begin
             del errors[1:]
             raise errors.pop()
         return [results[index] for index in range(len(items))]

@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+import signal
 import threading
+import time
 
 import pytest
 
@@ -56,6 +58,40 @@ def test_a_pass_runs_alone_if_others_have_taken_the_budget():
         return used == {threading.current_thread()}
 
     assert budget.map(start_another_pass, range(2)) == [True, True]
+
+
+def test_an_interrupted_pass_waits_for_its_helpers():
+    caller, both, finished = threading.get_ident(), threading.Barrier(2, timeout=30), []
+
+    def work(item):
+        both.wait()
+        if threading.get_ident() != caller:
+            time.sleep(0.05)
+            signal.pthread_kill(caller, signal.SIGUSR2)
+            time.sleep(0.05)
+            finished.append(item)
+
+    previous = signal.signal(signal.SIGUSR2, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            ThreadBudget(2).map(work, range(2))
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+    assert len(finished) == 1
+
+
+def test_a_helper_that_begins_after_an_interrupt_does_no_work(monkeypatch):
+    late, done = [], []
+
+    def interrupt(thread):
+        late.append(thread)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(threading.Thread, "start", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        ThreadBudget(2).map(done.append, range(3))
+    late[0].run()
+    assert done == []
 
 
 def test_a_pass_completes_if_no_thread_can_start(monkeypatch):
