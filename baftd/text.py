@@ -20,7 +20,7 @@ else:
 
 __all__ = [
     "check_json_nesting", "decode_lossy", "decode_text", "detect_encoding", "parse_json", "parse_toml", "shorten",
-    "syntax_hint",
+    "syntax_hint", "unique_keys",
 ]  # fmt: skip
 
 # UTF-32 comes first because its little-endian BOM starts with the UTF-16 one.
@@ -116,6 +116,16 @@ def parse_toml(text: str, source: str, error_type: type[BaftError] = UsageError)
     if level:
         raise _too_deep(source, error_type)
     return tree
+
+
+def unique_keys(pairs: list[tuple[str, Any]], make_error: Callable[[str], Exception] = ValueError) -> dict[str, Any]:
+    """Build a JSON object. Raise `make_error(message)` for a duplicate key."""
+    result: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in result:
+            raise make_error(f"duplicate key {key[:80]!r}")
+        result[key] = value
+    return result
 
 
 def parse_json(

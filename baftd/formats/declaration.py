@@ -57,7 +57,7 @@ from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import UsageError
 from baftd.formats.strict_table import StrictTable, named, nearest
 from baftd.limits import LARGEST, MAX_DIMENSIONS, MAX_RANGES
-from baftd.text import parse_json, parse_toml, syntax_hint
+from baftd.text import parse_json, parse_toml, syntax_hint, unique_keys
 
 __all__ = ["Declaration", "OptimizerRule", "Split", "TensorRule", "parse_declaration"]
 
@@ -153,12 +153,7 @@ def parse_declaration(text: str, source: str, form: Literal["toml", "json"]) -> 
 
 def _load_document(text: str, source: str, form: Literal["toml", "json"]) -> dict[str, Any]:
     def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found: dict[str, Any] = {}
-        for key, value in pairs:
-            if key in found:
-                raise UsageError(f"{source}: duplicate key {key!r}.")
-            found[key] = value
-        return found
+        return unique_keys(pairs, lambda message: UsageError(f"{source}: {message}."))
 
     try:
         value = parse_toml(text, source) if form == "toml" else parse_json(text, source, make_object=reject_duplicates)

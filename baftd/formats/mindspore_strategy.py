@@ -26,7 +26,7 @@ from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import FormatError
 from baftd.formats.protobuf import Message, bytes_field, number_field, read_message, signed
 from baftd.limits import LARGEST, LAYOUT_FILE, MAX_DIMENSIONS
-from baftd.text import decode_lossy, decode_text, parse_json
+from baftd.text import decode_lossy, decode_text, parse_json, unique_keys
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -288,7 +288,7 @@ class _JsonReader(_Reader):
 
     def file(self, data: bytes) -> StrategyFile:
         try:
-            tree = parse_json(decode_text(data, self.source, FormatError), self.source, FormatError, _unique_keys)
+            tree = parse_json(decode_text(data, self.source, FormatError), self.source, FormatError, unique_keys)
         except ValueError as problem:
             raise FormatError(f"{self.source}: it is not valid JSON, or is truncated: {problem}.") from problem
         items = self.members(tree, "the file")
@@ -371,16 +371,6 @@ class _JsonReader(_Reader):
 
     def fail(self, where: str, why: str) -> NoReturn:
         raise FormatError(f"{self.source}: {where}: {why}.")
-
-
-def _unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    """Build a JSON object, raising ValueError for a duplicate key."""
-    result: dict[str, object] = {}
-    for key, value in pairs:
-        if key in result:
-            raise ValueError(f"duplicate key {key[:80]!r}")
-        result[key] = value
-    return result
 
 
 def _stage_of(name: str) -> tuple[int | None, str]:
