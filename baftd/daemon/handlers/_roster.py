@@ -1,8 +1,8 @@
 """Relay between `baftd run --nnodes` and the job's roster in Redis, and take turns at deciding on that roster.
 
 Every `baftd run` keeps a copy of the roster, and writes it back if Redis has an older one or none. After an outage,
-silence is counted anew. If only new nodes reach an empty server, they can begin a run of their own. The older roster
-replaces theirs as soon as one of its nodes returns.
+every node's timeout starts again. If only new nodes reach an empty server, they can begin a run of their own. The older
+roster replaces theirs as soon as one of its nodes returns.
 """
 
 from __future__ import annotations

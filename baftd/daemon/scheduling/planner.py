@@ -584,6 +584,7 @@ class SnapshotPlanner:
     def _propose(self) -> None:
         """Propose this node's snapshot interval to the coordinator if it has changed."""
         wanted, view = self.governor.decision, self._view
+        # `set_minimum` would act too late: pinning begins before the governor has measured enough to decide.
         steps, step_seconds = self.turnaround.while_pinning
         if view is not None and steps > (view.cadence.every if wanted is None else wanted.interval):
             wanted = Decision("", steps, 0, {}, -1, step_seconds, 0.0, "the ranks are pinning their slots", ())

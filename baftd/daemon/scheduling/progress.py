@@ -27,7 +27,7 @@ class StepProgress:
         self._last = now
 
     def begin_attempt(self) -> None:
-        """Count steps anew: the attempt may repeat some, and the time of the restart is not a step."""
+        """Reset the step count: the attempt may repeat steps, and the time of the restart is not a step."""
         self._step = -1
 
     @property
