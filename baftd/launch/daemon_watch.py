@@ -21,6 +21,8 @@ CHECK_INTERVAL = 0.5
 OWNER_DELAY = 10.0
 """Seconds for which a service manager, or an operator who has stopped the daemon, can start the next one first."""
 MAX_RETRY_DELAY = 60.0
+_COMPARED = {name for name, each in SETTINGS.items() if each.reader in ("daemon", "both")} - {"run_dir", "shm_dir"}
+"""The daemon's settings, without the directories that a trainer's container may mount under other paths."""
 
 
 class DaemonWatch:
@@ -126,7 +128,7 @@ class DaemonWatch:
         self._overrides = {
             SETTINGS[name].variable: "" if (name, value) == ("domain", "none") else value
             for name, value in actual.items()
-            if name in SETTINGS and SETTINGS[name].reader == "daemon" and value != self._settings.shown(name)
+            if name in _COMPARED and value != self._settings.shown(name)
         }
         return actual
 
@@ -138,7 +140,7 @@ class DaemonWatch:
         if ignored := [
             f"{name}={actual[name]} (requested: {self._settings.shown(name)})"
             for name in given
-            if SETTINGS[name].reader == "daemon"
+            if name in _COMPARED
             and name not in PLACEMENT_SETTINGS
             and actual.get(name, self._settings.shown(name)) != self._settings.shown(name)
         ]:

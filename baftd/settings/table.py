@@ -413,7 +413,7 @@ class Settings:
     )  # fmt: skip
     state_dir: Path = _setting(
         _path, default_state_dir, "directory for job history and manifests; must survive a reboot",
-        kind="path", default_text="`~/.local/state/baftd`; root: `/var/lib/baftd`",
+        kind="path", reader="both", default_text="`~/.local/state/baftd`; root: `/var/lib/baftd`",
     )  # fmt: skip
     shm_dir: Path = _setting(
         _path, "/dev/shm", "tmpfs for the slots (snapshot buffers); in a trainer's container, where it is mounted",
@@ -492,7 +492,7 @@ class Settings:
     )  # fmt: skip
     overhead_budget: float = _setting(
         parse_share, "1 %", "maximum increase in step time due to snapshots and replication",
-        kind="share", show=format_share,
+        kind="share", reader="both", show=format_share,
     )  # fmt: skip
     overhead_probe: int = _setting(
         _probe, "64 steps",
@@ -558,9 +558,10 @@ class Settings:
         kind="auto or address", show=lambda address: address or "auto",
     )  # fmt: skip
     durable_timeout: float = _setting(
-        _durable_timeout, "30 min", "time limit for uploading a shard to `durable_url`, "
-        "after which its step is aborted; unless this is set, only an upload that stalls is aborted",
-        kind="duration", show=format_duration,
+        _durable_timeout, "30 min",
+        "how long commands such as `baftd pin` wait for the durable tier; any value that you set also limits the total "
+        "time of each shard's upload to `durable_url`, after which its step is aborted",
+        kind="duration", default_text="`30 min` without progress", show=format_duration,
     )  # fmt: skip
     durable_every: Every = _setting(parse_every, "10 min", "steps or time between durable checkpoints", kind="interval")
     durable_keep: int = _setting(
@@ -601,17 +602,17 @@ class Settings:
     )  # fmt: skip
     rendezvous_timeout: float = _setting(
         parse_duration, "5 min", "how long a starting job waits for all of its ranks",
-        kind="duration", show=format_duration,
+        kind="duration", reader="both", show=format_duration,
     )  # fmt: skip
     restore_wait: float = _setting(
         parse_duration, "60 s",
         "how long a restarted job waits for the previous run to exit before `resume()` raises `TryAgain`",
-        kind="duration", show=format_duration,
+        kind="duration", reader="both", show=format_duration,
     )  # fmt: skip
     declare_timeout: float = _setting(
         parse_duration, "5 min",
-        "how long a trainer waits for its slots to be allocated; unless this is set, progress extends the wait",
-        kind="duration", reader="trainer", show=format_duration,
+        "how long a trainer waits for its slots to be allocated; any value that you set limits the total time",
+        kind="duration", reader="trainer", default_text="`5 min` without progress", show=format_duration,
     )  # fmt: skip
     exit_wait: float = _setting(
         parse_duration, "20 s",

@@ -10,8 +10,9 @@ import argparse
 
 from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings
 from baftd.cli.common.render import print_table
-from baftd.cli.common.setting_groups import ALSO_READ_BY_TRAINERS, group_settings
+from baftd.cli.common.setting_groups import group_settings
 from baftd.settings import SETTINGS
+from baftd.settings._explicit import describe_value
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -38,8 +39,7 @@ def markdown() -> str:
         for name in names:
             setting = SETTINGS[name]
             default = setting.default_text if "`" in setting.default_text else f"`{setting.default_text}`"
-            reader = "both" if name in ALSO_READ_BY_TRAINERS else setting.reader
-            lines.append(f"| `{name}` | {setting.kind} | {default} | {reader} | {setting.help} |")
+            lines.append(f"| `{name}` | {setting.kind} | {default} | {setting.reader} | {setting.help} |")
         sections.append("\n".join(lines))
     return "\n\n".join(sections)
 
@@ -66,10 +66,9 @@ def run(arguments: argparse.Namespace) -> int:
         ]
         print_json("settings", {"settings": rows, "socket": str(settings.socket)})
     elif arguments.origin:
-        origins = [[name, settings.shown(name), settings.origin(name)] for name in SETTINGS]
+        origins = [[name, describe_value(settings, name), settings.origin(name)] for name in SETTINGS]
         print_table(["setting", "value", "origin"], origins)
     else:
-        print_table(
-            ["setting", "value", "meaning"], [[name, settings.shown(name), s.help] for name, s in SETTINGS.items()]
-        )
+        meanings = [[name, describe_value(settings, name), setting.help] for name, setting in SETTINGS.items()]
+        print_table(["setting", "value", "meaning"], meanings)
     return 0

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING
 from baftd.cli.common.help import Parser, mark_advanced
 from baftd.cli.common.options import add_settings, duration_argument, integer_argument, job_name, resolve_settings
 from baftd.cli.common.render import printable
-from baftd.cli.common.setting_groups import ALSO_READ_BY_TRAINERS
 from baftd.deadline import check_responsive
 from baftd.errors import UsageError
 from baftd.settings import SETTINGS, Settings
@@ -218,7 +217,7 @@ def _command_environment(settings: Settings) -> dict[str, str]:
     names = [
         name
         for name, setting in SETTINGS.items()
-        if settings.origin(name) == setting.flag and (setting.reader != "daemon" or name in ALSO_READ_BY_TRAINERS)
+        if settings.origin(name) == setting.flag and setting.reader != "daemon"
     ]
     # The command may change its directory, and would then miss a baftd.toml that sets these two.
     names += ["run_dir", "save_signal"] if settings.save_signal else ["run_dir"]

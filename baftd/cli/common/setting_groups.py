@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-__all__ = ["ALSO_READ_BY_TRAINERS", "EVERYDAY", "group_settings"]
+__all__ = ["EVERYDAY", "group_settings"]
 
 EVERYDAY = {
     "durable_dir": "directory for durable checkpoints",
@@ -22,9 +22,6 @@ EVERYDAY = {
     "unattended": "recover from hangs, NaNs and outages",
 }
 """The settings that `--help` shows, each with a one-line summary."""
-
-ALSO_READ_BY_TRAINERS = ("state_dir", "overhead_budget", "rendezvous_timeout", "restore_wait")
-"""Settings of the daemon that trainers read too."""
 
 _TOPICS = {
     "durable checkpoints": ("durable_", "abandoned_retention", "divergence_check"),
