@@ -24,7 +24,9 @@ from baftd.errors import BaftError, UsageError
 __all__ = ["build_parser", "main"]
 
 _GROUPS = {
-    "train": {
+    "train and recover": {
+        "start": "start the daemon on this node",
+        "restore": "select the checkpoint to resume from",
         "run": "run a training command, restart it on failure and save its last step",
         "check": "test whether a training command resumes exactly after a kill",
         "status": "show the state of the jobs and the daemon",
@@ -36,7 +38,6 @@ _GROUPS = {
         "list": "list checkpoints",
         "show": "show one step and its tensors",
         "verify": "check checkpoints against their digests",
-        "restore": "select the checkpoint to resume from",
         "pin": "keep a checkpoint until it is unpinned",
         "fork": "create a new job from a copy of a checkpoint",
         "rm": "remove a checkpoint or a whole job",
@@ -50,7 +51,6 @@ _GROUPS = {
     },
     "set up a node": {
         "init": "write the settings, secrets and Redis configuration of a cluster",
-        "start": "start the daemon on this node",
         "stop": "stop the daemon; training continues",
         "doctor": "check this machine, the settings and the daemon",
         "config": "show the settings and where each value comes from",

@@ -43,6 +43,7 @@ def test_help_fits_a_screen_and_help_all_has_every_option(cli: Cli, verb: str) -
 def test_the_top_level_names_every_subcommand_and_describes_the_advanced_ones_on_request(cli: Cli) -> None:
     brief, full = cli("--help")[1], cli("--help-all")[1]
     assert len(brief.splitlines()) <= MAX_LINES
+    assert re.findall(r"^  (\w+)  ", brief, re.MULTILINE)[:2] == ["start", "restore"]
     assert set(VERBS) <= set(re.findall(r"\w+", brief))
     assert (VERBS["export"] in brief, VERBS["keygen"] in brief) == (True, False)
     assert [name for name, summary in VERBS.items() if summary not in full] == []
