@@ -1,4 +1,4 @@
-# Builds the wheels and tries each on its own architecture. For a tag, it attaches them to a draft release.
+# Builds the wheels and tries each on its own architecture. For a tag, it attaches them and the manual to a draft release.
 name: Release
 
 on:
@@ -28,6 +28,11 @@ jobs:
         with:
           name: wheels
           path: dist/*.whl
+      - run: scripts/build_manual.sh
+      - uses: actions/upload-artifact@v6
+        with:
+          name: manual
+          path: dist/*-manual.tar.gz
 
   selftest:
     needs: build
@@ -64,9 +69,9 @@ jobs:
     steps:
       - uses: actions/download-artifact@v7
         with:
-          name: wheels
+          merge-multiple: true
           path: dist
-      - run: gh release create "$GITHUB_REF_NAME" dist/*.whl --draft --verify-tag --notes "See CHANGELOG.md."
+      - run: gh release create "$GITHUB_REF_NAME" dist/*.whl dist/*-manual.tar.gz --draft --verify-tag --notes "See CHANGELOG.md."
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}

@@ -16,6 +16,19 @@ from tests.docs.test_snippets import resumed_step, snippet
 shell = test_snippets.shell
 
 
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
+def test_the_manual_archive_has_the_pages_and_scripts_that_it_links_to(tmp_path):
+    subprocess.run([ROOT / "scripts/build_manual.sh", "new folder"], cwd=tmp_path, check=True, timeout=60)
+    (archive,) = tmp_path.glob("new folder/baftd-[0-9]*-manual.tar.gz")
+    subprocess.run(["tar", "xf", archive], cwd=tmp_path, check=True, timeout=60)
+    top = tmp_path / archive.name.removesuffix(".tar.gz")
+    link = re.compile(r"\]\(((?:\.\./scripts/(?:deploy|examples)|\w)[\w./-]*)[#)]")
+    targets = {page.parent / path for page in top.glob("docs/*.md") for path in link.findall(page.read_text())}
+    assert top / "docs/install.md" in targets
+    assert [target for target in targets if not target.exists()] == []
+    assert os.access(top / "scripts/deploy/health/nvidia.sh", os.X_OK)
+
+
 @pytest.mark.full
 @pytest.mark.timeout(1800)
 def test_an_installation_from_a_git_url_trains_and_resumes(shell, tmp_path):
