@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import pytest
 
+from baftd.checkpoint.commit.cadence import CADENCE_MARGIN
 from baftd.checkpoint.commit.events import (
     ApplyRetention,
     CheckpointCommitted,
@@ -611,6 +612,22 @@ def test_a_proposed_cadence_is_published_survives_a_crash_and_can_be_replaced(st
         assert (again.cadence.every, again.cadence.probe) == (2, 0)
         assert again.cadence.from_step >= view.cadence.from_step
         await other.close()
+        await coordinator.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("passed", [-1, 3], ids=["no progress", "progress before the resumed step"])
+def test_a_cadence_change_after_a_resume_begins_ahead_of_the_resumed_step(stage: Stage, passed: int) -> None:
+    stage.policy = CommitPolicy(interval=1, interval_fixed=False, copies=True)
+
+    async def scenario() -> None:
+        coordinator = await stage.open()
+        first = await begin(coordinator, "a" * 32, 1)
+        token = await begin(coordinator, "b" * 32, 1, inventory_of(shard(first, 0, 100, 1), highest=500))
+        await send_report(coordinator, replace(report(stage, token, 0, 100, 1, "peer"), passed=passed, held=()))
+        view = await propose(coordinator, token, CadenceProposal(NODE, 3))
+        assert view.cadence.from_step == 100 + CADENCE_MARGIN
         await coordinator.close()
 
     run(scenario())

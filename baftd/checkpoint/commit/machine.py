@@ -367,8 +367,13 @@ class JobCoordinator:
         return update.records
 
     def _newest_passed(self) -> int | None:
-        """Return the newest step that any rank of this attempt has sealed or skipped, or None if none has reported."""
-        return max((progress.passed for progress in self._progress_groups), default=None)
+        """Return the newest step that any rank of this attempt has passed, or None if none has reported.
+
+        Ranks report the replicas and durable shards of the resumed step before they have any progress of their own.
+        """
+        head = self.history.head
+        resumed = head.parent.step if head is not None and head.parent is not None else 0
+        return max((max(progress.passed, resumed) for progress in self._progress_groups), default=None)
 
     # ------------------------------------------------------------ restore
 

@@ -7,6 +7,7 @@ local function cadence()
   return cmsgpack.unpack(state.cadence)
 end
 
+-- Return the newest step that a rank has passed, which is at least the resumed one, or nil if none has reported.
 local function newest_passed()
   local newest
   for _, item in pairs(progress_groups()) do
@@ -14,7 +15,7 @@ local function newest_passed()
       newest = item.passed
     end
   end
-  return newest
+  return newest and math.max(newest, select(2, parse(state.parent)) or 0)
 end
 
 -- Return each live node's proposal: {node, instance ID, interval, probe period, rank, reason, step, step seconds,
