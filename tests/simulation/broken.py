@@ -495,4 +495,4 @@ BROKEN: Mapping[str, Broken] = {
         Rules(can_free=copies.obsolete_too_early), "lost its parity", ("parity",)
     ),
 }
-"""Description of the broken rule -> its variant. `NoStore` is omitted, because random runs rarely expose it."""
+"""Description of the broken rule -> its variant. Random runs rarely expose `NoStore`: see test_races.py."""

@@ -21,7 +21,7 @@ Parity: when a step is reported as replicated, any single node's shards can be r
 its group. The required data is kept until a newer step is replicated, so a restart finds that step or a newer one
 unless a group has lost two nodes.
 
-Finite capacity: once faults stop, a job that `baftd plan` accepts commits again in every tier (`run._must_commit`).
+Finite capacity: once faults stop, a job that `baftd plan` accepts commits again in every tier (`run.must_commit`).
 Freeing space for that never destroys the newest restorable checkpoint. It may give up the replicated step, but only
 if the attempt, a layout or the replica holders have changed since.
 """

@@ -17,7 +17,7 @@ from tests.simulation.strides import StrideModel
 from tests.simulation.training import Launcher
 from tests.simulation.world import DURABLE_KEEP, DurableDirectory, Machine
 
-__all__ = ["Outcome", "simulate"]
+__all__ = ["Outcome", "coordinator_timer", "must_commit", "simulate"]
 
 
 @dataclass
@@ -140,7 +140,7 @@ def simulate(
     outcome = Outcome(seed, 0, 0, 0, 0, capacity=cluster.capacity)
     try:
         launcher.tick()
-        _coordinator_timer(cluster)
+        coordinator_timer(cluster)
         faults = _Faults(cluster, launcher, cadence_rng)
         for _ in range(rng.randint(6, 10) if stress else rng.randint(1, 8)):
             sched.at(rng.uniform(0.5, fault_seconds), faults.inject)
@@ -153,7 +153,7 @@ def simulate(
         sched.run(fault_seconds, oracle.check)
         faults.heal()
         faults.change_the_cadence()
-        _must_commit(cluster, launcher)
+        must_commit(cluster, launcher)
         _must_not_leak_slots(cluster, launcher)
     except Violation as violation:
         outcome.violation = f"at {sched.now:.3f} s: {violation}"
@@ -168,7 +168,7 @@ def simulate(
     return outcome
 
 
-def _must_commit(cluster: Cluster, launcher: Launcher) -> None:
+def must_commit(cluster: Cluster, launcher: Launcher) -> None:
     """Check that, without faults, the job soon commits again in every configured tier."""
     sched, oracle = cluster.sched, cluster.oracle
     deadline = sched.now + (40.0 if cluster.capacity is None else 90.0)
@@ -199,9 +199,10 @@ def _must_not_leak_slots(cluster: Cluster, launcher: Launcher) -> None:
         cluster.oracle.remains({rank: node.name for rank, node in run.where.items()})
 
 
-def _coordinator_timer(cluster: Cluster) -> None:
+def coordinator_timer(cluster: Cluster) -> None:
+    """Tick the coordinator for the rest of the run."""
     cluster.coordinator.call("tick")
-    cluster.sched.at(0.6, _coordinator_timer, cluster)
+    cluster.sched.at(0.6, coordinator_timer, cluster)
 
 
 class _Faults:

@@ -90,17 +90,6 @@ def test_every_tier_commits_again(first: int) -> None:
     assert full_disks
 
 
-@pytest.mark.parametrize("seed", [40, 287, 798])
-def test_seeds_that_once_failed(seed: int) -> None:
-    """Replay rare cases.
-
-    40: a delayed request for parity took the buffer of a newer step.
-    287: a replica displaced the replicated step of a trainer that had just died.
-    798: the shards of the previous world size filled a node.
-    """
-    assert not simulate(seed, finite=True).violation
-
-
 @pytest.mark.parametrize("rule", BROKEN)
 def test_a_broken_rule_is_detected(rule: str) -> None:
     rules, expected, first = BROKEN[rule]

@@ -48,17 +48,6 @@ def test_boundaries_of_many_steps_keep_the_invariants() -> None:
     assert sum(o.changes for o in outcomes) > len(outcomes) // 2
 
 
-@pytest.mark.parametrize("seed", [5158, 21313, 90490])
-def test_seeds_that_once_failed_keep_the_invariants(seed: int) -> None:
-    """Replay seeds that once failed.
-
-    5158: a slow transfer of auxiliary state pinned the only slot left for training.
-    21313: a simulated replica holder without a free buffer left the source slot pinned.
-    90490: an old join is all that an emptied coordinator has heard when the job starts again.
-    """
-    assert not simulate(seed).violation
-
-
 @pytest.mark.full
 def test_runs_exercise_commits_restarts_resharding_and_replication() -> None:
     """A simulation in which nothing happens proves nothing."""

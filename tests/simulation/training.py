@@ -411,9 +411,10 @@ class Run:
                 process.die()
                 continue
             process.register_slots()
-        self.cluster.sched.at(0.3, self._advance)
+        self.cluster.sched.at(0.3, self.advance)
 
-    def _advance(self) -> None:
+    def advance(self) -> None:
+        """Compute the next step, and let every rank reach its boundary."""
         if self.over or any(not process.alive for process in self.processes.values()):
             return
         sched, launcher = self.cluster.sched, self.launcher
@@ -437,7 +438,7 @@ class Run:
         if step == self.step and not self.over:
             self.waiting.discard(process.rank)
             if not self.waiting:
-                self.cluster.sched.at(self.cluster.sched.rng.uniform(0.1, 0.3), self._advance)
+                self.cluster.sched.at(self.cluster.sched.rng.uniform(0.1, 0.3), self.advance)
 
     def _finish(self) -> None:
         if self.over:
@@ -547,9 +548,10 @@ class Launcher:
         if core.history.epoch and sched.chance(self.cluster.fault_model.rollbacks):
             self._roll_back()
             return
-        self._start()
+        self.start()
 
-    def _start(self) -> None:
+    def start(self) -> None:
+        """Place the ranks, plan their restore, and open a new attempt."""
         sched, core = self.cluster.sched, self.cluster.coordinator.core
         assert core is not None
         found = self.survey()
