@@ -50,7 +50,6 @@ from baft_torch._state.megatron_rng import tracked_generators
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
 from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
-from baft_torch._state.torchrec_tables import is_model_parallel
 from baft_torch._state.unsaved import TorchObjects
 from baft_torch._state.unwrap import OptimizerSet
 from baft_torch._state.watch import PLAIN_READS
@@ -234,8 +233,7 @@ class Checkpointer(LoopCheckpointer):
         position = parse_position(initial_position)
         self._state.models.reshard_fsdp()
         self._state.track_changes()
-        fused = [each for table in self._state.models.tables.values() for each in table.optimizers]
-        extra, owners = self._extra.objects, [*self._optimizers, *fused]
+        extra, owners = self._extra.objects, [*self._optimizers, *self._state.models.table_optimizers()]
         optimizers = [*owners, *self._wrappers, *self._containers]
         nested = {path.removeprefix("extra."): each for path, each in self._extra.nested.items()}
         schedulers = saved_schedulers({**extra, **nested}, optimizers)
@@ -422,8 +420,7 @@ class Checkpointer(LoopCheckpointer):
         holders = [self._data, self._extra, *self._custom.self_saving(), *self._optional_modules.values()]
         holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
         holders += [*self._generators.values(), *self._extra.nested.values(), *self._extra.ddp.saved_objects()]
-        holders += [*self._containers, *(table.collection for table in self._state.models.tables.values())]
-        holders += [each.fused_optimizer for each in self._state.models.given if is_model_parallel(each)]
+        holders += [*self._containers, *self._state.models.table_holders()]
         for other in _RESUMED - {self}:  # further jobs of this process
             holders += [*other._state.models.given, *other._given, other._data, other._extra]
         return SavedObjects(holders=holders, data=[v for v in self._extra.objects.values() if isinstance(v, dict)])
@@ -435,10 +432,13 @@ class Checkpointer(LoopCheckpointer):
     def _after_save(self) -> None:
         self._epoch_checks.record_save()
 
+    def _summarize_extra(self, only: Iterable[str] | None = None) -> dict[str, object]:
+        with _rng.preserved(self._generators):
+            return {f"extra.{name}": value for name, value in self._extra.summary(only).items()}
+
     def _end_of_epoch_state(self) -> dict[str, object]:
         """Return the state that code between two `batches()` calls may change, by name."""
-        with _rng.preserved(self._generators):
-            state = {f"extra.{name}": value for name, value in self._extra.summary().items()}
+        state = self._summarize_extra()
         # A resume in the middle of an epoch restores the RNG at the first batch, which undoes earlier draws.
         if not self._since_resume and self._data.cursor.at_epoch_start:
             state["the RNG state"] = _rng.capture_cpu()
@@ -450,12 +450,11 @@ class Checkpointer(LoopCheckpointer):
         if not cursor.epoch_started:
             return
         weights_differ = self._sample_weights()
-        # Reading the state of a loader may start its next pass.
-        names = [name for name in self._extra.objects if name not in self._extra.names_with(is_data_source)]
+        loaders = self._extra.names_with(is_data_source)  # reading the state of one may start its next pass
+        names = [name for name in self._extra.objects if name not in loaders]
 
         def read_state() -> dict[str, object]:
-            with _rng.preserved(self._generators):
-                state = {f"extra.{name}": value for name, value in self._extra.summary(only=names).items()}
+            state = self._summarize_extra(names)
             state["requires_grad"] = self._state.requires_grad.changes()
             state["the weights"] = weights_differ(ROUNDING_ULPS, None)
             return state | self._hyperparameters.current_options()

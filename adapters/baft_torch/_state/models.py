@@ -141,6 +141,15 @@ class ModelTree:
         self._added_extra.append((name, owner))
         self._extra.append((name, owner))
 
+    def table_optimizers(self) -> list[Any]:
+        """Return the optimizers that TorchRec has fused with its tables."""
+        return [each for table in self.tables.values() for each in table.optimizers]
+
+    def table_holders(self) -> list[object]:
+        """Return TorchRec's objects whose state is saved with the tables."""
+        combined = [each.fused_optimizer for each in self.given if is_model_parallel(each)]
+        return [*(table.collection for table in self.tables.values()), *combined]
+
     def reshard_fsdp(self) -> None:
         """Free the unsharded parameters that an earlier forward pass, such as an evaluation, left in FSDP2 modules.
 

@@ -60,7 +60,7 @@ class KeyedOptimizers:
     def register(self, models: ModelTree) -> None:
         """Save the containers' state with `models`. Raise UsageError if those lack a fused optimizer's tables."""
         collections = {table.collection for table in models.tables.values()}
-        known = {id(each) for table in models.tables.values() for each in table.optimizers}
+        known = {id(each) for each in models.table_optimizers()}
         known |= {id(each) for module in collections for _, each in module.fused_optimizer.optimizers}
         for each in self._fused:
             if id(each) not in known and any(param.size()[0] for param in each.params.values()):
