@@ -30,7 +30,6 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from baft_client._counts import to_count
 from baft_client.adapter._last_step import LastStep, SaveRequest, StateChanged
 from baft_client.adapter._unsaved.live import ArrayObjects, LiveObjects
 from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
@@ -257,12 +256,12 @@ class ArrayCheckpointer:
             LayoutError: With `reshard`, the checkpoint does not cover this rank's arrays. The message lists all gaps.
             BaftError: See `Session.resume`.
         """
-        initial_step = to_count(initial_step, "resume(initial_step=)")
         resumed = self.session.resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
+        step = self.session._state.steps.current
         try:
-            image, shards = (resumed.image, resumed.shards) if resumed.step >= initial_step else (None, None)
+            image, shards = (resumed.image, resumed.shards) if resumed.step == step else (None, None)
             if image is not None:
                 self._load(image)
             elif shards is not None and shards.world == self.session.world and self._has_same_layout(shards):
@@ -275,8 +274,7 @@ class ArrayCheckpointer:
             self.session.restored(ok=False, reason=f"{type(error).__name__}: {error}")
             raise
         self.session.restored()
-        self._step = self._resumed_step = max(resumed.step, initial_step)
-        self.session.run_reporter.empty_loop.resumed_step = self._step
+        self._step = self._resumed_step = self.session.run_reporter.empty_loop.resumed_step = step
         self._updates, self._changed = resumed.updates, False
         self._newest_step.counters.start(self.extra_restored or self._extra)  # a function may not be callable yet
         return self._step

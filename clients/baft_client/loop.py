@@ -286,14 +286,14 @@ class LoopCheckpointer(LegacyHooks, ABC):
         """
         if self._step is not None:
             raise UsageError("resume() was called twice.")
-        initial_step = to_count(initial_step, "resume(initial_step=)")
         resumed = self._session.resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
+        step = self._session._state.steps.current
         if resumed.image is not None or resumed.shards is not None:
             try:
                 with self._saved_tensors.open(resumed, self.rank) as checkpoint:
-                    if resumed.step >= initial_step:
+                    if resumed.step == step:
                         self._load(checkpoint)
                     else:
                         self._load_superseded(checkpoint)
@@ -302,7 +302,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
                     self._session.restored(ok=False, reason=str(error) or type(error).__name__)
                 raise
         self._session.restored(ok=True)
-        self._step = self._session.run_reporter.empty_loop.resumed_step = max(resumed.step, initial_step)
+        self._step = self._session.run_reporter.empty_loop.resumed_step = step
         self._hooks.resumed(resumed.updates)
         self._updates_at_boundary = self._hooks.updates
         if resumed.image is not None:
