@@ -181,6 +181,24 @@ def test_contents_after_a_dtype_are_sampled() -> None:
     assert first.differences(type(first)(**written_by_0_3_0)) == []
 
 
+@pytest.mark.parametrize("prefix", [[], [np.dtype("int32")]])
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_a_signature_samples_the_data_once(prefix: list[object], is_readable: bool) -> None:
+    class Value(int):
+        reads = 0
+
+        def __str__(self) -> str:
+            self.reads += 1
+            if not is_readable:
+                raise ValueError("unresolved")
+            return "value"
+
+    data = [*prefix, value := Value(), 1]
+    signature = make_signature(model="m", hyperparameters={}, limit=1, data=data, weights=[], argv=[])
+    assert value.reads == 1
+    assert signature.contents == digest_contents(data)
+
+
 def test_contents_exclude_the_device_queue() -> None:
     sunk = Dataset([1, 2])
     vars(sunk)["__transfer_dataset__"] = Dataset(["a random name"])

@@ -9,7 +9,7 @@ import hashlib
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice, takewhile
+from itertools import islice, takewhile, tee
 from types import SimpleNamespace
 from typing import Any
 
@@ -97,15 +97,15 @@ def make_signature(
     config = {str(name): digest_values(value) for name, value in hyperparameters.items() if _is_relevant(str(name))}
     outputs = [config.pop(name) for name in sorted(config) if _OUTPUT_NAME.fullmatch(name)]
     config["model"] = digest_values(model)
-    before_dtype = takewhile(_DTYPE.__ne__, islice(_sample(data, _MAX_DEPTH), _MAX_ITEMS))
+    sample, legacy_sample = tee(islice(_sample(data, _MAX_DEPTH), _MAX_ITEMS))
     return Signature(
         config=config,
         arguments=digest_arguments(argv),
         limit=digest_values(limit),
-        data=digest_contents([_digest(before_dtype), outputs]),
+        data=digest_contents([_digest(takewhile(_DTYPE.__ne__, legacy_sample)), outputs]),
         weights=digest_contents(weights),
         command=digest_values(list(argv)),
-        contents=digest_contents(data),
+        contents=_digest(sample),
     )
 
 
