@@ -564,7 +564,7 @@ class NodeMachine(RuleBasedStateMachine):
         self.open_epoch(at_most)
         head = self.coordinator.history.head
         if walk_back and head is not None and head.parent is not None:
-            self.route_effects(self.coordinator.quarantine(head.parent, "bits"))
+            self.coordinator.history.quarantine(head.parent, "bits")
             plan = self.plan(head.parent.step - 1)
             if plan is not None and plan.checkpoint is not None:
                 self.route_effects(self.coordinator.reparent(head.token, plan))

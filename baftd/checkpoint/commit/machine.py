@@ -436,16 +436,6 @@ class JobCoordinator:
             self._invalidate_view()
         return Effects(records, (PublishView(self.view),))
 
-    def quarantine(self, checkpoint: CheckpointId, reason: str) -> Effects[CoordinatorEvent]:
-        """Exclude a checkpoint that failed verification from all future restores."""
-        records = self.history.quarantine(checkpoint, reason)
-        if not records:
-            return Effects()
-        if checkpoint == self._peer.in_progress:
-            self._peer.in_progress = None
-        self._invalidate_view()
-        return Effects(records, (CheckpointQuarantined(checkpoint, reason), PublishView(self.view)))
-
     # ------------------------------------------------------------ messages from ranks
 
     def handle(self, message: RankMessage, now: float) -> Effects[CoordinatorEvent]:
