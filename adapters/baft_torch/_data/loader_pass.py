@@ -14,6 +14,7 @@ from typing import Any
 
 from baft_client.process._data_restore import ReplayEstimate
 from baft_torch._data.digest import batch_digest, quick_digest
+from baft_torch._data.holdings import find_slots, is_opaque_iterator
 from baft_torch._data.loader import (
     can_load_position,
     generators_of,
@@ -35,7 +36,7 @@ from baft_torch._state.aux_state import to_tree
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
 
-__all__ = ["STATELESS", "VERSION", "LoaderPass", "Position"]
+__all__ = ["STATELESS", "VERSION", "LoaderPass", "Position", "find_iterator"]
 
 VERSION = 1
 """Version of `Position.seek`."""
@@ -106,6 +107,7 @@ class LoaderPass:
         self._estimate = ReplayEstimate(warn)
         self._is_map_style = is_map_style(loader)
         self.is_indexed = self._is_map_style and getattr(self._inner, "in_order", True)
+        self._held_iterator = find_iterator(loader) if self.is_indexed else ""
         self._is_prepared = prepared_loader(loader) is not None
         self._is_persistent = is_persistent(loader)
         self._checks_output = self.recorder is not None and not self.wrapper.is_known
@@ -294,6 +296,8 @@ class LoaderPass:
             return _UNRECORDED if position.first_fetch_rng else ""
         if recorder.unsaved:
             return f"loading changes {recorder.unsaved}. Unless that is only a cache, {STATELESS}"
+        if self._held_iterator:
+            return f"{self._held_iterator} is an iterator, whose position cannot be saved. {STATELESS.capitalize()}"
         if self.seek_failed:
             return f"the last resume could not skip them. {STATELESS.capitalize()}"
         if position.index > 2 * (PROBE_INTERVAL + recorder.workers) and not position.seek.get("mark"):
@@ -317,6 +321,13 @@ class LoaderPass:
     def can_skip(self) -> bool:
         """Return True if batches can be skipped in the sampler without knowing anything about the saved run."""
         return self._is_map_style and self.wrapper.is_known
+
+
+def find_iterator(loader: Any) -> str:
+    """Return the path of an iterator that loading may consume, or "". A seek could neither restore nor rewind it."""
+    inner = inner_loader(loader)
+    slots = find_slots({name: getattr(inner, name) for name in ("sampler", "batch_sampler", "dataset", "collate_fn")})
+    return next((path for path, slot in slots.items() if is_opaque_iterator(slot.value)), "")
 
 
 def _set_rng(loader: Any, generators: dict[str, Any], warn: Callable[[str, str], None], state: RngState) -> None:

@@ -17,9 +17,9 @@ from dataclasses import replace
 from typing import Any
 
 from baft_torch._data.digest import quick_digest
-from baft_torch._data.holdings import Backup, find_slots, is_opaque_iterator
+from baft_torch._data.holdings import Backup
 from baft_torch._data.loader import inner_loader, is_persistent, prepared_loader, workers_of
-from baft_torch._data.loader_pass import STATELESS, LoaderPass, Position
+from baft_torch._data.loader_pass import STATELESS, LoaderPass, Position, find_iterator
 from baft_torch._data.replay import END, SavedPass
 
 __all__ = ["Seeker"]
@@ -47,7 +47,7 @@ class Seeker(ExitStack):
     def run(self, target: SavedPass, *, exact: bool) -> None:
         """Leave the owner's iterator at `target`. See `resume_pass` for `exact`."""
         owner, saved = self._owner, self._saved
-        may_retry = owner.is_indexed and not _holds_iterator(owner.loader)
+        may_retry = owner.is_indexed and not find_iterator(owner.loader)
         may_replay = exact and owner.may_replay and owner.is_indexed
         mark = saved.seek.get("mark") if exact and may_retry else None
         if mark and mark["workers"]["count"] != workers_of(owner.loader):
@@ -169,13 +169,6 @@ class Seeker(ExitStack):
             self._owner.replay.inexact(problem)
             found = True
         return found
-
-
-def _holds_iterator(loader: Any) -> bool:
-    """Return True if loading may consume an iterator, whose position can be neither restored nor rewound."""
-    inner = inner_loader(loader)
-    slots = find_slots({"parts": [inner.sampler, inner.batch_sampler, inner.dataset, inner.collate_fn]})
-    return any(is_opaque_iterator(slot.value) for slot in slots.values())
 
 
 def _back_up(loader: Any) -> Backup:

@@ -108,6 +108,14 @@ class Periodic:
         return float(self.phase == 0)
 
 
+class DrawsFromIterator:
+    def __init__(self):
+        self.indices = itertools.cycle(range(48))
+
+    def __iter__(self):
+        return itertools.islice(self.indices, 48)
+
+
 class ShufflesInPlace:
     def __init__(self):
         self.indices, self.rng, self.passes = np.arange(48), np.random.default_rng(0), 0
@@ -172,6 +180,7 @@ REPLAYS = {
     "growing_cache": (lambda: DataLoader(GrowingCache(), 2), "dataset.values"),
     "iterator": (from_iterator, "dataset.noise.numbers"),
     "sampler_with_state": (lambda: DataLoader(Rows(loaders.History()), 2, sampler=ShufflesInPlace()), "noise.seen"),
+    "sampler_with_iterator": (lambda: DataLoader(Rows(float), 2, sampler=DrawsFromIterator()), "sampler.indices"),
     "counting": (lambda: Counting(indexed(float)), "Counting counts its batches"),
     "limited": (lambda: loaders.Limited(indexed(float, batches=30)), "with islice"),
     "reordering": (lambda: Reordering(indexed(float)), "Reordering keeps batches in a list"),
