@@ -62,10 +62,16 @@ def test_both_groups_together_sample_the_same_cases_as_each_alone():
     assert groups.sample(default + slow) == [default[0], default[2], slow[0], slow[3]]
 
 
-def test_shards_deal_out_whole_files_from_the_longest():
+def test_shards_deal_out_short_files_whole_and_from_the_longest():
     short, first, second, slow = items = [Item("a::x"), Item("b::y"), Item("b::x"), Item("c::x", (pytest.mark.slow,))]
     assert groups.longest_files_first(items) == [slow, first, second, short]
     assert [groups.shard(items, spec) for spec in ("1/2", "2/2")] == [[short, slow], [first, second]]
+
+
+def test_shards_divide_a_long_file_and_run_each_test_once():
+    items = [Item(f"a::test[{index}]", (pytest.mark.full,)) for index in range(40)]
+    shards = [groups.shard(items, f"{number}/3") for number in (1, 2, 3)]
+    assert shards == [items[:12] + items[36:], items[12:24], items[24:36]]
 
 
 @pytest.mark.parametrize("spec", ["0/2", "3/2", "2", "a/b"])

@@ -24,6 +24,12 @@ def run(scenario, seed, redis_server, module="worker", timeout=TIMEOUT):
         )  # fmt: skip
 
 
+def describe_failure(result, scenario, seed):
+    """Return the end of a run's output, and the command that repeats the run."""
+    replay = f"Replay: python -m tests.site {scenario} --seed {seed} --trace"
+    return "\n".join([*result.stdout.splitlines()[-60:], replay])
+
+
 def measure(measurement, seed, redis_server, log=None, *, processes=False):
     """Run a `Measurement` and return its figures by name. `log` is a path at which to keep the log."""
     how = {"module": "processes", "timeout": TIMEOUT + measurement.seconds} if processes else {}

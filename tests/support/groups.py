@@ -19,6 +19,8 @@ EXPLICITLY_MARKED = ROOT / "tests" / "site"
 """Only their own markers decide the group of the tests in this directory."""
 SLOW_WEIGHT = 30
 """The cost of a slow or smoke test, relative to an in-process test."""
+PART_COST = 12 * SLOW_WEIGHT
+"""Shards divide a file that costs more than this. Each of its parts may have to set up the file's fixtures again."""
 
 
 def _names(code: CodeType) -> Iterator[str]:
@@ -105,19 +107,27 @@ def sample(items: Sequence[pytest.Item]) -> list[pytest.Item]:
     return [item for item in items if item in kept]
 
 
+def _cost(item: pytest.Item) -> int:
+    return SLOW_WEIGHT if group_of(item) != "default" or item.get_closest_marker("smoke") else 1
+
+
 def longest_files_first(items: Sequence[pytest.Item]) -> list[pytest.Item]:
     """Order the files by estimated cost, so that no worker begins a long one while the others finish."""
     cost: Counter[Path] = Counter()
     for item in items:
-        cost[item.path] += SLOW_WEIGHT if group_of(item) != "default" or item.get_closest_marker("smoke") else 1
+        cost[item.path] += _cost(item)
     return sorted(items, key=lambda item: (-cost[item.path], item.path))
 
 
 def shard(items: Sequence[pytest.Item], spec: str) -> list[pytest.Item]:
-    """Return part I of N for `spec` "I/N". Files stay whole, because their tests share fixtures."""
+    """Return shard I of N for `spec` "I/N". Neighbors stay together, because they share fixtures."""
     match = re.fullmatch(r"(\d+)/(\d+)", spec)
     if match is None or not 1 <= int(match[1]) <= int(match[2]):
         raise pytest.UsageError(f"--shard {spec} is not valid. Use I/N with 1 <= I <= N, for example 1/4.")
-    files = list(dict.fromkeys(item.path for item in longest_files_first(items)))
-    own = set(files[int(match[1]) - 1 :: int(match[2])])
-    return [item for item in items if item.path in own]
+    parts: dict[tuple[Path, int], list[pytest.Item]] = {}
+    spent: Counter[Path] = Counter()
+    for item in longest_files_first(items):
+        parts.setdefault((item.path, spent[item.path] // PART_COST), []).append(item)
+        spent[item.path] += _cost(item)
+    own = {item for part in list(parts.values())[int(match[1]) - 1 :: int(match[2])] for item in part}
+    return [item for item in items if item in own]
