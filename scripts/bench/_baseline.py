@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import statistics
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
@@ -13,7 +14,14 @@ from _report import Report, interleave, median, ratio
 from _service import ROOT, Service
 from _training import Trainer
 
-__all__ = ["compare_stall", "compare_standby"]
+__all__ = ["checkout", "compare_stall", "compare_standby"]
+
+
+def checkout(text: str) -> Path:
+    """Parse the path of another checkout."""
+    if not (Path(text) / "clients" / "baft_client").is_dir():
+        raise argparse.ArgumentTypeError(f"{text} is not a checkout of baftd")
+    return Path(text).resolve()
 
 
 def compare_stall(report: Report, baseline: Path, *, nbytes: int, rounds: int, work: float, disk: Path) -> None:
@@ -53,7 +61,7 @@ def _alternate(
         return step
 
     with ExitStack() as stack:
-        return interleave({"current": start(ROOT), "baseline": start(baseline.resolve())}, rounds, warm_up=warm_up)
+        return interleave({"current": start(ROOT), "baseline": start(baseline)}, rounds, warm_up=warm_up)
 
 
 def _add_figures(report: Report, series: Mapping[str, list[float]], *, goal: float | None) -> None:

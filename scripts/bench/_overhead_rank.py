@@ -3,11 +3,13 @@
 Each step uses one checkpoint method. The daemon decides which steps get a baftd snapshot, through its schedule and the
 probe steps that it leaves free. Each remaining step draws one of the spec's methods, identically on all ranks.
 
-With `unattached` in the spec, blocks of steps alternate with those of a second, equal pipeline without baftd.
+With `unattached` in the spec, blocks of steps alternate with those of a second, equal pipeline without baftd. With
+`turns`, they alternate with those of another job that has the same directory there.
 """
 
 from __future__ import annotations
 
+import fcntl
 import importlib
 import json
 import os
@@ -31,6 +33,22 @@ WARMUP_STEPS = 3
 """Unmeasured steps that cover allocations, connections and the first layout."""
 
 
+class Turns:
+    """Lets two jobs use the machine in turn. The alarm in `main` limits the wait."""
+
+    def __init__(self, directory: Path) -> None:
+        self._next, self._running = (os.open(directory / name, os.O_CREAT | os.O_RDWR) for name in ("next", "running"))
+
+    def wait(self) -> None:
+        """End this job's turn, if it has one, and wait for its next turn. All ranks must call this."""
+        if dist.get_rank() == 0:
+            fcntl.flock(self._running, fcntl.LOCK_UN)
+            fcntl.flock(self._next, fcntl.LOCK_EX)  # A job that is waiting holds this lock, and so goes first.
+            fcntl.flock(self._running, fcntl.LOCK_EX)
+            fcntl.flock(self._next, fcntl.LOCK_UN)
+        dist.barrier()
+
+
 class Rank:
     """The training loop."""
 
@@ -49,6 +67,7 @@ class Rank:
         self.skipped: dict[str, int] = {}
         self.steps: list[dict[str, Any]] = []
         self.unattached = Rank({**spec, "unattached": False}) if spec.get("unattached") else None
+        self.turns = Turns(Path(spec["turns"])) if "turns" in spec else None
         self.deadline = time.monotonic() + spec["seconds"]
 
     def train(self) -> None:
@@ -75,6 +94,8 @@ class Rank:
     def run(self, directory: Path) -> None:
         """Warm up, then measure until the time or step limit is reached."""
         spec = self.spec
+        if self.turns is not None:
+            self.turns.wait()
         if spec["baftd"]:
             self.ckpt = baft_torch.attach(self.modules, self.optimizer, job=spec["job"], schedule=self.schedule)
             self.ckpt.resume()
@@ -84,14 +105,22 @@ class Rank:
         choices = [name for name in spec["methods"] if name in self.methods] + ["none"] * spec["none_weight"]
         number = 0
         while self._should_continue(number):
-            if self.unattached is not None and number >= spec["settle"] and (number - spec["settle"]) % BLOCK == 0:
-                with self.ckpt.paused():  # The daemon must not take these steps for one slow step.
-                    for _ in range(BLOCK):
-                        self.unattached._step(number, ["none"])
+            if number >= spec["settle"] and (number - spec["settle"]) % BLOCK == 0:
+                self._run_other_block(number)
             self._step(number, choices if number >= spec["settle"] else ["none"])
             number += 1
         for method in self.methods.values():
             method.close()
+
+    def _run_other_block(self, number: int) -> None:
+        """Let the other pipeline run, if there is one. The daemon must not take its block for one slow step."""
+        if self.unattached is not None:
+            with self.ckpt.paused():
+                for _ in range(BLOCK):
+                    self.unattached._step(number, ["none"])
+        elif self.turns is not None:
+            with self.ckpt.paused():
+                self.turns.wait()
 
     def _should_continue(self, number: int) -> bool:
         """Return True until a limit is reached. Rank 0 decides, and broadcasts every tenth step."""

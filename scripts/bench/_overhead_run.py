@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from _ports import free_port
-from _service import Service
+from _service import ROOT, Service
 from _training import dlrover_segments
 
 from baftd.errors import BaftError
@@ -76,6 +76,8 @@ class Job:
     """The rank's script, relative to this directory."""
     nodes: int = 1
     """Number of daemons, with ranks assigned round-robin. More than one needs a Redis server."""
+    root: Path = ROOT
+    """The checkout whose daemon and adapter run."""
 
 
 def run_job(job: Job, disk: Path) -> Record:
@@ -90,7 +92,7 @@ def run_job(job: Job, disk: Path) -> Record:
             server.start()
             settings["redis"] = server.url
         services = [
-            stack.enter_context(Service(durable=disk, settings={**settings, "node": f"bench-{number}"}))
+            stack.enter_context(Service(durable=disk, settings={**settings, "node": f"bench-{number}"}, root=job.root))
             for number in range(job.nodes if job.settings is not None else 0)
         ]
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk)))

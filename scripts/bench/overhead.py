@@ -7,13 +7,17 @@ to baftd. There, steps with and without a checkpoint are randomly interleaved. _
 
 from __future__ import annotations
 
+import math
 import statistics
 import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from _baseline import checkout
 from _budget import parse_minutes, split_minutes
 from _overhead_analysis import Overhead, Series, gap_errors, inside_share, measured_gaps, total_overhead
 from _overhead_run import Job, Record, run_job
@@ -119,6 +123,29 @@ class Bench:
             self.stalls += series.stall_ms
             self.inside += inside_share(record.ranks, record.events, self.settle)
             self.at_fence.append(_at_fence(record))
+
+    def compare(self, case: Case, baseline: Path, seconds: float) -> None:
+        """Report how much longer the steps take than with another checkout. The two jobs run their blocks in turn.
+
+        Both snapshot at every step, so that a longer interval cannot hide a higher cost.
+        """
+        with tempfile.TemporaryDirectory(prefix="baftd-bench-") as turns, ThreadPoolExecutor() as pool:
+            case = replace(case, spec={**case.spec, "turns": turns})
+            run = partial(self._run, case, seconds, settle=self.settle, settings=dict(case.settings))
+            jobs = {"current": pool.submit(run), "baseline": pool.submit(run, root=baseline)}
+        ranks = {name: job.result().ranks for name, job in jobs.items()}
+        common = slice(self.settle, min(len(each[0]["steps"]) for each in ranks.values()))
+        series = {}
+        for name, records in ranks.items():
+            series[name] = steps = Series.from_ranks([{"steps": rank["steps"][common]} for rank in records], 0)
+            how = f"{steps.modes.count('ours')} snapshots in {len(steps.modes)} steps"
+            self.report.add(f"{name}_held_{case.label}_ms", median(steps.stall_ms or [math.nan]), unit="ms", goal=None,
+                            better="lower", how=f"training stall per snapshot; {how}")  # fmt: skip
+        if (excess := total_overhead(series["current"], series["baseline"], 0)) is None:
+            self.report.note(f"{case.figure}: too few clean steps; run longer or on a quieter machine")
+        else:
+            how = f"step time above the baseline's; {case.how}, {excess.samples} blocks"
+            self._add(f"added_{case.figure}", excess, None, how)
 
     def _run(self, case: Case, seconds: float, **options: Any) -> Record:
         """Run one job with the case's workload."""
@@ -288,6 +315,7 @@ def main() -> None:
         "--minutes", type=parse_minutes, default=35.0, help="time to divide among the selected parts (default: 35)"
     )
     parser.add_argument("--only", default="", help="comma-separated substrings of the parts to run")
+    parser.add_argument("--baseline", type=checkout, help="compare baftd's jobs with those of another built checkout")
     options = parser.parse_args()
     report = Report("overhead")
     bench = Bench(report, disk=options.disk, quick=options.quick)
@@ -299,6 +327,8 @@ def main() -> None:
             parts[f"floor_{case.figure}"] = FLOOR_SHARE, partial(bench.floor, case)
     for kind in ("sleep", "matmul"):
         parts[f"gap_error_{kind}_percent"] = GAP_SHARE, partial(bench.gaps, kind)
+    if options.baseline:
+        parts = {case.figure: (case.share, partial(bench.compare, case, options.baseline)) for case in CASES}
     patterns = [pattern for pattern in options.only.split(",") if pattern] or [""]
     for pattern in patterns:
         if not any(pattern in name for name in parts):

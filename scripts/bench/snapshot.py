@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from _baseline import compare_stall, compare_standby
+from _baseline import checkout, compare_stall, compare_standby
 from _copy_engine import bench_copy_engine
 from _host_time import bench_host_time
 from _report import Report, make_parser
@@ -20,7 +20,7 @@ def main() -> None:
     parser.add_argument("--only", choices=["copying", "training", "host"], help="run only this part")
     parser.add_argument(
         "--baseline",
-        type=Path,
+        type=checkout,
         help="only compare the stall with this other, built checkout; with --only host, for a step without a snapshot",
     )
     options = parser.parse_args()
@@ -28,8 +28,6 @@ def main() -> None:
     report = Report("snapshot")
     nbytes, work = (24 * MIB, 0.05) if quick else (10**9, 1.0)
     if options.baseline is not None:
-        if not (options.baseline / "clients" / "baft_client").is_dir():
-            parser.error(f"--baseline: {options.baseline} is not a checkout of baftd")
         if options.only == "host":
             compare_standby(report, options.baseline, quick=quick, disk=options.disk)
         else:

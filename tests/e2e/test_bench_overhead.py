@@ -12,7 +12,7 @@ import pytest
 
 from baftd.pipeline.events import Event, EventKind
 from scripts.harness.zygote import Zygote, as_subprocess
-from tests.support.bench import checked
+from tests.support.bench import checked, quick
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "scripts/bench"))
@@ -98,6 +98,15 @@ def test_quick_measures_everything(
     assert "strategy" in notes
     assert by_name["inside_window_percent"]["value"] > 50
     assert not list(tmp_path.iterdir()), "left on the disk"
+
+
+@pytest.mark.full
+@pytest.mark.timeout(300)
+def test_two_checkouts_are_compared_in_one_run(tmp_path: Path) -> None:
+    report = quick("overhead", "--disk", str(tmp_path), "--baseline", str(ROOT), "--only", "gil", timeout=280)
+    values = {figure["name"]: figure["value"] for figure in report["figures"]}
+    assert values["current_held_gil_ms"] > 0
+    assert values["baseline_held_gil_ms"] > 0
 
 
 def test_the_interval_is_that_of_the_timed_steps() -> None:
