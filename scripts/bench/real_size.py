@@ -1,6 +1,7 @@
 """Benchmark a job of real size on the simulated reference site: 4 nodes, each with 8 device ranks of 48 GB.
 
 The job trains with default settings, and then every process receives SIGTERM. All rates are assumptions.
+That job is a stress test. For one like the published ones, pass --shard-gb 11 --step-seconds 6 --devices-share-memory.
 """
 
 from __future__ import annotations

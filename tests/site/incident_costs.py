@@ -4,11 +4,11 @@ import json
 import signal
 
 from tests.site.kernel import kernel
-from tests.site.spec import REFERENCE, UNATTENDED, Spec
+from tests.site.spec import REFERENCE, TYPICAL, UNATTENDED, Spec
 
 SPEC = Spec(
-    **REFERENCE | {"shard_gb": 11, "step_seconds": 6.0}, nodes=3, nnodes=(3, 3), start_seconds=75, compile_seconds=108,
-    floats=True, health_check=False, polls_slowly=False, settings=UNATTENDED,
+    **REFERENCE | TYPICAL, nodes=3, nnodes=(3, 3), start_seconds=75, compile_seconds=108, floats=True,
+    health_check=False, polls_slowly=False, settings=UNATTENDED,
 )  # fmt: skip
 SPARES = 2
 FAULTS = {

@@ -85,4 +85,6 @@ class Spec:
 
 REFERENCE_RATES = Rates(disk=1.5, node_memory=100, node_disk=12, node_network=25)
 REFERENCE = {"ranks_per_node": 8, "shard_gb": 48, "step_seconds": 3.0, "skew": 0.6, "rates": REFERENCE_RATES}
-"""The nodes of the reference site, which has four. The figures in docs/benchmarks.md assume exactly these values."""
+"""The nodes of the reference site, which has four. Its job is a stress test, which needs 16 GB/s per device."""
+TYPICAL = {"shard_gb": 11, "step_seconds": 6.0, "devices_share_memory": True}
+"""A job like the published ones, for the same nodes. docs/benchmarks.md assumes exactly the values of both."""

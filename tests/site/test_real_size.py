@@ -7,6 +7,7 @@ import pytest
 from tests.site import observations
 from tests.site.measurement import Measurement
 from tests.site.runner import TIMEOUT, measure
+from tests.site.spec import TYPICAL
 from tests.support import bench
 
 pytestmark = pytest.mark.timeout(TIMEOUT + 10)
@@ -20,6 +21,14 @@ def test_the_reference_site_meets_its_goals():
     assert len(goals) == 7
     assert {one["name"]: one["value"] for one in goals if not one["met"]} == {}
     assert [one["value"] for one in figures if one["name"].startswith("plan_")] == pytest.approx([1] * 4, abs=0.25)
+
+
+@pytest.mark.full
+def test_a_typical_job_commits_every_step_within_its_budget(redis_server):
+    figures = measure(Measurement(**TYPICAL), 0, redis_server)
+    assert (figures["commit_gap_steps"], figures["wasted_snapshots_percent"]) == (1, 0)
+    assert figures["overhead_percent"] < 1
+    assert max(figures["at_risk_s"], figures["preempt_durable_s"]) < 3 * TYPICAL["step_seconds"]
 
 
 SITES = {
