@@ -46,15 +46,16 @@ ckpt.finish()
 """
 
 
+@full
 @pytest.mark.parametrize(
     ("framework", "length", "steps", "is_edited"),
     [
         ("torch", 99, 2, False),
-        pytest.param("torch", 99, 2, True, marks=full),
-        pytest.param("torch", 3, 5, False, marks=full),
-        pytest.param("torch", 3, 5, True, marks=full),
-        pytest.param("torch", 3, 9, False, marks=full),
-        pytest.param("mindspore", 99, 2, False, marks=full),
+        ("torch", 99, 2, True),
+        ("torch", 3, 5, False),
+        ("torch", 3, 5, True),
+        ("torch", 3, 9, False),
+        ("mindspore", 99, 2, False),
     ],
 )
 def test_check_finds_it_with_epochs_of_any_length(framework: str, length: int, steps: int, is_edited: bool) -> None:

@@ -46,7 +46,7 @@ def own_packages() -> dict[str, str]:
     ],
     ids=["plain", "torchrun-fsdp2"],
 )  # fmt: skip
-@pytest.mark.sample(1)
+@pytest.mark.full
 def test_a_second_start_goes_on_after_the_first(command: tuple[str, ...], daemon: Daemon) -> None:
     first = run(daemon, *command, "--steps", "40")
     assert [line.split()[1] for line in first.splitlines() if line.startswith("step")] == ["20", "40"]

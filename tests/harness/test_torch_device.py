@@ -29,9 +29,8 @@ def run_checks(flavor: str, distributed: bool, tmp_path: Path, **variables: str)
     )
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("flavor", "distributed"), FLAVORS)
-@pytest.mark.sample(1)
 def test_an_unmodified_program_runs_on_the_simulated_device(flavor: str, distributed: bool, tmp_path: Path) -> None:
     """A runtime without a driver is loaded first, as it is by a CUDA build of torch."""
     pytest.importorskip("torch")

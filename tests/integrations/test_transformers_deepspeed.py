@@ -41,6 +41,7 @@ def arguments(stage: int, **config: Any) -> dict[str, Any]:
     }  # fmt: skip
 
 
+@pytest.mark.full
 def test_resumes_zero2_on_two_ranks(trainers: Trainers) -> None:
     run = trainers.check_resume([4, 7], world=2, samples=56, args=arguments(2))
     assert "torn" not in run.output

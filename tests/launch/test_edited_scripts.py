@@ -137,11 +137,8 @@ def resumed_steps(output: str) -> list[int]:
     return [int(step) for step in re.findall(r"job gpt.* resumed from step (\d+)", output)]
 
 
-@pytest.mark.parametrize(
-    ("name", "crashes"),
-    [("torch", [7]), *(pytest.param(name, [6, 9, 13], marks=full) for name in SET_UP)],
-    ids=str,
-)
+@full
+@pytest.mark.parametrize(("name", "crashes"), [("torch", [7]), *((name, [6, 9, 13]) for name in SET_UP)], ids=str)
 def test_loss_spike_recipe(launch: Launch, dirs: RunDirs, name: str, crashes: list[int]) -> None:
     script = f"CRASHES = {crashes}{SET_UP[name]}{FAULTS}{snippet('docs/checkpoints.md', f'skip-{name}')}{PRINT}"
     (dirs.base / "train.py").write_text(script.replace("2001, 2101", "0"))

@@ -31,6 +31,7 @@ from baftd.wire.messages import (
     VerifyReply,
     VerifyRequest,
 )
+from baftd.wire.messages._operating import RunsReply, RunsRequest
 from scripts.harness.daemon import RunDirs
 from tests.cli.samples import STATUS
 from tests.support.cli import Cli, Serve
@@ -177,7 +178,7 @@ def test_verify_that_fails(cli: Cli, serve: Serve) -> None:
 
 
 def test_restore(cli: Cli, serve: Serve) -> None:
-    server = serve({RestoreRequest: PLAN})
+    server = serve({RestoreRequest: PLAN, RunsRequest: RunsReply()})
     code, out, _ = cli("restore", "--job", "gpt", "--at-most", "11", "--force")
     assert code == 0
     request = server.received[0]

@@ -32,7 +32,7 @@ def slow_digests(site):
     assert len(site.log.find("dead")) == aborted
 
 
-@scenario(**SLOW_DIGESTS | {"skew": 2.5, "settings": {"redundancy": "none", "interval": "1 steps"}})
+@scenario(**SLOW_DIGESTS | {"skew": 2.5, "settings": {"redundancy": "none", "interval": "1 steps"}}, full=True)
 def slow_digests_with_a_configured_interval(site):
     """Slots become free between the ranks' boundaries. The resulting aborts must not hold them for a whole digest."""
     for _ in range(2):  # the ranks split over their second slot, until a longer interval takes effect

@@ -294,7 +294,7 @@ def replaced_nodes(site):
     assert site.wait_for_resume(within=120).step == step
 
 
-@scenario(nodes=[3], compile_seconds=45, settings={"redundancy": "parity"})
+@scenario(nodes=[3], compile_seconds=45, settings={"redundancy": "parity"}, full=True)
 def replaced_nodes_with_parity(site):
     replaced_nodes(site)
 
