@@ -19,20 +19,20 @@ def main() -> int:
     parser.add_argument("--parity", action="store_true", help="with parity on other nodes, whatever the seeds draw")
     parser.add_argument("--sparse", action="store_true", help="back slots with memory on demand")
     parser.add_argument("--strides", action="store_true", help="advance by several steps at each boundary")
-    parser.add_argument("--finite", action="store_true", help="limit memory and disk, and move ranks at every start")
+    parser.add_argument("--finite", action="store_true", help="limit memory and disk, and move ranks at each restart")
     arguments = parser.parse_args()
     variant = {name: getattr(arguments, name) for name in ("parity", "sparse", "strides", "finite")}
     if arguments.seed is not None:
         outcome = simulate(arguments.seed, trace=arguments.trace, **variant)
         print("\n".join(outcome.trace))
-        print(f"seed {outcome.seed}: {outcome.events} events, {outcome.commits} commits, {outcome.runs} starts")
+        print(f"seed {outcome.seed}: {outcome.events} events, {outcome.commits} commits, {outcome.runs} attempts")
         print(outcome.violation or "no violation")
         return int(bool(outcome.violation))
     began = time.perf_counter()
-    bad, events, commits, starts, copied, rebuilt = [], 0, 0, 0, 0, 0
+    bad, events, commits, attempts, copied, rebuilt = [], 0, 0, 0, 0, 0
     for seed in range(arguments.first, arguments.first + arguments.seeds):
         outcome = simulate(seed, **variant)
-        events, commits, starts = events + outcome.events, commits + outcome.commits, starts + outcome.runs
+        events, commits, attempts = events + outcome.events, commits + outcome.commits, attempts + outcome.runs
         copied, rebuilt = copied + outcome.copied, rebuilt + outcome.rebuilt
         if outcome.violation:
             bad.append(outcome)
@@ -40,7 +40,7 @@ def main() -> int:
     took = time.perf_counter() - began
     print(
         f"{arguments.seeds} seeds in {took:.1f} s ({arguments.seeds / took:.0f} a second), {events} events, "
-        f"{commits} commits, {copied} on other nodes, {starts} starts, {rebuilt} shards rebuilt, {len(bad)} violations"
+        f"{commits} commits, {copied} replicated, {attempts} attempts, {rebuilt} shards rebuilt, {len(bad)} violations"
     )
     return int(bool(bad))
 

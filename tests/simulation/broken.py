@@ -386,24 +386,28 @@ BROKEN: Mapping[str, Broken] = {
     "free by count instead of by commit": Broken(
         Rules(node=_node(table_class=FreeByCount)), "invariant 5: .* has lost"
     ),
-    "reported steps of unknown fate rotate": Broken(Rules(node=_node(table_class=RotateReported)), "invariant [35]"),
+    "reported steps are overwritten before their outcome is known": Broken(
+        Rules(node=_node(table_class=RotateReported)), "invariant [35]"
+    ),
     "the newest committed step may be overwritten": Broken(
         Rules(node=_node(table_class=NewestCommittedIsFree)), "invariant 5: .* has lost"
     ),
     "no restore pin": Broken(Rules(node=_node(table_class=NoRestorePin)), "invariant 5: .* has lost"),
-    "only shards of a start's own ranks are pinned": Broken(
+    "only shards of the current ranks are pinned": Broken(
         Rules(node=_node(allocator_class=OwnRanksOnly)), "invariant 5: .* has lost", ("reshard", "_all")
     ),
-    "slots of ranks that are no more stay": Broken(
+    "slots of removed ranks stay": Broken(
         Rules(node=_node(allocator_class=NothingIsRemoved)), "leak: .*", ("reshard", "_all")
     ),
     "slots of ranks that have moved stay": Broken(Rules(node=_node(allocator_class=MovedStay)), "leak: .*"),
     "a checkpoint counts by the ranks that loaded it": Broken(
         Rules(coordinator=CountedByLoaders), "invariant 3: .* shards", ("reshard", "_all")
     ),
-    "another world needs no leave": Broken(Rules(coordinator=AnyWorld), "are let in for", ("reshard", "_all")),
-    "another world is passed over": Broken(
-        Rules(coordinator=SkipsOtherWorldSizes), "are let in for|nothing was offered", ("reshard", "_all")
+    "another world size is accepted without reshard": Broken(
+        Rules(coordinator=AnyWorld), "are accepted for", ("reshard", "_all")
+    ),
+    "checkpoints of another world size are skipped": Broken(
+        Rules(coordinator=SkipsOtherWorldSizes), "are accepted for|nothing was offered", ("reshard", "_all")
     ),
     "no persist pin": Broken(Rules(node=_node(table_class=NoPersistPin)), "invariant 1: .* pinned and being read"),
     "slots of stale processes are given to others": Broken(
@@ -421,11 +425,11 @@ BROKEN: Mapping[str, Broken] = {
         ("_all",),
     ),
     "nothing is abandoned": Broken(Rules(history=NoLineage), "was abandoned and is offered again", ("_all",)),
-    "no incarnation in memory commits": Broken(
+    "memory commits ignore the node instance ID": Broken(
         Rules(coordinator=NoIncarnation), "invariant 3: .* memory is known to be gone", ("_machine",)
     ),
     "no fence at the coordinator": Broken(Rules(coordinator=NoFence), "invariant [39]", ("_all", "_rank")),
-    "no step is declared dead": Broken(Rules(coordinator=NeverAborts), _STUCK, ("loss",)),
+    "no step is aborted": Broken(Rules(coordinator=NeverAborts), _STUCK, ("loss",)),
     "a lost skip stays lost": Broken(Rules(coordinator=IgnoresHeldSteps), _STUCK, ("loss", "_daemon")),
     "commit with a rank missing": Broken(Rules(coordinator=AlmostAll), "invariant 3: .* shards"),
     "replicas are not compared": Broken(Rules(coordinator=ReplicasUnchecked), "invariant 3: .* replicas differ"),
@@ -439,8 +443,10 @@ BROKEN: Mapping[str, Broken] = {
     "a silent start at step 0": Broken(Rules(coordinator=SilentZero), "invariant 15", ("_machine", "_all")),
     "durable before the manifest is written": Broken(Rules(coordinator=ManifestEarly), "invariant 4"),
     "reports are not repeated": Broken(Rules(node=ForgetfulNode), _STUCK, ("loss",)),
-    "a changed cadence holds at once": Broken(Rules(coordinator=_coordinator(AtOnce)), "ranks disagree", ("_cadence",)),
-    "a changed cadence comes without what holds until then": Broken(
+    "a changed cadence applies at once": Broken(
+        Rules(coordinator=_coordinator(AtOnce)), "ranks disagree", ("_cadence",)
+    ),
+    "a changed cadence omits the earlier schedule": Broken(
         Rules(coordinator=_coordinator(OmitsEarlierCadence)), "ranks disagree", ("_cadence",)
     ),
     "only a multiple of the interval is due": Broken(
@@ -452,46 +458,52 @@ BROKEN: Mapping[str, Broken] = {
     "a wiped coordinator learns nothing": Broken(
         Rules(node=NoRejoin), "invariant 15|the history ends|" + _STUCK, ("_wipe",)
     ),
-    "the newest copied step is free": Broken(
+    "the newest replicated step is freed": Broken(
         Rules(node=_node(table_class=copies.CopiedIsFree)), "lost its own", ("copies",)
     ),
-    "the step that is being copied is free": Broken(
-        Rules(node=_node(table_class=copies.CopyingIsFree)), "lost its own|not copy", ("copies",)
+    "the step that is being replicated is freed": Broken(
+        Rules(node=_node(table_class=copies.CopyingIsFree)), "lost its own|not replicate", ("copies",)
     ),
-    "a copied step is free when the coordinator comes back": Broken(
+    "a replicated step is freed after a coordinator restart": Broken(
         Rules(node=_node(table_class=copies.DeadIsFree)), "lost its own", ("copies", "_coordinator", "_wipe")
     ),
-    "who keeps copies is not told which count": Broken(
+    "replica holders are not notified of peer commits": Broken(
         Rules(node=copies.HoldersNotNotified), "lost rank", ("copies", "late"), first=480
     ),
-    "copies go to the oldest place": Broken(Rules(buffer_for=copies.oldest_buffer), "lost rank", ("copies", "_all")),
-    "copies go when one is superseded": Broken(Rules(can_free=copies.obsolete_too_early), "lost rank", ("copies",)),
-    "a wiped coordinator forgets copies": Broken(
-        Rules(node=copies.ReplicatedStepNotReported), "newest copied", ("copies", "_wipe")
+    "replicas overwrite the oldest buffer": Broken(
+        Rules(buffer_for=copies.oldest_buffer), "lost rank", ("copies", "_all")
     ),
-    "copies with a rank missing": Broken(Rules(coordinator=copies.SomeCopies), "taken for copied", ("copies",)),
-    "copies of nodes that are gone": Broken(
-        Rules(coordinator=copies.CountsLostNodes), "taken for copied", ("copies", "_machine")
+    "all replicas are freed when one is superseded": Broken(
+        Rules(can_free=copies.obsolete_too_early), "lost rank", ("copies",)
     ),
-    "copies of another step": Broken(
-        Rules(coordinator=copies.CopiesByStepNumber), "taken for copied", ("copies", "loss")
+    "a wiped coordinator forgets the replicated step": Broken(
+        Rules(node=copies.ReplicatedStepNotReported), "newest replicated", ("copies", "_wipe")
     ),
-    "copies that fail are waited for": Broken(
-        Rules(coordinator=copies.IgnoresReplicationFailure), "not copy", ("parity", "_daemon")
+    "peer commit with a rank missing": Broken(
+        Rules(coordinator=copies.SomeCopies), "counts as replicated", ("copies",)
+    ),
+    "replicas of lost nodes count": Broken(
+        Rules(coordinator=copies.CountsLostNodes), "counts as replicated", ("copies", "_machine")
+    ),
+    "replicas of another step count": Broken(
+        Rules(coordinator=copies.CopiesByStepNumber), "counts as replicated", ("copies", "loss")
+    ),
+    "failed replication stays pending": Broken(
+        Rules(coordinator=copies.IgnoresReplicationFailure), "not replicate", ("parity", "_daemon")
     ),
     "parity of several steps": Broken(
-        Rules(agreement=parity.AnyStep, parity=parity.AnyParity), "no parity of|does not come back", ("parity",)
+        Rules(agreement=parity.AnyStep, parity=parity.AnyParity), "no parity of|cannot be rebuilt", ("parity",)
     ),
-    "parity before all have named the group": Broken(
-        Rules(agreement=parity.AtOnce, parity=parity.AnyParity), "does not come back", ("parity",)
+    "parity before all members have proposed the group": Broken(
+        Rules(agreement=parity.AtOnce, parity=parity.AnyParity), "cannot be rebuilt", ("parity",)
     ),
-    "parity goes to the oldest place": Broken(
+    "parity overwrites the oldest buffer": Broken(
         Rules(buffer_for=copies.oldest_buffer), "lost its parity", ("parity", "_all")
     ),
-    "parity of what several starts went on from counts alike": Broken(
+    "parity of different attempts is not distinguished": Broken(
         Rules(parity_in_use=parity.any_attempt), "lost its parity", ("parity", "_all")
     ),
-    "parity goes when it is superseded": Broken(
+    "parity is freed when it is superseded": Broken(
         Rules(can_free=copies.obsolete_too_early), "lost its parity", ("parity",)
     ),
 }

@@ -388,7 +388,7 @@ class SimNode:
             self.execute(self.core.not_joined())
 
     def on_death(self, writer: WriterId) -> None:
-        """The kernel says that a process is gone."""
+        """Handle the exit of a trainer."""
         if self.core is not None:
             headers = {key: self._header(key) for key in self.core.granted_to(writer)}
             self.execute(self.core.writer_dead(writer, headers))
@@ -563,7 +563,7 @@ class SimNode:
     # ------------------------------------------------------------ restore
 
     def fetch(self, rank: int, shard: ShardMetadata, source: ShardAddress, done: Callable[[str], None]) -> None:
-        """Fetch a shard into a local slot. `done` gets "" on success, or "gone", "bad" or "no room"."""
+        """Fetch a shard into a local slot. `done` gets "" on success, or "gone", "bad" or "no memory"."""
         core, machine = self.core, self.machine
         if core is None:
             done("gone")
@@ -591,7 +591,7 @@ class SimNode:
             if place is not None:
                 break
         if place is None:
-            done("no room")
+            done("no memory")
             return
         delay = self.cluster.sched.rng.uniform(0.1, 0.8)
         self.cluster.sched.at(delay, self._fetched, self.daemon_run, place, shard, source, done)

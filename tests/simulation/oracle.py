@@ -105,7 +105,7 @@ class Oracle:
         self.durable_commits = 0
         self.copied_obligation: _Replicated | None = None
         self.copied_before: _Replicated | None = None
-        self.copied_unheard: _Replicated | None = None
+        self.copied_unannounced: _Replicated | None = None
         self.copied_commits = 0
         self.parity = False
         """Whether replication uses parity instead of peer replicas."""
@@ -217,7 +217,7 @@ class Oracle:
         obligation = self.obligation
         if obligation is not None and obligation.token != head and not self._is_complete(obligation):
             self.obligation = None
-        for copied in (self.copied_obligation, self.copied_before, self.copied_unheard):
+        for copied in (self.copied_obligation, self.copied_before, self.copied_unannounced):
             if copied is not None and (copied.replicated_in < head.epoch or head in self.relaid):
                 copied.evicted = copied.evicted or bool(self._missing_copy(copied))
 
@@ -265,7 +265,7 @@ class Oracle:
             machine = self.machines[node]
             if not machine.up or machine.incarnation != incarnation:
                 if nodes.get(node) != incarnation:
-                    raise Violation(f"invariant 3: {checkpoint} stands on {node}, whose memory is known to be gone")
+                    raise Violation(f"invariant 3: {checkpoint} relies on {node}, whose memory is known to be gone")
                 continue  # the coordinator cannot know yet that the node died
             if (origin, checkpoint.step) in self.damaged:
                 continue
@@ -287,15 +287,15 @@ class Oracle:
         origin = self._origin(token, checkpoint)
         places = self.holders.get((origin, checkpoint.step), {})
         if sorted(places) != list(range(self.worlds[origin])):
-            raise Violation(f"{checkpoint} is taken for copied, but only ranks {sorted(places)} have copies")
+            raise Violation(f"{checkpoint} counts as replicated, but only ranks {sorted(places)} have replicas")
         homes = {where[0][0] for where in places.values()}  # other nodes keep none
         for rank, where in places.items():
             if len({node for node, _ in where}) <= min(copies, len(homes) - 1):
-                raise Violation(f"{checkpoint} is taken for copied, but rank {rank} has {len(where) - 1} of {copies}")
+                raise Violation(f"{checkpoint} counts as replicated, but rank {rank} has {len(where) - 1} of {copies}")
             for node, incarnation in where:
                 if not self._is_alive(node, incarnation) and nodes.get(node) != incarnation:
-                    raise Violation(f"{checkpoint} is taken for copied, but {node} is known to have lost rank {rank}'s")
-        self.copied_before, self.copied_unheard = self.copied_obligation, None
+                    raise Violation(f"{checkpoint} counts as replicated, but {node} is known to have lost rank {rank}")
+        self.copied_before, self.copied_unannounced = self.copied_obligation, None
         lineage = self.truth[(origin, checkpoint.step)]
         assert token is not None
         groups = self._groups(origin, checkpoint, token.epoch, lineage, places) if self.parity else ()
@@ -322,7 +322,7 @@ class Oracle:
                 metadata.group, tuple(name for name in metadata.group if name != own[0]), rank_nodes, replicated_in
             )
             if found is None or rebuilt(self.machines, found[1].shard, rebuild) != (lineage, rank):
-                raise Violation(f"{checkpoint} is taken for copied, but rank {rank} of {own[0]} does not come back")
+                raise Violation(f"{checkpoint} counts as replicated, but rank {rank} of {own[0]} cannot be rebuilt")
         return tuple(groups.values())
 
     def _parity(
@@ -334,7 +334,7 @@ class Oracle:
                 kept.metadata.group
             ) == group:
                 return kept
-        raise Violation(f"{checkpoint} is taken for copied, but {member[0]} has no parity of {sorted(group)}")
+        raise Violation(f"{checkpoint} counts as replicated, but {member[0]} has no parity of {sorted(group)}")
 
     @property
     def survives(self) -> bool:
@@ -348,20 +348,20 @@ class Oracle:
         """Record a wipe. If no node knows of the newest peer commit, only the previous one is guaranteed."""
         copied = self.copied_obligation
         if copied is not None and copied.as_published not in known:
-            self.copied_unheard = self.copied_obligation
+            self.copied_unannounced = self.copied_obligation
             self.copied_obligation = self.copied_before
 
     def learned_replicated(self, copied: ReplicatedCheckpoint | None) -> None:
         """Record that a node learned of a peer commit, possibly from a message sent before a coordinator wipe."""
-        late = self.copied_unheard
+        late = self.copied_unannounced
         if late is not None and late.as_published == copied:
-            self.copied_obligation, self.copied_unheard = late, None
+            self.copied_obligation, self.copied_unannounced = late, None
 
     def published(self, view: JobView) -> None:
         """Check the view's replicated checkpoint. After a wipe, call this only once all nodes have rejoined."""
         safe = self.copied_obligation.as_published if self.copied_obligation is not None else None
         if view.replicated is not None and safe != view.replicated:
-            raise Violation(f"{view.replicated} is said to be safe on other nodes, but {safe or 'nothing'} is")
+            raise Violation(f"{view.replicated} is published as replicated, but {safe or 'nothing'} is")
 
     def became_durable(self, token: FencingToken | None, checkpoint: CheckpointId) -> None:
         """Check a durable commit."""
@@ -375,7 +375,7 @@ class Oracle:
         while head is not None and head.epoch != checkpoint.epoch and seen < 100:
             head, seen = self.parents.get(head, (None, None))[0], seen + 1
         if head is None or head.epoch != checkpoint.epoch:
-            raise Violation(f"invariant 9: {checkpoint} is not of the line that holds the token")
+            raise Violation(f"invariant 9: {checkpoint} is not in the current lineage")
         return head
 
     # ------------------------------------------------------------ restore
@@ -385,7 +385,7 @@ class Oracle:
         other = resharded.checkpoint is not None and resharded.world != world
         if (plan is None) != other:
             raise Violation(
-                f"{world} ranks are {'refused' if plan is None else 'let in'} for a step of {resharded.world}"
+                f"{world} ranks are {'refused' if plan is None else 'accepted'} for a step of {resharded.world}"
             )
         if plan is not None and plan.checkpoint != resharded.checkpoint:
             raise Violation(f"{plan.checkpoint} is chosen although {resharded.checkpoint} is there")
@@ -418,7 +418,7 @@ class Oracle:
             raise Violation(f"the history ends at epoch {head.epoch}; epoch {self.trained_epoch} has trained")
         if checkpoint is None:
             if self.verified_any and not fresh:
-                raise Violation("invariant 15: a start at step 0, though the job has been further")
+                raise Violation("invariant 15: an attempt begins at step 0, although the job has trained")
             return
         assert plan.token is not None
         if len(self.plans.get((plan.token, checkpoint.step), ())) > 1:
@@ -429,12 +429,12 @@ class Oracle:
             raise Violation(f"{checkpoint} was abandoned and is offered again")
         for promised in self._promised(head, quarantined) if free_choice else ():
             if checkpoint.step < promised.step:
-                raise Violation(f"invariant 5: {promised} is committed and there, but {checkpoint} was chosen")
+                raise Violation(f"invariant 5: {promised} is committed and intact, but {checkpoint} was chosen")
 
     def nothing(self, head: FencingToken | None, quarantined: Mapping[CheckpointId, str]) -> None:
         """Check that no checkpoint was guaranteed when planning found nothing to restore."""
         for promised in self._promised(head, quarantined):
-            raise Violation(f"invariant 5: {promised} is committed and there, but nothing was offered")
+            raise Violation(f"invariant 5: {promised} is committed and intact, but nothing was offered")
 
     def _promised(self, head: FencingToken | None, quarantined: Mapping[CheckpointId, str]) -> list[CheckpointId]:
         """Return the undamaged checkpoints that must be restorable for `head`, in any tier."""
@@ -467,11 +467,11 @@ class Oracle:
         kept = self.durable_obligation
         if kept is not None and not self.in_lineage(head, kept[0], kept[1].step):
             self.durable_obligation = None
-        copied, unheard = self.copied_obligation, self.copied_unheard
+        copied, unannounced = self.copied_obligation, self.copied_unannounced
         if copied is not None and not self.in_lineage(head, copied.token, copied.checkpoint.step):
             self.copied_obligation = None
-        if unheard is not None and not self.in_lineage(head, unheard.token, unheard.checkpoint.step):
-            self.copied_unheard = None
+        if unannounced is not None and not self.in_lineage(head, unannounced.token, unannounced.checkpoint.step):
+            self.copied_unannounced = None
 
     def loaded(self, origin: FencingToken, step: int, rank: int, content: Content) -> None:
         """Check that a rank loaded exactly the state of this step."""
@@ -513,7 +513,7 @@ class Oracle:
         if copied is None or copied.evicted or (self.damaged and self._is_damaged(copied.token, copied.checkpoint)):
             return
         if missing := self._missing_copy(copied):
-            raise Violation(f"{copied.checkpoint} is the newest copied, and {missing}")
+            raise Violation(f"{copied.checkpoint} is the newest replicated step, and {missing}")
 
     def _missing_copy(self, copied: _Replicated) -> str:
         for rank, (own, *holders) in copied.places.items():
@@ -541,13 +541,13 @@ class Oracle:
             or entry.token != token
             or sorted(entry.shards) != list(range(self.worlds[token]))
         ):
-            raise Violation(f"invariant 4: {checkpoint} is durable, but is not all there")
+            raise Violation(f"invariant 4: {checkpoint} is durable, but is incomplete")
         if (token, checkpoint.step) in self.damaged:
             return
         lineage = self.truth.get((token, checkpoint.step))
         for rank, (_, content) in entry.shards.items():
             if content != (lineage, rank):
-                raise Violation(f"invariant 4: {checkpoint} is durable, but rank {rank}'s bytes are others")
+                raise Violation(f"invariant 4: {checkpoint} is durable, but rank {rank}'s bytes differ")
 
     def finished(self) -> None:
         """Check that a finished job's last commit is durable. Its slots may then be freed."""

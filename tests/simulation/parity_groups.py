@@ -124,7 +124,7 @@ class ParityReplication:
         request.found.clear()
         self._key = (self._key[0], self._key[1] + 1)
         if cluster.sched.tracing:
-            cluster.sched.trace(node.name, f"names {request.group} for {request.command.checkpoint}")
+            cluster.sched.trace(node.name, f"proposes {request.group} for {request.command.checkpoint}")
         for member in request.group:
             self._ask(request, self._key, member, cluster.sched.now + MEMBER_TIMEOUT + 2 * RETRY_INTERVAL)
 
@@ -201,7 +201,7 @@ class ParityReplication:
         if not self._alive:
             return
         if token != core.token:
-            self._answer(sender.name, proposed, "another start has taken over")
+            self._answer(sender.name, proposed, "another attempt has taken over")
             return
         node.execute(core.learn_replicated(command.last_replicated))
         if not self._alive:
@@ -271,7 +271,7 @@ class ParityReplication:
             self._end(work, "no memory")
             return
         if cluster.sched.tracing:
-            cluster.sched.trace(node.name, f"makes parity of {work.agreement.checkpoint} in place {work.place}")
+            cluster.sched.trace(node.name, f"makes parity of {work.agreement.checkpoint} in buffer {work.place}")
         self._fetch_next(work)
 
     def _fetch_next(self, work: _Work) -> None:

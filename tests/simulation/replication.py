@@ -218,7 +218,7 @@ class PeerReplication:
         self._filling.add(work.place)
         node.machine.copies.pop(work.place, None)
         if cluster.sched.tracing:
-            cluster.sched.trace(node.name, f"copies rank {shard.rank} {shard.checkpoint} into place {place}")
+            cluster.sched.trace(node.name, f"copies rank {shard.rank} {shard.checkpoint} into buffer {place}")
         took = cluster.sched.rng.uniform(0.05, cluster.transfer)
         cluster.sched.at(took, self._fetched, sender, sender.daemon_run, work, shard, (slot.index, slot.generation))
 

@@ -179,7 +179,7 @@ def must_commit(cluster: Cluster, launcher: Launcher) -> None:
     while True:
         what = "make durable" if oracle.durable_commits < durable else ""
         if oracle.copied_commits < copied and launcher.run is not None and launcher.run.several_nodes:
-            what = "copy"
+            what = "replicate"
         what = "commit" if oracle.commits < commits else what
         if not what:
             return
@@ -366,7 +366,7 @@ class _Faults:
         cluster.fault_model = FaultModel.fault_free()
         cluster.sched.lossy = False
         if cluster.sched.tracing:
-            cluster.sched.trace("world", "PEACE")
+            cluster.sched.trace("world", "FAULTS END")
         for process in list(cluster.processes.values()):
             if process.zombie:
                 process.die()

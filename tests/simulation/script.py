@@ -7,12 +7,12 @@
     die RANK | daemon NODE | power NODE         kill a trainer; kill and restart a daemon; reboot a machine
     hold NODE / release NODE                    delay / deliver, in order, a node's messages to the coordinator
     plan                                        the first half of the next start: take holds and plan the restore
-    away / wipe / back                          the coordinator stops / loses all state / comes back
+    stop / wipe / back                          the coordinator stops / loses all state / comes back
     restore [step=K] [at_most=K]                `baftd restore`, which opens its own epoch
     persist                                     complete the requested durable writes
     wait SECONDS | save STEP                    advance the clock of `cluster seconds=`; request a durable write
     copy [fail=NODE]                            complete or fail the requested replication
-    deaf NODE / hear NODE                       drop / deliver again the coordinator's messages to a node
+    drop NODE / deliver NODE                    drop / deliver again the coordinator's messages to a node
     finish                                      all ranks finish
     slots | status                              print the state
 
@@ -84,7 +84,7 @@ class Script:
         self.durable = DurableDirectory()
         self.persists: list[tuple[str, commands.StartPersist]] = []
         self.copying: dict[str, commands.StartReplication] = {}
-        self.deaf: set[str] = set()
+        self.unreachable: set[str] = set()
         self.held: dict[str, list[tuple[Any, ...]]] = {}
         self.queue: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self.journal: list[Record] = []
@@ -172,7 +172,7 @@ class Script:
                     slot, generation, step = rank.filling
                     self._client(rank, "begin", rank.rank, rank.writer, self._token(rank), step, slot, generation)
 
-    def do_away(self) -> None:
+    def do_stop(self) -> None:
         """Stop the coordinator. It loses all state outside its journal."""
         self.core = None
         self.store = next_incarnation(self.store, 0)
@@ -181,7 +181,7 @@ class Script:
 
     def do_wipe(self) -> None:
         """The coordinator's store is emptied."""
-        self.do_away()
+        self.do_stop()
         self.journal.clear()
         self.do_back()
 
@@ -318,7 +318,7 @@ class Script:
             if checkpoint is None:
                 continue
             if name == fail:
-                self._node(name, core.copy_failed(action.shards[0].rank, checkpoint, "no room"))
+                self._node(name, core.copy_failed(action.shards[0].rank, checkpoint, "no memory"))
                 continue
             holder = rank_holders(PlacementCandidate(name), [PlacementCandidate(other) for other in self.cores], 1)[0]
             self._node(holder, self.cores[holder].learn_replicated(action.last_replicated))
@@ -344,13 +344,13 @@ class Script:
         """Request a durable write."""
         self._coordinator("want_durable", self.token, int(step), self.now)
 
-    def do_deaf(self, name: str) -> None:
+    def do_drop(self, name: str) -> None:
         """Drop the coordinator's messages to this node."""
-        self.deaf.add(name)
+        self.unreachable.add(name)
 
-    def do_hear(self, name: str) -> None:
+    def do_deliver(self, name: str) -> None:
         """Deliver the coordinator's messages to this node again."""
-        self.deaf.discard(name)
+        self.unreachable.discard(name)
 
     def do_finish(self) -> None:
         """Every rank is done."""
@@ -441,25 +441,25 @@ class Script:
             elif isinstance(action, events.CheckpointCommitted):
                 self.output.append(f"coordinator: {action.checkpoint} is committed ({action.tier})")
             elif isinstance(action, events.StepAborted):
-                self.output.append(f"coordinator: {action.checkpoint} is dead, rank {action.rank}: {action.reason}")
+                self.output.append(f"coordinator: {action.checkpoint} is aborted, rank {action.rank}: {action.reason}")
             elif isinstance(action, events.CommitWithdrawn):
                 self.output.append(f"coordinator: {action.checkpoint} has lost ranks {action.ranks}: {action.reason}")
             elif isinstance(action, events.TierAborted) and action.tier == "peer":
                 self.output.append(
-                    f"coordinator: {action.checkpoint} is not copied, rank {action.rank}: {action.reason}"
+                    f"coordinator: {action.checkpoint} is not replicated, rank {action.rank}: {action.reason}"
                 )
             elif isinstance(action, events.JobFinished):
                 self.output.append(f"coordinator: finished at {action.checkpoint} ({action.tier})")
 
     def _answered(self, action: CoordinatorReply) -> None:
         core = self.cores.get(action.node)
-        if core is not None and action.node not in self.deaf:
+        if core is not None and action.node not in self.unreachable:
             if action.verdict.value in ("fenced", "stale_node", "refused", "unknown", "quarantined"):
                 self.output.append(f"{action.node}: step {action.step} of rank {action.rank}: {action.verdict.value}")
             self._node(action.node, core.apply_reply(action))
 
     def _viewed(self, name: str, view: Any) -> None:
-        if name in self.cores and name not in self.deaf:
+        if name in self.cores and name not in self.unreachable:
             self._node(name, self.cores[name].apply_view(view))
 
     def _joined(self, action: events.NodeJoined) -> None:
@@ -535,7 +535,7 @@ class Script:
         self.attempts += 1
         incarnation = f"{self.attempts:032x}"
         for text in plan.passed_over:
-            self.output.append(f"passed over: {text}")
+            self.output.append(f"skipped: {text}")
         sources = sorted({held.source.tier for held in plan.sources.values()})
         self.output.append(f"begins from {plan.checkpoint or 'step 0'} {'+'.join(sources)}".rstrip())
         self._execute(

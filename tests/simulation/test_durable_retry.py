@@ -16,7 +16,7 @@ def test_a_write_that_fails_after_the_next_one_is_due_does_not_block_the_tier():
 
 def test_a_node_that_missed_the_abort_reports_its_shard_again():
     output = play(
-        "cluster ranks=0/1 durable=1; start; step 1; hold n1; persist fail=n1; deaf n0; release n1; hear n0; "
+        "cluster ranks=0/1 durable=1; start; step 1; hold n1; persist fail=n1; drop n0; release n1; deliver n0; "
         "save 1; persist"
     )
     assert "step-1.e1 is committed (durable)" in output

@@ -65,8 +65,8 @@ def with_policy(policy: type[LeftoverPolicy]) -> Rules:
 
 BROKEN = {
     "old slots stay": (with_policy(WaitsForCommit), "does not commit", 2),
-    "old replicas stay": (with_policy(KeepsReplicas), "does not copy", 14),
-    "a stand-in holder stays full": (with_policy(NeverRebalances), "does not copy", 154),
+    "old replicas stay": (with_policy(KeepsReplicas), "does not replicate", 14),
+    "a stand-in holder stays full": (with_policy(NeverRebalances), "does not replicate", 154),
     "a rank needs all slots at once": (with_policy(NeedsAllSlots), "does not commit", 1),
     "failed writes stay": (Rules(to_delete=keeps_failed_writes), "does not make durable", 2),
     "a lost node goes unnoticed": (with_policy(IgnoresDeadRanks), "newest restorable checkpoint", 79),

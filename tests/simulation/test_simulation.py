@@ -82,4 +82,4 @@ def test_a_broken_rule_is_detected(rule: str) -> None:
         message = simulate(seed, rules=broken.rules, stress=broken.stress).violation
         if re.search(broken.expected, message):
             return
-    pytest.fail(f"400 seeds without the rule, and nobody said {broken.expected!r}: the simulation does not test it")
+    pytest.fail(f"the simulation does not test this rule: none of 400 seeds without it reported {broken.expected!r}")

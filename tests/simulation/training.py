@@ -112,7 +112,7 @@ class Process:
         known, self.cadence = self.cadence, cadence
         missed = cadence.missed(known, self.reached, self.boundaries.recent) if known is not None else None
         if missed is not None:
-            self.send(missed, "skip", self.rank, self.writer, self.token, missed, "heard of the cadence too late")
+            self.send(missed, "skip", self.rank, self.writer, self.token, missed, "received the cadence too late")
 
     def die(self) -> None:
         """The process dies; the kernel tells the daemon."""
@@ -357,7 +357,7 @@ class Run:
         if found is None:
             return
         if coordinator.core.token != self.token:
-            self.end("another start has taken over")
+            self.end("another attempt has taken over")
             return
         quarantined = coordinator.core.history.quarantined
         try:
@@ -633,7 +633,7 @@ class Launcher:
                 sched.trace("launcher", f"cannot open an epoch: {error}")
             return
         if sched.tracing:
-            sched.trace("launcher", f"opens {shorten(token)} from {plan.checkpoint}; passed over: {plan.passed_over}")
+            sched.trace("launcher", f"opens {shorten(token)} from {plan.checkpoint}; skipped: {plan.passed_over}")
         coordinator.execute(ready)
         if coordinator.core is not core:
             return
