@@ -468,7 +468,7 @@ BROKEN: Mapping[str, Broken] = {
         Rules(node=_node(table_class=copies.DeadIsFree)), "lost its own", ("copies", "_coordinator", "_wipe")
     ),
     "replica holders are not notified of peer commits": Broken(
-        Rules(node=copies.HoldersNotNotified), "lost rank", ("copies", "late"), first=480
+        Rules(node=copies.HoldersNotNotified), "lost rank", ("copies", "late"), first=846
     ),
     "replicas overwrite the oldest buffer": Broken(
         Rules(buffer_for=copies.oldest_buffer), "lost rank", ("copies", "_all")
