@@ -30,7 +30,8 @@ def run(name, site):
     last = site.step + 1
     site.wait_until(lambda: site.step == last, "the end of a step")
     assert site.attempt == 1, "the job restarted without a fault"
-    site.sleep(interrupted := kernel.random.uniform(0, SPEC.step_seconds - 0.1))
+    # The cost depends on this moment. A random draw would move it whenever the source changes.
+    site.sleep(interrupted := (0.7 + 0.22 * kernel.seed) % (SPEC.step_seconds - 0.1))
     began, target, oracle = kernel.now, last + 3, site.oracle
     FAULTS[name](site)
     site.wait_until(
