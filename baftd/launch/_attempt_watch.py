@@ -75,7 +75,7 @@ class AttemptWatch:
         """Wait for the attempt's outcome. Some of its processes may still be running."""
         outcome = monitor.wait(lambda ranks: self._judge(monitor, ranks))
         self.collector.observe(now := time.monotonic(), monitor.read_ranks(), is_overdue=self._liveness.is_overdue)
-        self.collector.on_end()
+        self.collector.on_end(is_overdue=self._liveness.is_overdue)
         if monitor.has_verdict:
             return outcome
         if outcome.status:
@@ -139,7 +139,8 @@ class AttemptWatch:
             has_started = any(rank.step > rank.resumed_step for rank in members)
             self._expired = "start" if not has_started else "fixed" if self._limits.hang_timeout else "learned"
             step = "a step for" if has_started else "its first step within"
-            self._report(f"job {members[0].job} has not finished {step} {format_duration(round(verdict.timeout, 1))}.")
+            timeout = format_duration(round(verdict.timeout, 1))
+            self._report(f"job {members[0].job} has not finished {step} {timeout}. Terminating its processes.")
             return Outcome(HANG_STATUS, f"job {members[0].job} hung and was terminated")
         self._lost = verdict.lost
         if not members:
@@ -168,4 +169,7 @@ class AttemptWatch:
             self._reported.add(key)
             is_handled = limits.unattended or (incident.kind == "hang" and (limits.hang_timeout or inf) < inf)
             action = RULES[incident.kind].unattended if incident.kind in RULES and not is_handled else ""
-            self._report(f"{incident.reason}." + f" With --unattended, baftd {action}." * bool(action))
+            outlook = f" With --unattended, baftd {action}." * bool(action)
+            if incident.kind == "hang" and (timeout := self._liveness.timeout) < inf:
+                outlook = f" The attempt ends after {format_duration(round(timeout, 1))} without a step."
+            self._report(f"{incident.reason}.{outlook}")

@@ -60,7 +60,7 @@ class EvidenceCollector:
         """The ranks of the job and attempt ID that has last made a step or attached."""
         self._observed_at = self._frozen_at = inf
         self._steps = 0
-        self._has_ended = False
+        self._has_ended = self._ended_in_stall = False
         self._command: Failure | None = None
 
     @property
@@ -73,6 +73,11 @@ class EvidenceCollector:
         """The ranks' failures, with those that another rank has caused last."""
         failed = [(one.failure.source == "peer", one.error) for one in self._current if one.failure and one.error]
         return [error for _, error in sorted(failed, key=lambda pair: (pair[0], pair[1].at))]
+
+    def idle_seconds(self, now: float, job: str) -> float:
+        """Return the time since `job` has last made progress, or 0 if that is unknown."""
+        known = self.progress
+        return max(0.0, self._shared_time(now) - known.last_at) if known and known.job == job and known.last_at else 0.0
 
     def observe(self, now: float, ranks: Sequence[RankState], *, is_overdue: bool = False) -> None:
         """Record the state of all local ranks. `is_overdue` tells whether their next step was."""
@@ -107,7 +112,8 @@ class EvidenceCollector:
         if slowest.phase is Phase.FINISHED and not (slowest.is_signaled or self._has_ended):
             known = self.progress = replace(known, is_finished=True)
         if (step := slowest.step) > known.step:
-            at = self._shared_time(now)
+            # The termination can wake a stalled rank. The step that it then finishes does not undo the lost time.
+            at = (self._ended_in_stall and known.last_at) or self._shared_time(now)
             self.progress = replace(
                 known, step=step, first_step=known.first_step or step, first_at=known.first_at or at, last_at=at
             )
@@ -162,9 +168,9 @@ class EvidenceCollector:
         watch.answered_at, watch.place = now, tuple(a for a, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
         return has_moved
 
-    def on_end(self) -> None:
+    def on_end(self, *, is_overdue: bool = False) -> None:
         """Record that the attempt is being terminated, so that a rank's death says nothing from now on."""
-        self._has_ended = True
+        self._has_ended, self._ended_in_stall = True, is_overdue
 
     def on_exit(self, now: float, status: int, description: str, *, has_waited: bool) -> None:
         """Record that the command has failed by itself. `has_waited` tells whether a rendezvous may have timed out."""

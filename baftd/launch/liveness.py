@@ -219,6 +219,11 @@ class LivenessMonitor:
             if self._gap or not clock.rank.reports_saves
         )
 
+    @property
+    def timeout(self) -> float:
+        """The seconds without a step after which the attempt ends, or inf if no limit is running."""
+        return min((self._timeout(group) for group in self._groups.values() if self._timed(group)), default=inf)
+
     def on_movement(self) -> None:
         """Record that a probe has found a rank in a new place."""
         if self._limits.is_first_start and not self._has_started:

@@ -211,7 +211,7 @@ class Supervisor:
             with self._start(start.restarts, start.assignment) as monitor:
                 outcome = watch.wait(monitor)
                 membership.on_outcome(outcome.status, watch.evidence())
-                self._end(monitor, outcome, is_abandoned=watch.is_abandoned)
+                self._end(monitor, outcome, watch)
                 watch.collector.observe(time.monotonic(), monitor.read_ranks())
         except CannotExecute as error:
             if not limits.history.action.keeps_trying:  # otherwise its file system may return
@@ -290,8 +290,8 @@ class Supervisor:
 
     # ------------------------------------------------------------ 4. end the attempt
 
-    def _end(self, monitor: AttemptMonitor, outcome: Outcome, *, is_abandoned: bool) -> None:
-        if is_abandoned:
+    def _end(self, monitor: AttemptMonitor, outcome: Outcome, watch: AttemptWatch) -> None:
+        if watch.is_abandoned:
             self._announce_end()
         monitor.terminate()
         if outcome.status or self._signals.termination is not None:
@@ -300,7 +300,8 @@ class Supervisor:
             try:
                 with Connection(self._settings.socket, connect_timeout=1.0) as connection:
                     for job, epoch in self._record.epochs.items():
-                        connection.request(HangReport(job=job, epoch=epoch), 10.0)
+                        idle = watch.collector.idle_seconds(time.monotonic(), job)
+                        connection.request(HangReport(job=job, epoch=epoch, idle_seconds=idle), 10.0)
             except BaftError as error:
                 self._report(f"the daemon's metrics will not show this hang as a failure: {error}")
 

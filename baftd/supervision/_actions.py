@@ -88,7 +88,10 @@ def respond(
         action = replace(action, stop=incident.reason)
     elif new_place is not None:
         history.places = [*history.places[1 - MAX_PLACES :], new_place]
-        advice = "if that was long work, such as an evaluation, wrap it in ckpt.paused(). From now on, it gets an hour."
+        advice = (
+            "if that was long work, such as an evaluation, wrap it in ckpt.paused(). Another stall at that line may "
+            "last an hour before the job restarts, unless you pass --hang-timeout."
+        )
         action = replace(action, advice=advice)
 
     is_excused = action.is_excused or bool(action.evict) or (rule.is_excused and not incident.is_recurring)

@@ -98,3 +98,17 @@ def test_a_clock_that_is_set_back_makes_no_phase_negative(ledger):
     ledger.on_resume(2, 10, 40.0, 1.0)
     (cost,) = train(ledger, 11, 11, 40.0)
     assert cost.total == 0
+
+
+@pytest.mark.parametrize("is_woken", [False, True])
+def test_a_hang_costs_the_same_whether_or_not_its_termination_finishes_the_step(is_woken):
+    ledger = GoodputLedger()
+    ledger.on_resume(1, 0, 0.0, 0.0)
+    ledger.on_step(10, 10.0, 1.0)
+    if is_woken:
+        ledger.on_step(11, 130.0, 1.0)
+    ledger.on_exit(131.0, failed=False)
+    ledger.on_hang(10.0)
+    ledger.on_resume(2, ledger.step, 140.0, 0.0)
+    cost = ledger.on_step(ledger.step + 1, 141.0, 1.0)
+    assert (cost.seconds["stop"], cost.total, ledger.training_seconds) == (121, 130, 11)

@@ -372,11 +372,12 @@ def test_as_pid_1(launch: Launch, run_dirs: RunDirs) -> None:
 
 
 @pytest.mark.slow
-def test_a_stopped_trainer_is_restarted(launch: Launch, daemon: Daemon) -> None:
+def test_a_stopped_trainer_is_restarted(launch: Launch, daemon: Daemon, cli: Cli) -> None:
     run = launch(trainer(steps=5, faults=[["stop", 4, 0]]), "--hang-timeout=2s")
     assert run.wait() == 0
     assert f"rank 0 (pid {run.events('resumed')[0]['pid']}) stalled: stopped by a signal" in run.output
     assert run.events("finished")[-1]["digest"] == state_digest(5)
+    wait_until(lambda: "incidents of demo: hang 1" in cli("status")[1], "the finished job's incident is shown")
 
 
 @pytest.mark.full

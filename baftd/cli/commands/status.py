@@ -164,6 +164,8 @@ def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
 
 def _print_status(reply: StatusReply, job: str | None, where: str, *, verbose: bool) -> None:
     """Print cluster-wide problems first, then the jobs, then the daemon. `where` is what to call the daemon's node."""
+    from baftd.inspection._account import format_totals
+
     is_brief = not (job or verbose)
     if where not in ("", _HERE):
         print_wrapped(f"No daemon answers on this host, so this is the report of {where}.")
@@ -198,6 +200,9 @@ def _print_status(reply: StatusReply, job: str | None, where: str, *, verbose: b
     for outcome in ("finished", "canceled", "terminated"):
         if recent := [f"{name} (step {step})" for name, (state, step) in reversed(ended.items()) if state == outcome]:
             notes.append(f"{outcome}: {join_limited(recent)}; `baftd list` shows the checkpoints")
+    for name in ended:
+        if name in others and (account := others[name].account) and (totals := format_totals(account)):
+            notes.append(f"incidents of {name}: {totals}; `baftd status --job {name}` shows them")
     # Daemons before 0.3.0 report only where a job runs.
     notes += [_runs_on(name, nodes) for name, nodes in reply.elsewhere.items() if name not in others]
     for note in [*notes, ""] if notes else ():

@@ -66,7 +66,7 @@ class SupervisorHandler:
             reply = await self._sync(message)
         elif isinstance(message, HangReport):
             if job is not None:
-                job.recorder.on_hang(message.epoch)
+                job.recorder.on_hang(message.epoch, message.idle_seconds)
         elif job is None or job.token is None or job.token.epoch != message.epoch:
             reply = FailuresReply() if isinstance(message, FailuresRequest) else reply
         elif isinstance(message, AttemptEnded):

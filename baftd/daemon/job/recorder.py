@@ -275,11 +275,12 @@ class ActivityRecorder:
         if client.token is not None:
             record.ledger.on_exit(time.time(), failed=record.outcome == "failed")
 
-    def on_hang(self, epoch: int) -> None:
+    def on_hang(self, epoch: int, idle_seconds: float = 0.0) -> None:
         """Record that the ranks of `epoch` were terminated because they hung, however orderly their exit was."""
         token, record = self._machine.token, self.record
         if token is not None and epoch == token.epoch == record.epoch and record.outcome != "finished":
             self._fail(token.incarnation)
+            record.ledger.on_hang(time.time() - idle_seconds)
 
     def _fail(self, attempt_id: str) -> None:
         self.record.outcome, self.record.ledger.has_stopped = "failed", False

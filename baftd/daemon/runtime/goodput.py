@@ -53,6 +53,14 @@ class GoodputLedger(Struct, kw_only=True):
         self._charge("stop", now)
         self.has_stopped = not failed and not self.has_resumed
 
+    def on_hang(self, since: float) -> None:
+        """Count the time from `since` as lost, even if the termination woke the ranks and they finished their step."""
+        if self.accounted_until is not None:
+            reached_at = self.accounted_until - sum(self.phases.values())
+            seconds = min(max(0.0, reached_at - since), self.training_seconds)
+            self.training_seconds -= seconds
+            self.phases["stop"] = self.phases.get("stop", 0.0) + seconds
+
     def on_resume(self, epoch: int, step: int, now: float, load_seconds: float) -> None:
         """Record that the attempt `epoch` has loaded `step`."""
         ran_elsewhere = epoch > self.epoch + 1 and step > self.reached

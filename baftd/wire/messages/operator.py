@@ -109,6 +109,8 @@ class HangReport(Message, tag="hang_report"):
 
     job: Job
     epoch: Count
+    idle_seconds: Annotated[float, Meta(ge=0)] = 0.0
+    """The time since the last step before the hang, or 0 if that is unknown."""
 
 
 class PrefetchRequest(Message, tag="prefetch_request"):

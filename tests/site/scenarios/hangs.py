@@ -21,6 +21,7 @@ def _hang_once(site, effect):
     site.sleep(115)
     assert site.attempt == 1
     assert all(one.incidents and one.incidents[-1].is_ongoing for one in site.members), "the hang is not reported"
+    assert bool(printed(site, node, "The attempt ends after 2 min")) == is_unattended(site)
     if not is_unattended(site):
         site.sleep(480)
         assert site.attempt == 1
@@ -36,9 +37,14 @@ def rank_hangs_once(site):
     expect_suspects(site, node.name)
 
 
-@variants("roster", "plain")
+@variants("roster", "plain", "single", ci="single")
 def rank_is_stopped(site):
-    expect(site, ("hang", _hang_once(site, "stop").name))
+    """The termination wakes the rank, which may then finish its step. The stall still counts as lost time."""
+    node = _hang_once(site, "stop")
+    expect(site, ("hang", node.name))
+    site.sleep(30)
+    costs = site.account.entries[0].seconds_lost, node.progress().restarts[0].total
+    assert all(120 < cost < 200 for cost in costs), costs
 
 
 @variants("roster", "plain attended")
