@@ -364,7 +364,7 @@ def test_version(cli: Cli) -> None:
 def test_mistakes_in_arguments(cli: Cli) -> None:
     for arguments, words in (
         (("stauts",), ["'stauts'", "'status'"]),
-        (("xyz",), ["'xyz'", "start, stop"]),
+        (("xyz",), ["'xyz'", "start, restore"]),
         (("list", "--jbo", "x"), ["--jbo"]),
         (("list", "--job", "../x"), ["../x"]),
         (("show",), ["STEP"]),
