@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 
 from scripts.harness.daemon import wait_until
-from scripts.harness.http_clients import fetch
 from tests.support.host_faults.faults import create_fault
 from tests.support.host_faults.job import NAME, Job
 from tests.support.host_faults.site import TIMEOUT, Host, Site, empty
@@ -289,7 +288,7 @@ class Scenario:
             self._assert_lists_fault(f"the metrics of {host.name}", shown)
 
         def page() -> None:
-            issues = fetch(host.url, "/api/overview").json()["daemon"]["issues"]
+            issues = host.get("/api/overview").json()["daemon"]["issues"]
             self._assert_names_cause(f"the page of {host.name}", "\n".join(map(json.dumps, issues)))
 
         def status() -> None:

@@ -15,6 +15,7 @@ import shutil
 import socket
 import subprocess
 import threading
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,12 +23,13 @@ from typing import Any
 
 from scripts.harness.daemon import wait_until
 from scripts.harness.faulty_fs import FaultyFileSystem
-from scripts.harness.http_clients import fetch
+from scripts.harness.http_clients import HttpReply, fetch
 from scripts.harness.namespaces import HostNamespaces, new_mounts
 from scripts.harness.redis_server import RedisServer
 from scripts.harness.zygote import Forked, ForkedZygote
 from tests.support.host_faults.job import NAME
 
+REBUILD_SECONDS = 10.0
 TIMEOUT = 60.0
 """Seconds for anything that takes a few on an idle machine."""
 
@@ -186,9 +188,20 @@ class Host:
         for dependency in ("run_dir", "shm_dir"):
             empty(self.volumes[dependency])
 
+    def get(self, path: str) -> HttpReply:
+        """Request a page. The daemon closes its HTTP server while it rebuilds a directory, so wait for that."""
+        deadline = time.monotonic() + REBUILD_SECONDS
+        while True:
+            try:
+                return fetch(self.url, path)
+            except ConnectionError:
+                if time.monotonic() > deadline:
+                    raise
+            time.sleep(0.1)
+
     def metric(self, name: str) -> list[tuple[dict[str, str], float]]:
         """Return the labels and value of each series."""
-        series = re.findall(rf"^{name}\{{(.*)\}} (\S+)$", fetch(self.url, "/metrics").text, re.MULTILINE)
+        series = re.findall(rf"^{name}\{{(.*)\}} (\S+)$", self.get("/metrics").text, re.MULTILINE)
         return [(dict(re.findall(r'(\w+)="([^"]*)"', labels)), float(value)) for labels, value in series]
 
     def committed(self) -> int:
