@@ -8,7 +8,7 @@ import asyncio
 import signal
 import socket
 
-from tests.site.kernel import WaitQueue, kernel, wait_for
+from tests.site.kernel import FIRST_PID, WaitQueue, kernel, wait_for
 
 
 def serial_hash(self):
@@ -46,21 +46,31 @@ class EventLoop(asyncio.BaseEventLoop):
     def _write_to_self(self):
         self._idle.notify()
 
-    def add_reader(self, pid, callback, *args):
-        """Watch a pidfd, which is the PID itself. The daemon watches no other descriptors."""
-        process = kernel.processes[pid]
-        process.resources[self] = lambda: self.call_soon_threadsafe(callback, *args)
+    def add_reader(self, pidfd, callback, *args):
+        """Watch a result of `pidfd_open`. The daemon watches no other descriptors."""
+        process = _pidfds[pidfd]
+        process.resources[self, pidfd] = lambda: self.call_soon_threadsafe(callback, *args)
         if not process.alive:
             self.call_soon(callback, *args)
 
-    def remove_reader(self, pid):
-        kernel.processes[pid].resources.pop(self, None)
+    def remove_reader(self, pidfd):
+        _pidfds[pidfd].resources.pop((self, pidfd), None)
 
     def add_signal_handler(self, number, callback):
         signal.signal(number, lambda *_: self.call_soon_threadsafe(callback))
 
     async def getaddrinfo(self, host, port, *, type):
         return [(socket.AF_INET, type, 0, "", (host, port))]
+
+
+_pidfds = {}
+
+
+def pidfd_open(pid):
+    """Return a new descriptor, above all real ones. A restarted daemon has two for a trainer that reconnects."""
+    pidfd = FIRST_PID + len(_pidfds)
+    _pidfds[pidfd] = kernel.processes[pid]
+    return pidfd
 
 
 class Mailbox:

@@ -20,7 +20,7 @@ import weakref
 from concurrent import futures
 
 from tests.site.kernel import Local, Lock, Thread, kernel, wait_for
-from tests.site.loop import serial_hash
+from tests.site.loop import pidfd_open, serial_hash
 
 UNIX_EPOCH = 1_700_000_000
 CORES = 128
@@ -151,7 +151,7 @@ def _install_processes():
 
     replace(_cgroups, levels=lambda *_: ())
     replace(procfs, stat_fields=_stat_fields)
-    replace(syscalls, pidfd_open=lambda pid: pid)
+    replace(syscalls, pidfd_open=pidfd_open)
 
 
 def separate_processes():
