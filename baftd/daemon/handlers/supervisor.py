@@ -68,7 +68,7 @@ class SupervisorHandler:
             if job is not None:
                 job.recorder.on_hang(message.epoch, message.idle_seconds)
         elif job is None or job.token is None or job.token.epoch != message.epoch:
-            reply = FailuresReply() if isinstance(message, FailuresRequest) else reply
+            reply = _superseded(job, message.epoch) if isinstance(message, FailuresRequest) else reply
         elif isinstance(message, AttemptEnded):
             self._notifier.on_rank_death(job, job.token, message.rank, is_final=True)
         elif isinstance(message, RestartNotice):
@@ -159,3 +159,11 @@ class SupervisorHandler:
                 reply.missing = sorted(set(range(head.world if head else 0)) - {rank.rank for rank in ranks})
                 reply.waiting = any(rank.waiting for rank in ranks)
         return reply
+
+
+def _superseded(job: LocalJob | None, epoch: int) -> FailuresReply:
+    """Report on an earlier fencing epoch. A fenced attempt may continue, unless a `baftd run` has ended it."""
+    for token, end in job.ends.items() if job is not None else ():
+        if token.epoch == epoch and (failure := end.failure) is not None and failure.is_final:
+            return FailuresReply(ended_on=failure.node, died=(failure.rank, failure.node))
+    return FailuresReply()

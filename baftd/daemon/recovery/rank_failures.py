@@ -6,11 +6,11 @@ Launchers terminate the survivors, some with SIGKILL only, so they must seal the
 from __future__ import annotations
 
 import asyncio
+from itertools import compress
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.job._attempt_end import RankFailure
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import live_peers
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
@@ -26,6 +26,10 @@ RETRY_DELAY = 1.0
 """Seconds before a node that has not answered is notified again."""
 BROADCAST_TIMEOUT = 60.0
 """Seconds after which retries stop, because salvaging no longer waits for that node's replicas."""
+FINAL_TIMEOUT = 3600.0
+"""Seconds for which a lost node is still told that the attempt has ended. Its collectives usually time out sooner."""
+RETURN_CHECK_INTERVAL = 5.0
+"""Seconds between checks for the return of such a node."""
 
 
 class RankFailureNotifier:
@@ -56,14 +60,16 @@ class RankFailureNotifier:
 
     async def on_remote_death(self, job: LocalJob, message: RankDied) -> Ack:
         """Handle the death of a trainer on another node. Raises `Fenced` if it belongs to an older attempt."""
-        token = read_token(message.token)
+        token, failure = read_token(message.token), RankFailure(message.rank, message.node, message.final)
         if job.token is not None and token != job.token and token.epoch <= job.token.epoch:
+            if message.final:  # this node may have been lost, and its `baftd run` may still be running that attempt
+                job.end_of(token).on_failure(failure)
             raise Fenced(f"fencing epoch {token.epoch} of job {job.name} has ended: another run has taken over.")
         if token == job.token:
             # All nodes are notified of the first death, so later ones in this attempt need no broadcast.
             job.end.lost_rank = message.rank
             if message.failed:
-                job.end.on_failure(RankFailure(message.rank, message.node, message.final))
+                job.end.on_failure(failure)
             job.log.info("rank_died_elsewhere", rank=message.rank, on=message.node)
             self._notify_trainers(job, token, message.rank)
         return Ack()
@@ -103,29 +109,52 @@ class RankFailureNotifier:
         """Notify all other nodes concurrently, so that an unresponsive node delays no other.
 
         Each is retried: its daemon may be restarting while its ranks hang in a collective with a half-finished copy.
+        A final notice is also kept for the nodes that are lost, because the restart may need one that returns.
         """
-        try:
-            names = await live_peers(self._context)
-        except BaftError as error:
-            job.log.warning("death_not_said_on", rank=message.rank, why=error.message)
-            return
-        await asyncio.gather(*(self._notify_node(job, name, message) for name in names))
+        context = self._context
+        until = context.clock() + (FINAL_TIMEOUT if message.final else 0.0)
+        notified, logged = {context.node}, False
+        while _is_current(job, message):
+            try:
+                pending = [lease for lease in await context.coordinator.nodes() if lease.info.name not in notified]
+            except BaftError as error:
+                if not logged:
+                    job.log.warning("death_not_said_on", rank=message.rank, why=error.message)
+                    logged = True
+            else:
+                names = [lease.info.name for lease in pending if lease.alive]
+                answered = await asyncio.gather(*(self._notify_node(job, name, message) for name in names))
+                notified.update(compress(names, answered))
+                if sum(answered) == len(pending):
+                    return
+            if context.clock() >= until:
+                return
+            await asyncio.sleep(RETURN_CHECK_INTERVAL)
 
-    async def _notify_node(self, job: LocalJob, name: str, message: RankDied) -> None:
-        context, token = self._context, job.token
+    async def _notify_node(self, job: LocalJob, name: str, message: RankDied) -> bool:
+        """Return whether the node has received the notice."""
+        context = self._context
         until = context.clock() + BROADCAST_TIMEOUT
         logged = False
-        while job.token == token and not job.closed:
+        while _is_current(job, message):
             try:
                 await context.ask(name, message, timeout=REQUEST_TIMEOUT)
             except Fenced:
-                return
+                return True
             except BaftError as error:
                 if not logged:
                     job.log.info("death_not_heard", rank=message.rank, node=name, why=error.message)
                     logged = True
             else:
-                return
+                return True
             if context.clock() >= until:
-                return
+                break
             await asyncio.sleep(RETRY_DELAY)
+        return False
+
+
+def _is_current(job: LocalJob, message: RankDied) -> bool:
+    """Return whether a notice still matters. A final one outlasts the fencing epoch of a flush from replicas."""
+    token = read_token(message.token)
+    has_failed = token in job.ends and job.ends[token].failure is not None  # until the job trains again
+    return not job.closed and (has_failed if message.final else token == job.token)

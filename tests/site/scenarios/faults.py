@@ -229,6 +229,26 @@ def daemon_paused_beyond_its_lease(site):
     assert len(site.oracle.resumes) == 1
 
 
+@scenario()
+def frozen_node_returns_after_its_attempt_has_ended(site):
+    """It has missed the notice, and its ranks would otherwise wait until their collective times out."""
+    _freeze_until_the_attempt_has_ended(site, 14)
+
+
+@scenario()
+def frozen_node_returns_after_a_flush_from_replicas(site):
+    """The flush has opened a new fencing epoch, in which nothing trains."""
+    _freeze_until_the_attempt_has_ended(site, 100)
+
+
+def _freeze_until_the_attempt_has_ended(site, seconds):
+    _warm_up(site)
+    survivor = site.ranks[0]
+    site.pause(seconds, *site.nodes[1].processes)
+    assert not survivor.alive
+    site.wait_for_resume(within=30)
+
+
 @scenario(settings={"redundancy": "none", "durable_every": "5 steps"})
 def restart_waits_for_a_daemon(site):
     """Only that daemon has the newest step, and it returns after its lease has expired."""
