@@ -63,6 +63,15 @@ def test_no_test_asserts_on_a_wall_clock_duration() -> None:
     assert [str(path) for path in python_files("tests") if timed.search(path.read_text())] == []
 
 
+def test_the_tests_selected_for_other_platforms_exist() -> None:
+    """They run only with --full, so a renamed test would go unnoticed."""
+    source = "".join(path.read_text() for path in python_files("tests/platforms"))
+    selected = re.findall(r'"(?:tests/)?((?:\w+/)+test_\w+\.py)(?:::(\w+))?', source)
+    assert selected
+    for file, name in selected:
+        assert f"def {name}" in (ROOT / "tests" / file).read_text(), f"{file} has no {name}"
+
+
 def test_top_level_names() -> None:
     names = {name.partition("/")[0] for name in tracked()}
     assert {name for name in names if not name.startswith(".")} <= TOP

@@ -55,9 +55,10 @@ SUITES = {
     ],
     "launch": [
         "launch/test_auto_attach.py",
-        "launch/test_first_failure.py",
+        "launch/test_evidence.py",
         "launch/test_run_failures.py::test_a_crash_skips_only_the_interpreters_teardown",
         "launch/test_run_warm.py",
+        "launch/test_tracebacks.py",
         "launch/test_warm_pool.py",
     ],
     "cluster": [
