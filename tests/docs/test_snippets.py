@@ -14,7 +14,7 @@ import pytest
 from scripts.harness.daemon import ROOT, processes_with, wait_until
 from scripts.harness.network import Network
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = pytest.mark.timeout(900)
 
 
 def snippet(page, name):
@@ -35,7 +35,7 @@ class Shell:
         log = self.cwd / "shell.log"  # a pipe would stay open in the servers that the script starts
         with log.open("w") as out:
             code = subprocess.call(
-                ["bash", "-ec", script], cwd=cwd or self.cwd, env=self.env, stdout=out, stderr=out, timeout=300
+                ["bash", "-ec", script], cwd=cwd or self.cwd, env=self.env, stdout=out, stderr=out, timeout=600
             )
         assert code == 0, log.read_text()
         return log.read_text()

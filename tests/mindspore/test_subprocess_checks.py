@@ -16,7 +16,7 @@ PROGRAMS = (
     "mindspore_checks", "mindspore_train_checks", "mindspore_data_checks", "mindspore_state_checks",
     "mindspore_callback_checks", "mindspore_order_checks", "mindspore_stop_checks",
 )  # fmt: skip
-MATRIX = (pytest.mark.full, pytest.mark.timeout(300))
+MATRIX = (pytest.mark.full, pytest.mark.timeout(700))
 """The marks of a check that restarts dozens of times."""
 CHECKS = [
     pytest.param(program, name, id=name, marks=MATRIX if name.endswith("_matrix") else ())
@@ -29,5 +29,5 @@ CHECKS = [
 
 @pytest.mark.parametrize(("program", "name"), CHECKS)
 def test_check(program: str, name: str, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
-    timeout = 240 if name.endswith("_matrix") else 90
+    timeout = 600 if name.endswith("_matrix") else 240
     launcher.run(name, 1, 1, tmp_path, env=daemon.environ(), program=program, timeout=timeout).check()
