@@ -133,7 +133,7 @@ def test_the_job_and_the_kill_can_be_chosen(env: dict[str, str]) -> None:
     options = ("--steps", "6", "--job", "arrays", "--kill-after", "1")
     document = assert_exact([*JOB, "warm_up"], options=options, env=env)
     assert (document["job"], document["compared_steps"]) == ("arrays", [2, 3, 4, 5, 6])
-    assert assert_exact([*JOB, "warm_up"], env=env)["job"] == "warm-up"
+    assert assert_exact([*JOB, "warm_up"], options=(), env=env)["job"] == "warm-up"
 
 
 @pytest.mark.slow
