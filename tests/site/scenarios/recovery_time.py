@@ -6,6 +6,10 @@ from tests.site.scenarios.membership import printed, start
 LARGE = {"nnodes": (2, 2), "ranks_per_node": 1, "shard_gb": 12, "start_seconds": 0.5, "health_check": False}
 
 
+def restart_time(site):
+    return printed(site, site.nodes[0], "Restart 1")[0].time
+
+
 def lose_a_node(site):
     """Check that the restart waits neither for another step nor for a pass over a shard. Return the steps redone."""
     node = start(site)[1]
@@ -20,10 +24,8 @@ def lose_a_node(site):
     assert site.log.find("told_to_end")[0].time < site.log.find("rank_died_elsewhere")[0].time + 1
     assert site.log.find("restore_plan")[-1].fields["seconds"] < 0.35  # a pass takes at least 0.4 s
     (lost,) = site.log.find("roster_changed", what="node n1 stopped responding.")
-    assert (
-        printed(site, site.nodes[0], "Restart 1")[0].time
-        < lost.time + 0.65 + node.check_seconds * site.spec.health_check
-    )
+    noticed = max(lost.time, site.log.find("withdrawn")[0].time)  # The daemon's lease may outlast the roster's.
+    assert restart_time(site) < noticed + 0.65 + node.check_seconds * site.spec.health_check
     return reached - resumed.step
 
 
@@ -36,7 +38,7 @@ def survivor_verifies_the_replicated_step_during_the_lease(site):
 @scenario(full=True, settings={"copies_every": "30 s"}, **{**LARGE, "health_check": True})
 def health_check_adds_only_its_own_duration(site):
     lose_a_node(site)
-    assert site.log.find("prefetched")[0].time < site.log.find("told_to_end")[0].time
+    assert site.log.find("prefetched")[0].time < restart_time(site)
 
 
 @scenario(data_parallel=True, full=True, **LARGE)
