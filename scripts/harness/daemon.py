@@ -182,6 +182,8 @@ class RunDirs:
                 command = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
                 if not command:  # a zombie of another parent
                     continue
+                if "multiprocessing.resource_tracker" in command:  # exits by itself, just after its last client
+                    continue
                 leaked.append(f"pid {pid}: {command.strip()}")
                 os.kill(pid, signal.SIGKILL)
         shutil.rmtree(self.shm, ignore_errors=True)
