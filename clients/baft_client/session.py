@@ -79,6 +79,9 @@ __all__ = ["SAVE_TIMEOUT", "Session", "check_pin"]
 _SessionT = TypeVar("_SessionT", bound="Session")
 _T = TypeVar("_T")
 
+_OUTAGE_RETRIES = 3
+"""The most outages that one forced snapshot waits out. A daemon that keeps crashing must not block it forever."""
+
 
 class _RankField(Generic[_T]):
     """An attribute of a session that is stored in its `RankDescription`."""
@@ -183,6 +186,7 @@ class Session:
         self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._timings, log=self._log)
         """Timed copy windows, for steps that run as one opaque launch."""
         self._on_demand: OnDemandSaver = OnDemandSaver(settings, self._state, self._link, self._snapshots, clock)
+        self._reach_timeout: float | None = None
         self._saver = StepSaver(
             settings, self._state, self._link, self._snapshots, self._skips, self._on_demand.is_committed, clock
         )
@@ -511,11 +515,24 @@ class Session:
             BaftError: In strict mode, an earlier snapshot failed.
         """
         if self._state.phase == "training":
-            return self._runner.boundary(Capture(step, updates, sources, small, recheck, stopwatch), force, gathered)
+            capture = Capture(step, updates, sources, small, recheck, stopwatch)
+            return self._force_boundary(capture, gathered) if force else self._runner.boundary(capture, False, gathered)
         if self._state.phase == "forked":
             return Outcome(OutcomeKind.SKIPPED, step, "forked: this is a child of the training process", code="forked")
         self._check_usable()
         raise UsageError("a step ended before resume() and restored() were called, or after finish().")
+
+    def _force_boundary(self, capture: Capture, gathered: float) -> Outcome:
+        """Force a snapshot, and try again if an outage of the daemon has ended the wait for a slot."""
+        outages = self._state.outages
+        outcome = self._runner.boundary(capture, True, gathered)
+        for _ in range(_OUTAGE_RETRIES):
+            if self._state.outages == outages or self._state.steps.phase(capture.step) is not StepPhase.RETRYABLE:
+                break
+            self.reach(self._reach_timeout)
+            outages = self._state.outages
+            outcome = self._runner.boundary(capture, True, 0.0)
+        return outcome
 
     def pass_by(self, step: int, *, standby: Standby | None = None, error: str = "") -> None:
         """Mark the end of a step that is not `due`, without collecting its state.
@@ -536,8 +553,10 @@ class Session:
         `save` and `finish` would wait for it anyway, but could then only keep an older snapshot.
 
         Args:
-            timeout: Maximum wait in seconds. The `connect_timeout` setting always applies.
+            timeout: Maximum wait in seconds, also for an outage that begins while the snapshot waits for a slot. The
+                `connect_timeout` setting always applies.
         """
+        self._reach_timeout = timeout
         if self._state.phase == "training":
             with self.run_reporter.waiting():
                 self._saver.reach(self._state.steps.current, timeout)

@@ -3,7 +3,7 @@
 One rank with slow rates takes as long as eight ranks of 80 GB that share a node, and costs much less to simulate.
 """
 
-from signal import SIGKILL
+from signal import SIGCONT, SIGKILL, SIGSTOP
 
 from tests.site.hardware import Rates
 from tests.site.kernel import kernel
@@ -69,6 +69,44 @@ def save_behind_slow_disk(site):
     _slow_down(site.nodes[0], node_disk=0.006)
     site.wait_until(lambda: site.step == 4, "the step after save()", 1800)
     assert not site.log.find("rank_failed")
+
+
+def _wait_until_save_needs_a_slot(site):
+    _slow_down(site.nodes[0], allocate=0.02)
+    site.wait_until(lambda: site.step == site.spec.save_at, "the call of save()", 900)
+    site.sleep(1)
+    assert not site.log.find("sealed", step=site.spec.save_at)
+
+
+def _expect_the_save(site):
+    site.wait_until(lambda: site.log.find("rank_failed") or site.step > site.spec.save_at, "the end of save()", 900)
+    assert not site.log.find("rank_failed")
+    assert site.log.find("durable", step=site.spec.save_at)
+
+
+@scenario(nodes=[1], **SMALL, steps=4, save_at=3)
+def save_outlasts_a_pause_of_the_daemon(site):
+    _wait_until_save_needs_a_slot(site)
+    site.pause(20, site.nodes[0].daemon)
+    _expect_the_save(site)
+
+
+@scenario(nodes=[1], **SMALL, steps=4, save_at=3)
+def save_outlasts_a_restart_of_the_daemon(site):
+    _wait_until_save_needs_a_slot(site)
+    site.send(SIGKILL, site.nodes[0].daemon)
+    site.sleep(20)
+    site.nodes[0].start_daemon()
+    _expect_the_save(site)
+
+
+@scenario(nodes=[1], **SMALL, steps=4, save_at=3, settings={"connect_timeout": "60 s"})
+def save_waits_only_once_for_a_daemon_that_stays_away(site):
+    _wait_until_save_needs_a_slot(site)
+    site.send(SIGSTOP, site.nodes[0].daemon)
+    (failure,) = site.wait_until(lambda: site.log.find("rank_failed"), "the failure of save()", 90)
+    assert failure.fields["error"] == "Unreachable"
+    site.send(SIGCONT, site.nodes[0].daemon)
 
 
 @scenario(nodes=[1], **SMALL, steps=3, save_at=3)
