@@ -27,7 +27,7 @@ RECREATE_SECONDS = 60.0
 
 CAUSES = {
     "removed": r"missing|removed|emptied|empty|no such file|does not exist",
-    "unmounted": r"mount|missing|no longer|unreachable|refused|cannot (be )?reach|closed|reset",
+    "unmounted": r"mount|missing|no longer|unreachable|refused|cannot (be )?reach|closed|reset|connection lost",
     "full": r"no space|\bfull\b|no room|not enough|out of memory|maxmemory",
     "read_only": r"read.?only",
     "hung": r"respon[ds]|hung|\bhang|answer|timed? ?out",
