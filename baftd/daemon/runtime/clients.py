@@ -167,6 +167,8 @@ class ClientTable:
         self._clock = clock
         self._is_connected = is_connected
         self._by_key: dict[tuple[str, str, int], Client] = {}
+        self._by_job: dict[str, dict[tuple[str, str, int], Client]] = {}
+        """Every job's timers look up its trainers, so a scan would cost the square of the number of jobs."""
         self._by_peer: dict[Peer, Client] = {}
         self._timer: asyncio.TimerHandle | None = None
 
@@ -179,7 +181,7 @@ class ClientTable:
 
     def of_job(self, job: str) -> list[Client]:
         """Return the trainers of a job, sorted by rank."""
-        return sorted((c for c in self._by_key.values() if c.job == job), key=lambda c: c.rank)
+        return sorted(self._by_job.get(job, {}).values(), key=lambda c: c.rank)
 
     def of_attempt(self, job: str, attempt_id: str) -> list[Client]:
         """Return the trainers of an attempt, sorted by rank."""
@@ -214,6 +216,7 @@ class ClientTable:
             self.remove(known)
         self._watch(client)
         self._by_key[client.key] = client
+        self._by_job.setdefault(client.job, {})[client.key] = client
         self._by_peer[client.peer] = client
         return client
 
@@ -221,6 +224,9 @@ class ClientTable:
         """Remove a trainer from the table."""
         if self._by_key.get(client.key) is client:
             del self._by_key[client.key]
+            del self._by_job[client.job][client.key]
+            if not self._by_job[client.job]:
+                del self._by_job[client.job]
         if self._by_peer.get(client.peer) is client:
             del self._by_peer[client.peer]
         self._unwatch(client)
