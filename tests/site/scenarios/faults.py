@@ -31,7 +31,7 @@ def _start_job(site):
         node.start_job()
 
 
-def _restart_daemon(site, node, after=0):
+def restart_daemon(site, node, after=0):
     site.send(SIGKILL, node.daemon)
     site.sleep(after)
     node.start_daemon()
@@ -202,7 +202,7 @@ def preemption_with_a_long_exit_wait(site):
 @scenario(nodes=[1, 2])
 def killed_daemon(site):
     _warm_up(site)
-    _restart_daemon(site, site.nodes[0], after=8)
+    restart_daemon(site, site.nodes[0], after=8)
     site.wait_for_commit("memory", within=20)
     assert len(site.oracle.resumes) == 1
 
@@ -215,7 +215,7 @@ def fourth_slot_leaves_room_for_replicas(site):
     """An interrupted replica is freed. The slot would fit beside the next one, but for the auxiliary-state replicas."""
     _warm_up(site)
     site.wait_for_commit("memory")
-    _restart_daemon(site, site.nodes[0], after=30)
+    restart_daemon(site, site.nodes[0], after=30)
     site.wait_for_commit("peer", within=90)
 
 
@@ -254,7 +254,7 @@ def restart_waits_for_a_daemon(site):
     """Only that daemon has the newest step, and it returns after its lease has expired."""
     _warm_up(site)
     site.send(SIGKILL, site.ranks[0])
-    _restart_daemon(site, site.nodes[1], after=30)
+    restart_daemon(site, site.nodes[1], after=30)
     assert site.wait_for_resume(within=60).tier == "memory"
 
 
@@ -265,7 +265,7 @@ def restart_waits_for_a_daemon_without_ranks(site):
     step = site.committed["memory"]
     site.nodes[0].start_job()
     site.boot()
-    _restart_daemon(site, site.nodes[1], after=7)
+    restart_daemon(site, site.nodes[1], after=7)
     assert site.wait_for_resume(within=60).step >= step
 
 
@@ -275,7 +275,7 @@ def daemon_restarts_and_its_loading_rank_dies(site):
     site.send(SIGKILL, site.ranks[0])
     assert site.log.wait_for_next("resuming", 60)
     site.sleep(0.5)
-    _restart_daemon(site, site.nodes[1])
+    restart_daemon(site, site.nodes[1])
     site.sleep(4)
     site.send(SIGKILL, site.ranks[3])
     site.wait_for_resume(within=45)
@@ -296,7 +296,7 @@ def holder_is_killed_during_a_restore(site):
     replicated = _replace(site, site.nodes[0])
     assert site.log.wait_for_next("hello", 60)
     site.sleep(1)
-    _restart_daemon(site, site.nodes[0], after=2)
+    restart_daemon(site, site.nodes[0], after=2)
     assert site.wait_for_resume(within=120).step >= replicated
 
 
@@ -307,7 +307,7 @@ def replaced_nodes(site):
     replicated = _replace(site, site.nodes[0])
     step = site.wait_for_resume(within=120).step
     assert step >= replicated
-    _restart_daemon(site, site.nodes[1])
+    restart_daemon(site, site.nodes[1])
     site.sleep(40)
     _replace(site, site.nodes[0])
     site.send(SIGKILL, site.ranks[5])  # before the first step, only the collective's timeout would end the attempt
@@ -342,7 +342,7 @@ def redis_outage(site):
 @scenario(nodes=[3])
 def killed_interim_coordinator(site):
     _lose_redis(site)
-    _restart_daemon(site, site.nodes[0])
+    restart_daemon(site, site.nodes[0])
     site.wait_for_commit("memory", within=60)
     site.redis.start()
 

@@ -8,6 +8,7 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 from tests.site.hardware import Rates
 from tests.site.kernel import kernel
 from tests.site.registry import scenario
+from tests.site.scenarios.faults import restart_daemon
 from tests.site.spec import JOB, REFERENCE
 
 SMALL = {"ranks_per_node": 1, "step_seconds": 10}
@@ -21,11 +22,6 @@ def _slow_down(node, **rates):
 
 def _kill_job(site):
     site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
-
-
-def _restart_daemon(site, node):
-    site.send(SIGKILL, node.daemon)
-    node.start_daemon()
 
 
 def _resume(site, label):
@@ -47,7 +43,7 @@ def resume_behind_slow_digests(site):
     site.sleep(12)  # until it has sealed another step
     _kill_job(site)
     step = site.committed["memory"] + 1
-    _restart_daemon(site, slow)
+    restart_daemon(site, slow)
     for node in site.nodes:
         node.start_job()
     assert _resume(site, "daemon_restart").step >= step
@@ -94,9 +90,7 @@ def save_outlasts_a_pause_of_the_daemon(site):
 @scenario(nodes=[1], **SMALL, steps=4, save_at=3)
 def save_outlasts_a_restart_of_the_daemon(site):
     _wait_until_save_needs_a_slot(site)
-    site.send(SIGKILL, site.nodes[0].daemon)
-    site.sleep(20)
-    site.nodes[0].start_daemon()
+    restart_daemon(site, site.nodes[0], after=20)
     _expect_the_save(site)
 
 
@@ -125,7 +119,7 @@ def commands_behind_slow_digests(site):
     _kill_job(site)
     _slow_down(node, digest=0.02)
     for request, reply in [(ListRequest, ListReply), (VerifyRequest, VerifyReply), (RestoreRequest, RestoreReply)]:
-        _restart_daemon(site, node)
+        restart_daemon(site, node)
         site.sleep(2)
         assert isinstance(node.request(request(job=JOB)), reply)
     _slow_down(node)
@@ -188,7 +182,7 @@ def reference_recoveries(site):
     assert _resume(site, "killed_rank").tier == "memory"
 
     site.wait_for_commit("memory")
-    _restart_daemon(site, site.nodes[-1])
+    restart_daemon(site, site.nodes[-1])
     site.send(SIGKILL, site.ranks[1])
     assert _resume(site, "daemon_restart").tier == "memory"
 
