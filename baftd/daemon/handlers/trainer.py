@@ -60,9 +60,28 @@ class TrainerHandler:
 
     async def hello(self, job: LocalJob, peer: Peer, message: Hello) -> None:
         """Register a trainer, and repeat the notices that it may have missed."""
+        if message.token is None:
+            await self._end_closed_sessions(job, peer, message)
         client = await self._hello.hello(job, peer, message)
         self._rank_failures.on_reconnect(job, client)
         self._requester.on_reconnect(job, client)
+
+    async def _end_closed_sessions(self, job: LocalJob, peer: Peer, message: Hello) -> None:
+        """Handle the `Leave` of an earlier session in the sender's process, in case it was lost.
+
+        A session that closes while the daemon is stalled loses its last messages, and no exit reveals its end. One with
+        a stuck device keeps its lock. The new session takes the same lock, so this must run before `Welcome` is sent.
+        """
+        for client in job.clients.of_job(job.name):
+            if (
+                (client.pid, client.rank) == (peer.pid, message.rank)
+                and client.attempt_id != message.incarnation
+                and client.alive
+                and not client.has_ended
+                and not job.context.server.is_connected(client.peer)
+                and client.rank not in job.arena.lock_holders()
+            ):
+                await self.handle(job, client, Leave(token=None, rank=client.rank, reason="its process attached again"))
 
     async def handle(self, job: LocalJob, client: Client, message: Request) -> None:
         """Handle a message from a live trainer that has sent `Hello`."""

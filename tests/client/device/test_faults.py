@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from baft_client import _shutdown
 from baft_client.snapshot import controller
 from scripts.harness.device.simulator import DeviceError
 from scripts.harness.device.training import Tensor
@@ -62,6 +63,33 @@ def test_a_failed_call_costs_at_most_one_snapshot(new_job: NewJob, mode: str) ->
     job.close()
     job.sim.assert_clean()
     assert job.restore() == job.step
+
+
+@pytest.mark.parametrize("vendor", ["cuda"])
+def test_a_process_that_attaches_again_resumes_from_a_seal_that_the_daemon_missed(new_job, monkeypatch):
+    job = create(new_job, "pinned", seed=2).start()
+    job.train(1)
+    job.sim.pause(True)
+    job.begin()
+    monkeypatch.setattr(_shutdown, "LEAVE_TIMEOUT", 0.1)
+    with job.daemon.paused():
+        job.sim.pause(False)
+        job.next_step()
+        assert job.session.wait_for_copies(TIMEOUT)
+        job.close()
+    assert job.restore() == job.sealed[-1] == 3
+
+
+@pytest.mark.parametrize("vendor", ["cuda"])
+def test_a_process_that_attaches_again_keeps_the_slots_of_its_stuck_session(new_job, monkeypatch):
+    job = create(new_job, "pinned", seed=2).start()
+    job.sim.pause(True)
+    job.begin()
+    monkeypatch.setattr(controller, "CLOSE_TIMEOUT", 0.0)
+    job.session.close()
+    assert job.session in _shutdown._retained
+    assert job.restore() == 1
+    assert f"event=left job={job.name} " not in job.daemon.log
 
 
 def run(job: DeviceJob) -> None:
