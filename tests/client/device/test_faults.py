@@ -12,6 +12,7 @@ import pytest
 
 from baft_client import _shutdown
 from baft_client.snapshot import controller
+from baftd.wire.messages import GcRequest
 from scripts.harness.device.simulator import DeviceError
 from scripts.harness.device.training import Tensor
 from tests.support.device_job import TIMEOUT, DeviceJob
@@ -122,6 +123,7 @@ def fail_each_call(new_job: NewJob, mode: str, *, sticky: bool, context_calls: b
             assert sticky or not job.stuck, (function, index)
             # A stuck session sends no Leave, so the new run may take over before its last seal is committed.
             assert job.restore() in [0, *job.sealed][0 if job.stuck else -1 :], (function, index)
+            job.daemon.request(GcRequest(job=job.name, force=True))  # or the daemon would hold thousands of jobs
 
 
 @pytest.fixture
