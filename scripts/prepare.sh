@@ -170,13 +170,14 @@ prepare_mindspore() {
     fi
 }
 
-# prepare_frameworks LISTS...: install each list NAME.txt into .venv/frameworks/NAME, without dependencies. Tests put
+# prepare_frameworks LISTS...: install each list NAME.txt into .venv/site-packages/NAME, without dependencies. Tests put
 # that directory first on the path. These frameworks conflict with .venv, or change how other libraries behave.
+# Outside a directory named site-packages, the adapters would treat them as part of the training script.
 prepare_frameworks() {
     local list name target
     for list in "$@"; do
         name=$(basename "$list" .txt)
-        target=.venv/frameworks/$name
+        target=.venv/site-packages/$name
         if cmp -s "$list" "$target/.installed"; then
             continue
         fi

@@ -18,7 +18,7 @@ from _stacks import Unavailable, add_overheads, add_snapshots
 __all__ = ["add_options", "bench"]
 
 OWN = "async_model_checkpoint"
-MINDFORMERS = [Path(sys.prefix, "frameworks", name) for name in ("mindformers-2.0", "mindformers")]
+MINDFORMERS = [Path(sys.prefix, "site-packages", name) for name in ("mindformers-2.0", "mindformers")]
 LLAMA = Program("llama", "ranks/mindformers_pipeline.py", (OWN,), MINDFORMERS)
 
 

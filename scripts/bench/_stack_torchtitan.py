@@ -17,7 +17,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def bench(report: Report, options: argparse.Namespace) -> None:
     """Measure two 1F1B stages with four micro-batches."""
-    packages = Path(sys.prefix, "frameworks", "torchtitan")
+    packages = Path(sys.prefix, "site-packages", "torchtitan")
     if not packages.exists() and find_spec("torchtitan") is None:
         raise Unavailable("install torchtitan, or run scripts/test.sh --prepare")
     layers, forward, settle, steps = (2, 0.02, 4, 4) if options.quick else (6, 0.05, 16, 14)

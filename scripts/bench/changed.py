@@ -55,7 +55,7 @@ def run_job(
         trainers = []
         for rank, node in enumerate(cluster.nodes.values()):
             environ = node.dirs.environ(device_skip_frozen=str(device == "simulated-skip-frozen").lower())
-            environ["PYTHONPATH"] += os.pathsep + str(Path(sys.prefix, "frameworks", "quantization"))
+            environ["PYTHONPATH"] += os.pathsep + str(Path(sys.prefix, "site-packages", "quantization"))
             simulated = device != "cpu" and rank == 0
             trainer = Trainer(
                 NodeEnviron(environ), script="ranks/lora.py", rank=rank, steps=steps, lora_rank=lora_rank,

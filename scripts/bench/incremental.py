@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import mean
 from typing import Any, Literal
 
-sys.path.append(str(Path(sys.prefix, "frameworks", "torchrec")))
+sys.path.append(str(Path(sys.prefix, "site-packages", "torchrec")))
 
 import torch
 import torch.distributed as dist

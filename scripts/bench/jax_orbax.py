@@ -2,7 +2,7 @@
 
 One process trains a state of 1 GB on a CPU device with a donating step. Saves alternate in random order, and each ends
 before the next begins. Orbax writes to tmpfs, so that neither method touches a disk. JAX and Orbax come from
-.venv/frameworks/jax if `scripts/test.sh --prepare` has installed them there.
+.venv/site-packages/jax if `scripts/test.sh --prepare` has installed them there.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(sys.prefix, "frameworks", "jax")))  # before NumPy is imported
+sys.path.insert(0, str(Path(sys.prefix, "site-packages", "jax")))  # before NumPy is imported
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 
 import jax

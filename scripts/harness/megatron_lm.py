@@ -37,7 +37,7 @@ _WITHOUT_TRITON: Any = SimpleNamespace(enable_batch_invariant_mode=None, is_batc
 def import_training() -> Any:
     """Import and return the module that has Megatron's loop."""
     module = importlib.import_module
-    wheel = Path(sys.prefix, "frameworks", "megatron")
+    wheel = Path(sys.prefix, "site-packages", "megatron")
     module("megatron.core.datasets").__path__.append(str(wheel / "megatron/core/datasets"))
     sys.modules["megatron.core.transformer.custom_layers.batch_invariant_kernels"] = _WITHOUT_TRITON
     _replace(module("megatron.training.initialize"), _compile_dependencies=_nothing, _warmup_jit_function=_nothing)

@@ -24,7 +24,7 @@ environment() {
 # framework ENVIRONMENT NAME PACKAGES...: install packages with their dependencies where the tests look for NAME.
 # They use FBGEMM's CPU build, and the environment's PyTorch unless PACKAGES has another.
 framework() {
-    local target=$root/$1/frameworks/$2 excluded=(fbgemm-gpu)
+    local target=$root/$1/site-packages/$2 excluded=(fbgemm-gpu)
     [[ $* == *" torch=="* ]] || excluded+=(torch)
     say "installing ${*:3}"
     uv pip install --python "$root/$1" --target "$target" --upgrade "${@:3}" \

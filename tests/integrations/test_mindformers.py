@@ -31,7 +31,7 @@ RELEASES = {
     "2.1.0": ("2.10.0", []),  # it requires MindSpore 2.11, which is not on PyPI
 }
 """For each MindFormers release, the MindSpore version and the directories that go before `mindformers` on the path."""
-INSTALLED = {one.name: one.version for one in distributions(path=[f"{sys.prefix}/frameworks/mindformers"])}
+INSTALLED = {one.name: one.version for one in distributions(path=[f"{sys.prefix}/site-packages/mindformers"])}
 if "mindspore" in INSTALLED:  # scripts/test.sh --latest installs one release, with the MindSpore that it requires
     RELEASES = {INSTALLED["mindformers"]: (INSTALLED["mindspore"], [])}
 

@@ -34,7 +34,7 @@ _serial = itertools.count(1)
 
 def framework_path(name: str) -> Path:
     """Return the directory that has the packages of scripts/frameworks/NAME.txt, or skip the test."""
-    path = Path(sys.prefix, "frameworks", name)
+    path = Path(sys.prefix, "site-packages", name)
     if not (path / ".installed").exists():
         pytest.skip(f"{name} is not installed: run scripts/test.sh --prepare")
     return path

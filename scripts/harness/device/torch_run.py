@@ -2,7 +2,7 @@
 
     python -m scripts.harness.device.torch_run --flavor cuda train.py --steps 10
     python -m scripts.harness.device.torch_run --flavor npu --options '{"lead": 0.1}' -m baftd.cli.main selftest
-    python -m scripts.harness.device.torch_run --cuda-build .venv/frameworks/torch-cuda train.py
+    python -m scripts.harness.device.torch_run --cuda-build .venv/site-packages/torch-cuda train.py
 
 A process gets the device when it imports torch. `torch_backend.installed()` returns its controls.
 """

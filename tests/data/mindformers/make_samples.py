@@ -1,9 +1,9 @@
 """Write the MindFormers samples in this directory, with MindFormers 2.1.0 on a CPU.
 
-    export PYTHONPATH=.venv/frameworks/mindformers
+    export PYTHONPATH=.venv/site-packages/mindformers
     python tests/data/mindformers/make_samples.py ckpt|safetensors|iteration|sharded
 
-`sharded-1.8` needs MindFormers 1.8.0, so put mindformers-1.8 and mindspore-2.7 from .venv/frameworks first on the path.
+`sharded-1.8` needs mindformers-1.8 and mindspore-2.7 from .venv/site-packages first on the path.
 
 The first three train a tiny model for 6 steps and save at steps 2, 4 and 6. The first updates overflow, so
 `global_step` is lower than the step. A CPU cannot run a sharded job: `sharded` passes the layouts of four ranks to
