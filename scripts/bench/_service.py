@@ -110,11 +110,8 @@ class Service:
         return sum(int(fields[name].split()[0]) << 10 for name in ("RssAnon", "RssFile")) / 1e6
 
     def cpu_seconds(self) -> float:
-        """Return the CPU time of the daemon's threads."""
-        total = 0
-        for task in Path(f"/proc/{self.pid}/task").iterdir():
-            total += int((task / "schedstat").read_text().split()[0])
-        return total / 1e9
+        """Return the CPU time of the daemon's threads, including those that have exited."""
+        return time.clock_gettime(~self.pid << 3 | 2)  # the result of clock_getcpuclockid(3), which Python lacks
 
     def log(self) -> str:
         """Return the daemon's output."""
