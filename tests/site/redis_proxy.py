@@ -22,6 +22,9 @@ class RedisProxy:
         self.running = True
         self.silent_for = set()
         """The names of the nodes whose packets are held up."""
+        self.elsewhere = set()
+        """The names of the nodes that reach another database."""
+        self._database = 0
         self.run_id = 1
         self._server = redis.UnixDomainSocketConnection(path=path, socket_timeout=60, protocol=2)
         self._blocked = {}
@@ -61,7 +64,14 @@ class RedisProxy:
         except redis.ResponseError as error:
             return error
 
+    def _select(self, connection):
+        database = int(connection.node.name in self.elsewhere)
+        if database != self._database:
+            self._execute(("SELECT", database))
+            self._database = database
+
     def receive(self, connection, command):
+        self._select(connection)
         if connection.node.name in self.silent_for:
             self._held.append((connection, command))
         elif not self.running or connection.run_id != self.run_id:
@@ -102,11 +112,12 @@ class RedisProxy:
                 connection.reply(None)
 
     def _serve_blocked(self):
-        entries = {read: self._execute(read) for read in set(self._blocked.values())}
+        fetch = functools.cache(lambda database, read: self._execute(read))
         for connection, read in list(self._blocked.items()):
-            if entries[read] and connection.node.name not in self.silent_for:
+            self._select(connection)
+            if (entries := fetch(self._database, read)) and connection.node.name not in self.silent_for:
                 del self._blocked[connection]
-                connection.reply(entries[read])
+                connection.reply(entries)
 
 
 class _Connection:

@@ -118,7 +118,7 @@ class Restore:
             EpochConflict: Another attempt opened an epoch meanwhile.
             Fenced: The durable tier has a newer token.
             NoRoom: The shards do not fit in a node's memory.
-            TryAgain: A node was lost, or a manual restore found the job training.
+            TryAgain: A node with ranks is lost or not registered, or a manual restore found the job training.
             UsageError: The attempt has already trained, or has another world size and may not reshard.
         """
         if self._must_be_idle:  # check first: holding all nodes' slots costs a running job snapshots
@@ -152,6 +152,11 @@ class Restore:
             self.survey = await (
                 self._planner.survey(name, hold=not spec.dry_run) if spec.is_manual else self._survey()
             )
+            # Without the shards of these nodes, the epoch could abandon a step that they have.
+            if unasked := {*spec.rank_nodes.values()}.difference(self.survey.holdings, self.survey.unreachable):
+                if await retry.wait():
+                    continue
+                raise _no_lease_error(name, self._context.node, unasked)
             self.highest_step = max(self.highest_step, self.survey.highest_step)
             if self._must_be_idle:
                 _check_not_training(name, self.survey)
@@ -465,6 +470,14 @@ class Restore:
         for result in (await gather_from_live_nodes(context, writes)).values():
             if isinstance(result, BaseException):
                 raise result
+
+
+def _no_lease_error(job: str, leader: str, nodes: Iterable[str]) -> TryAgain:
+    return TryAgain(
+        f"job {job} has ranks on nodes that are lost, or use another Redis than node {leader}: "
+        f"{join_limited(sorted(nodes))}.",
+        hint="Check that their daemons are running, and that `redis` leads to the same server and database everywhere.",
+    )
 
 
 def _check_not_training(job: str, survey: JobSurvey) -> None:

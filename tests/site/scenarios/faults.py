@@ -386,6 +386,40 @@ def restart_waits_for_redis(site):
     assert site.wait_for_resume(within=60).tier == "memory"
 
 
+@scenario(shard_gb=8, rates=Rates(node_network=1))
+def leader_restarts_with_another_redis(site):
+    """The leader has replicas of an older step, and the other node still reports to it."""
+    site.wait_for_commit("peer")
+    site.wait_until(lambda: site.committed["memory"] > site.committed["peer"], "a step without replicas")
+    (leader,) = (node for node in site.nodes if site.log.find("restore_plan")[0].process == f"{node.name}/daemon")
+    step = site.committed["memory"]
+    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
+    site.redis.elsewhere.add(leader.name)
+    restart_daemon(site, leader)
+    for node in site.nodes:
+        node.start_job()
+    failure = site.wait_until(lambda: site.log.find("restore_failed"), "the refusal", 60)[0]
+    site.redis.elsewhere.clear()
+    assert site.wait_for_resume().step >= step
+    assert "another Redis" in failure.fields["why"]
+
+
+@scenario(shard_gb=8, rates=Rates(node_network=1))
+def job_crashes_while_a_node_uses_another_redis(site):
+    """The other node takes it for lost, and persists the older step of which it has replicas."""
+    site.wait_for_commit("peer")
+    site.wait_until(lambda: site.committed["memory"] > site.committed["peer"], "a step without replicas")
+    step = site.committed["memory"]
+    site.redis.elsewhere.add("n1")
+    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
+    site.sleep(90)
+    assert site.log.find("crashed")
+    site.redis.elsewhere.clear()
+    for node in site.nodes:
+        node.start_job()
+    assert site.wait_for_resume().step >= step
+
+
 @scenario()
 def save_as_redis_hangs(site):
     _warm_up(site)

@@ -37,7 +37,7 @@ def main() -> None:
         ckpt = baft_client.attach_arrays(NAME, state)
         step = ckpt.resume()
     except BaftError as error:
-        emit("refused", text=f"{type(error).__name__}: {error} {error.hint or ''}")
+        emit("refused", text=f"{type(error).__name__}: {error}")
         sys.exit(error.exit_code)
     emit("resumed", step=step, digest=digest(state))
     while True:
