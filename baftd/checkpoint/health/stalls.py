@@ -6,6 +6,7 @@ keep saving their shards.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -17,6 +18,8 @@ MIN_STALLED_STEPS = 3
 """Shorter runs of aborted steps are ignored, because a briefly slow rank misses one or two."""
 ALERT_SECONDS = 60.0
 """A stall of this many seconds needs attention."""
+_RECENT_STEPS = 64
+"""The number of aborted steps that are remembered, because each can be reported by several ranks and out of order."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,7 @@ class CommitStallTracker:
     def _begin(self, epoch: int) -> None:
         self._epoch, self._steps, self._committed = epoch, 0, 0
         self._since = self._until = 0.0
+        self._counted: deque[int] = deque(maxlen=_RECENT_STEPS)
         self._aborted: StepFailure | None = None
         self._refused: StepFailure | None = None
         self._fault: StepFailure | None = None
@@ -61,11 +65,12 @@ class CommitStallTracker:
         failure = StepFailure(checkpoint.step, reason[:4000])
         if is_fault and (self._fault is None or failure.step >= self._fault.step):
             self._fault = failure
-        if self._aborted is None or failure.step > self._aborted.step:
-            self._since = self._since if self._steps else now
-            self._aborted, self._until = failure, now
+        newest = self._aborted.step if self._aborted is not None else -1
+        if failure.step > min(newest, self._committed) and failure.step not in self._counted:
+            self._since, self._until = self._since if self._steps else now, now
+            self._counted.append(failure.step)
             self._steps += 1
-        elif is_fault and failure.step == self._aborted.step:
+        if failure.step > newest or (is_fault and failure.step == newest):
             self._aborted = failure
 
     def on_refused(self, checkpoint: CheckpointId, reason: str, now: float) -> None:

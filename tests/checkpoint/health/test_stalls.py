@@ -20,6 +20,16 @@ def test_consecutive_aborted_steps_are_a_stall_until_the_next_commit() -> None:
     assert tracker.current(1) is None
 
 
+def test_steps_that_are_aborted_out_of_order_count_once_if_they_follow_the_commit() -> None:
+    tracker = CommitStallTracker()
+    tracker.on_committed(CheckpointId(1, 3))
+    for step in (14, 12, 2, 12, 14):
+        tracker.on_aborted(CheckpointId(1, step), "no slot", 0.0)
+    assert tracker.current(1) is None
+    tracker.on_aborted(CheckpointId(1, 13), "no slot", 1.0)
+    assert tracker.current(1) == CommitStall(3, 1.0, "step 14, no slot", False)
+
+
 def test_a_fault_before_the_first_commit_is_reported_immediately_and_remains_the_cause() -> None:
     tracker = CommitStallTracker()
     for _ in range(MIN_STALLED_STEPS):
