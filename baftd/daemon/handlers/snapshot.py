@@ -19,7 +19,7 @@ from baftd.checkpoint.sharding.slicing import slice_entry
 from baftd.daemon.durable.persist import persist_parent
 from baftd.daemon.handlers.dedup import DedupHandler
 from baftd.daemon.handlers.provision import RankSlots, SlotProvisioner
-from baftd.daemon.handlers.step_validation import check_step, is_plausible_step
+from baftd.daemon.handlers.step_validation import check_step, is_plausible_step, is_possible_step
 from baftd.daemon.job._durable_requests import Reason, Request
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client, ClientState
@@ -419,7 +419,8 @@ class SnapshotHandler:
         except FormatError:
             job.counters.add("timings_refused")
             raise
-        job.recorder.on_timings(client, message)
+        if is_possible_step(job, client, message.step + message.stride):  # The planner checks only registered ranks.
+            job.recorder.on_timings(client, message)
         self._dedup.review(job)
 
     def _check_cadence(self, job: LocalJob, client: Client, token: FencingToken, known: tuple[int, int, int]) -> None:

@@ -25,6 +25,11 @@ def is_plausible_step(job: LocalJob, client: Client, step: int) -> bool:
     return step <= _latest_known_step(job, client) + max_step_jump(client.max_stride)
 
 
+def is_possible_step(job: LocalJob, client: Client, step: int) -> bool:
+    """Return True unless `step` is too far ahead for a later message to confirm it."""
+    return step <= _latest_known_step(job, client) + MAX_STEPS_AHEAD
+
+
 def check_step(job: LocalJob, client: Client, message: Begin | Skip, message_type: str) -> None:
     """Raise `FormatError` for a step far ahead of the job, unless it confirms the rank's previous message.
 
@@ -35,7 +40,7 @@ def check_step(job: LocalJob, client: Client, message: Begin | Skip, message_typ
     known, before, client.unconfirmed_step = _latest_known_step(job, client), client.unconfirmed_step, -1
     if step <= known + jump:
         return
-    confirmable = step <= known + MAX_STEPS_AHEAD
+    confirmable = is_possible_step(job, client, step)
     if confirmable and 0 <= before < step <= before + jump:
         return
     client.unconfirmed_step = step

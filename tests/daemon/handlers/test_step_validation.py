@@ -9,7 +9,7 @@ import pytest
 
 from baftd.daemon.scheduling.planner import MAX_STEP_JUMP, MAX_STEPS_AHEAD
 from baftd.errors import FormatError, VerificationFailed
-from baftd.wire.messages import Begin, JobStatus, Message, Ping, Pong, Seal, Skip
+from baftd.wire.messages import Begin, JobStatus, Message, Ping, Pong, Seal, Skip, Timings
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.fakes.wire_rank import WireRank, start_of, tensors, together, train
 
@@ -103,6 +103,15 @@ def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, fa
         if counted:
             assert f"reported step {FAR[far] + 3} (" in logged_once(daemon)
         assert honest.request(Ping(), Pong).id
+
+
+def test_timings_of_an_unregistered_rank_count_as_progress_unless_their_step_is_impossible(run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs) as daemon, start_of(run_dirs, 1, A) as ranks:
+        together(ranks, WireRank.restored)
+        (rank,) = ranks
+        for step in (6, (1 << 53) - 1):
+            sent_alone(rank, Timings(token=rank.token, rank=0, step=step, begun=1, period=1000))
+            assert [job.step for job in daemon.status().progress.values()] == [7]
 
 
 def logged_once(daemon: Daemon) -> str:
