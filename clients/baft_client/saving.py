@@ -7,7 +7,7 @@ from collections.abc import Callable
 from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.pins import Pins
-from baft_client.connection.state import SessionState
+from baft_client.connection.state import SAVE_TIMEOUT, SessionState
 from baft_client.snapshot.controller import FORCE_WAIT, SnapshotController
 from baft_client.snapshot.save_log import warn_while_uncommitted
 from baft_client.snapshot.skips import SkipReporter
@@ -17,9 +17,6 @@ from baftd.telemetry import get_logger
 from baftd.wire.messages import Finish, Save, Saved, WireToken
 
 __all__ = ["SAVE_TIMEOUT", "StepSaver"]
-
-SAVE_TIMEOUT = 600.0
-"""Seconds without a message from the daemon after which `save` and `finish` time out."""
 
 
 class StepSaver:
@@ -98,6 +95,7 @@ class StepSaver:
 
     def save(self, step: int, *, durable: bool, timeout: float | None, pin: str | None) -> Saved:
         """Wait until `step`, which has passed its staging barrier, is committed or durable."""
+        self._state.save_timeout = None
         self._require_copies(step, timeout)
         limit, identity = SAVE_TIMEOUT if timeout is None else timeout, self._state.identity
         waiting = warn_while_uncommitted(self._log, step, identity.world, self._is_committed, self._clock)

@@ -186,7 +186,6 @@ class Session:
         self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._timings, log=self._log)
         """Timed copy windows, for steps that run as one opaque launch."""
         self._on_demand: OnDemandSaver = OnDemandSaver(settings, self._state, self._link, self._snapshots, clock)
-        self._reach_timeout: float | None = None
         self._saver = StepSaver(
             settings, self._state, self._link, self._snapshots, self._skips, self._on_demand.is_committed, clock
         )
@@ -529,7 +528,7 @@ class Session:
         for _ in range(_OUTAGE_RETRIES):
             if self._state.outages == outages or self._state.steps.phase(capture.step) is not StepPhase.RETRYABLE:
                 break
-            self.reach(self._reach_timeout)
+            self.reach(self._state.save_timeout)
             outages = self._state.outages
             outcome = self._runner.boundary(capture, True, 0.0)
         return outcome
@@ -553,10 +552,10 @@ class Session:
         `save` and `finish` would wait for it anyway, but could then only keep an older snapshot.
 
         Args:
-            timeout: Maximum wait in seconds, also for an outage that begins while the snapshot waits for a slot. The
-                `connect_timeout` setting always applies.
+            timeout: Maximum wait in seconds, which `connect_timeout` also limits. It applies again if the daemon
+                becomes unreachable, or its work stalls, while the snapshot waits for a slot.
         """
-        self._reach_timeout = timeout
+        self._state.save_timeout = timeout
         if self._state.phase == "training":
             with self.run_reporter.waiting():
                 self._saver.reach(self._state.steps.current, timeout)

@@ -43,6 +43,7 @@ class Spec:
     steps: int = 1_000_000
     save_at: int = 0
     """The step after which the script calls `save()`."""
+    save_timeout: float | None = None
     finishes: bool = True
     """Whether the script ends with `finish()`, as opposed to `close()`."""
     defect: str = ""

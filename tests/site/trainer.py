@@ -173,6 +173,8 @@ def _train(site, group, rank, session):
         kernel.sleep(spec.step_seconds * UPDATE_SHARE + lag)
         site.oracle.on_step(group.attempt, step)
         force = step in (spec.steps, spec.save_at)
+        if step == spec.save_at:
+            session.reach(spec.save_timeout)
         if spec.has_defect("skips", step, rank):
             session.skip(step, SKIP_REASON, force=force)
         elif force or session.needs_state(step):
@@ -180,7 +182,7 @@ def _train(site, group, rank, session):
         else:
             session.pass_by(step)
         if step == spec.save_at:
-            assert session.save().tier == "durable"
+            assert session.save(timeout=spec.save_timeout).tier == "durable"
     if spec.finishes:
         session.finish()
     session.close()

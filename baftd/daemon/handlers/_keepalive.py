@@ -10,10 +10,17 @@ from baftd.daemon.runtime._fanout import idle_seconds
 from baftd.daemon.runtime._progress import ALL_WORK
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.wire.messages import ResumeProgress
+from baftd.wire.messages._idle import IdleReply, IdleRequest
 from baftd.wire.server import Peer
 
 INTERVAL = 5.0
 """Seconds between reports."""
+
+
+async def answer_idle_request(context: DaemonContext, job: str, peer: Peer, request: IdleRequest) -> None:
+    """Report on the kinds of work that can hold a slot."""
+    idle = await idle_seconds(context, job, (*ALL_WORK, "replication"), request.limit / 2)
+    context.server.send(peer, IdleReply(id=request.id, seconds=min(idle, request.limit)))
 
 
 class Keepalive:

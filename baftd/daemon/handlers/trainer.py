@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from baftd.daemon.handlers._keepalive import answer_idle_request
 from baftd.daemon.handlers.hello import HelloHandler
 from baftd.daemon.handlers.provision import reserve_buffers
 from baftd.daemon.handlers.rendezvous import RendezvousClient
@@ -34,6 +35,7 @@ from baftd.wire.messages import (
     TerminationRequest,
     Timings,
 )
+from baftd.wire.messages._idle import IdleRequest
 from baftd.wire.server import Peer
 
 __all__ = ["TrainerHandler"]
@@ -108,6 +110,8 @@ class TrainerHandler:
             self._snapshots.skip(job, client, message)
         elif isinstance(message, Timings):
             self._snapshots.timings(job, client, message)
+        elif isinstance(message, IdleRequest):
+            await answer_idle_request(job.context, job.name, client.peer, message)
         elif isinstance(message, Save):
             await self._snapshots.save(job, client, message)
         elif isinstance(message, Finish):

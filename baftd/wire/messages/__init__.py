@@ -17,6 +17,7 @@ from typing import TypeAlias
 import msgspec
 
 from baftd.wire.messages._equality import Comparison, PerRankState
+from baftd.wire.messages._idle import IdleReply, IdleRequest
 from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
 from baftd.wire.messages._operating import RunsReply, RunsRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply, WarmImports
@@ -250,7 +251,7 @@ Request: TypeAlias = (
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest
-    | RosterSync | RosterRequest | WarmImports | RunsRequest
+    | RosterSync | RosterRequest | WarmImports | RunsRequest | IdleRequest
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""
 
@@ -260,7 +261,7 @@ Reply: TypeAlias = (
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
     | SnapshotRequest | SaveReply | FailuresReply | HeadReply | RosterSyncReply | RosterReply | WarmImports
     | RunsReply | PartialForkReply
-    | Comparison | PerRankState | IncidentSyncReply
+    | Comparison | PerRankState | IncidentSyncReply | IdleReply
 )  # fmt: skip
 """Messages that a daemon sends to clients."""
 

@@ -58,6 +58,7 @@ from baftd.wire.messages import (
     WireToken,
 )
 from baftd.wire.messages._equality import Comparison, PerRankState
+from baftd.wire.messages._idle import IdleReply, IdleRequest
 from baftd.wire.messages.training import Problem
 
 __all__ = ["Identity", "SessionState"]
@@ -65,7 +66,11 @@ __all__ = ["Identity", "SessionState"]
 SLOT_WORK_PHASES = 4
 """A slot can wait for a digest, a replication and a durable write in turn, and then for the other nodes."""
 SLOT_WORK_TIMEOUT = 3600.0
-"""Seconds that `take_grant` waits for one of them. It is a backstop, because the daemon ends work that has stalled."""
+"""Seconds that `take_grant` waits for one of them. It is a backstop for work that is not seen to stall."""
+SAVE_TIMEOUT = 600.0
+"""Seconds without progress after which `save` and `finish` time out."""
+MIN_STALL_SECONDS = 10.0
+"""Work that holds a slot may pause this long, whatever the timeout. It is throttled, and reports once per chunk."""
 
 
 @dataclass(frozen=True)
@@ -122,6 +127,8 @@ class SessionState(ConnectionHandler):
         """Whether the daemon is allocating the memory of a slot, which it will then grant."""
         self.grant_pending = False
         """See `NoGrant.pending`."""
+        self.save_timeout: float | None = None
+        """The `timeout` of the running `save` or `finish`, which also applies to its snapshot."""
         self.plan: CopyPlan | None = None
         """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
         self.committed: dict[str, int] = {}
@@ -251,18 +258,42 @@ class SessionState(ConnectionHandler):
     def take_grant(self, timeout: float = 0.0) -> Grant | None:
         """Take the oldest slot grant, waiting up to `timeout` seconds. It is consumed even if the snapshot fails.
 
-        A caller that waits at all also waits while `expects_grant`, which takes longer for a large state.
+        A caller that waits at all also waits while `expects_grant`, unless the work stalls for `save_timeout`.
         """
+        for _ in range(SLOT_WORK_PHASES if timeout else 0):
+            if self.wait_for(lambda: bool(self._grants or self.fenced), timeout) or not self.expects_grant:
+                break
+            if not self._wait_for_slot_work():
+                break
         with self.changed:
-            for _ in range(SLOT_WORK_PHASES if timeout else 0):
-                if self.changed.wait_for(lambda: self._grants or self.fenced, timeout) or not self.expects_grant:
-                    break
-                self.changed.wait_for(lambda: self._grants or self.fenced or not self.expects_grant, SLOT_WORK_TIMEOUT)
             if not self._grants:
                 return None
             slot, grant = self._grants.popitem(last=False)
             self._used[slot] = grant.generation
             return grant
+
+    def _wait_for_slot_work(self) -> bool:
+        """Wait while a grant is expected. Return False if the work has stalled, as it does without a lost node."""
+        limit = SAVE_TIMEOUT if self.save_timeout is None else max(self.save_timeout, MIN_STALL_SECONDS)
+        idle, remaining = 0.0, SLOT_WORK_TIMEOUT
+        while idle < limit:
+            wait = min(limit - idle, remaining)
+            remaining -= wait
+            has_ended = self.wait_for(lambda: bool(self._grants or self.fenced) or not self.expects_grant, wait)
+            if has_ended or not remaining:
+                return True
+            idle = 0.0 if self.allocating else self._query_idle_seconds(limit)  # The daemon cannot observe pinning.
+        self.no_grant_reason = f"no node has moved checkpoint data for {limit:g} s, and {self.no_grant_reason}"
+        return False
+
+    def _query_idle_seconds(self, limit: float) -> float:
+        assert self.link is not None
+        try:
+            reply = self.link.request(IdleRequest(limit), limit, patient=False)
+        except BaftError as error:  # The daemon is away, which ends the wait, or it is older than 0.5.0.
+            self._log.debug("progress_unknown", why=str(error))
+            return 0.0
+        return reply.seconds if isinstance(reply, IdleReply) else 0.0
 
     @property
     def expects_grant(self) -> bool:

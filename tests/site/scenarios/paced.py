@@ -46,6 +46,28 @@ def paced_job_saves_and_finishes(site):
     assert not site.log.find("rank_failed")
 
 
+@scenario(**PACED, save_at=20, save_timeout=15, steps=20)
+def save_outlasts_its_timeout_while_a_replication_moves_data(site):
+    site.wait_for_commit("peer")
+    for node in site.nodes:
+        node.hardware.rates = Rates(node_network=0.2)
+    site.wait_until(lambda: site.step == site.spec.save_at, "the call of save()", 200)
+    site.sleep(30)
+    assert not site.log.find("sealed", step=site.spec.save_at)
+    site.wait_until(lambda: site.committed["durable"] == site.spec.steps, "the last step", 400)
+    assert not site.log.find("rank_failed")
+
+
+@scenario(**SIZE, settings=PACED["settings"] | {"durable_every": "4 steps"}, save_at=20, save_timeout=15, steps=20)
+def save_times_out_while_a_hung_write_on_another_node_holds_its_slot(site):
+    site.nodes[1].hardware.rates = Rates(node_network=1, node_disk=1e-6)
+    site.wait_until(lambda: site.step == site.spec.save_at, "the call of save()", 200)
+    site.sleep(15)
+    assert not site.log.find("rank_failed")
+    failure = site.wait_until(lambda: site.log.find("rank_failed"), "the failure of save()", 10)[0]
+    assert "no node has moved checkpoint data for 15 s" in failure.fields["why"]
+
+
 @scenario(**PACED, full=True)
 def paced_job_survives_a_daemon_restart(site):
     _replicate(site, 2)
