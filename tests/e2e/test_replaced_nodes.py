@@ -109,8 +109,8 @@ def test_a_job_survives_its_first_node_and_a_broken_one(framework: str, node_zyg
         for node in nodes:
             assert len({event["node_rank"] for event in events([node], "job", "resumed")}) == 1
         steps = [event["resumed"] for event in events(nodes, "job", "resumed") if event["rank"] == 0]
-        _, after_loss, after_failure, after_eviction = steps
-        assert replicated <= after_loss < after_failure <= after_eviction
+        _, after_loss, after_eviction = steps  # With a spare, the first hardware error evicts its node.
+        assert replicated <= after_loss < after_eviction
 
 
 @pytest.mark.parametrize("framework", LAUNCHERS)
