@@ -33,6 +33,8 @@ def _without_numbers(text):
 class Oracle:
     def __init__(self, spec):
         self._spec = spec
+        self.damaged = set()
+        """The steps whose bytes the scenario has overwritten."""
         self.lineage = [0]
         """For each step, the attempt that computed it."""
         self.committed = {"memory": 0, "peer": 0, "durable": 0}
@@ -76,7 +78,7 @@ class Oracle:
             self._quarantine_reasons[fields["step"]].add(_without_numbers(fields["why"]))
             if "hold the same ranges" in fields["why"]:  # The daemon then asks the other node for the tensor's name.
                 self._quarantine_reasons[fields["step"]].add("the replicas of 'w#'")
-            if not self._has_differed(fields["step"]):
+            if not self._has_differed(fields["step"]) and fields["step"] not in self.damaged:
                 kernel.errors.append(f"an intact checkpoint was quarantined: {event}")
         elif event.name == "steps_in_doubt":
             assert self._has_differed(fields["before"]), f"equal replicas were doubted: {event}"

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from enum import Enum, IntEnum
 from typing import Literal, NamedTuple
 
-from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.model.view import JobView
@@ -74,6 +74,8 @@ class LeftoverPolicy:
         self._state = state
         self._reporter = reporter
         self._budget = state.history.token, ReplicaBudget()
+        self.restore_evicts_replicated: FencingToken | None = None
+        """The attempt whose restore does not fit unless it gives up the replicated step."""
 
     @property
     def budget(self) -> ReplicaBudget:
@@ -131,7 +133,8 @@ class LeftoverPolicy:
         if view is None or view.token is None:
             return {}
         # A restore may have to fall back to the replicated step. The first commit frees the abandoned one anyway.
-        spared = {Purpose.RESTORE: Loss.REDUNDANCY, Purpose.SNAPSHOT: None}.get(purpose, Loss.UNDO)
+        fallback = None if self.restore_evicts_replicated == view.token else Loss.REDUNDANCY
+        spared = {Purpose.RESTORE: fallback, Purpose.SNAPSHOT: None}.get(purpose, Loss.UNDO)
         losses = {
             buffer: loss
             for buffer in buffers

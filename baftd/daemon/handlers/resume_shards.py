@@ -85,6 +85,7 @@ class ResumeShards:
             self._context.call_in_loop(send_progress, done, total)
 
         job.machine.leftovers.mark_redundant(message.redundant.get(self._context.node, ()))
+        job.machine.leftovers.restore_evicts_replicated = token if message.evict_replicated else None
         loaded = self._loaded.get(job.name)
         if loaded is None or (loaded.token, loaded.plan.checkpoint) != (token, plan.checkpoint):
             self.close_partial_shards(job)

@@ -308,7 +308,10 @@ class Restore:
         self.plan = replace(self.plan, passed_over=tuple(dict.fromkeys(notes)))
 
     async def _load_until_it_fits(self, token: FencingToken) -> list[tuple[str, BadShard]]:
-        """Repeat `_load_plan` while a node is full and the others fetch shards, which may make its own redundant."""
+        """Repeat `_load_plan` while a node is full and the others fetch shards, which may make its own redundant.
+
+        The last try evicts the replicated step, if that is an older one. Every restart would otherwise fail alike.
+        """
         before, rank_nodes = self.plan.checkpoint, self._spec.rank_nodes
         while True:
             try:
@@ -318,26 +321,34 @@ class Restore:
                     raise
                 placed, self._latest = count_placed(self.plan, rank_nodes), await self._survey()
                 await self._plan_again(before)
-                if self.plan.checkpoint != before or count_placed(self.plan, rank_nodes) <= placed:
+                if self.plan.checkpoint != before:
                     raise
+                if count_placed(self.plan, rank_nodes) <= placed:
+                    replicated = (await self._context.coordinator.view(self._job.name)).peer
+                    if replicated is None or replicated >= before:
+                        raise
+                    return await self._load_plan(token, self._usable, evict_replicated=True)
 
-    async def _load_plan(self, token: FencingToken, survey: JobSurvey) -> list[tuple[str, BadShard]]:
+    async def _load_plan(
+        self, token: FencingToken, survey: JobSurvey, *, evict_replicated: bool = False
+    ) -> list[tuple[str, BadShard]]:
         """Try to load the plan once. Return (node, shard) for each shard that failed."""
         context, job, spec, plan = self._context, self._job, self._spec, self.plan
         request = LoadShardsRequest(
             node=context.node, job=job.name, token=wire_token(token), plan=b"", reshard=spec.reshard
         )
         holders, nodes = assign_shards(plan, spec.rank_nodes or None, context.node), set(spec.rank_nodes.values())
-        if not spec.is_manual and (redundant := redundant_slots(plan, holders, survey.inventories)):
-            kept = {rank: plan.sources[rank].source.node for ranks in redundant.values() for rank in ranks}
-            if bad := await self._load_parts(request, split_plan(plan, kept)):
-                return bad
-            request.redundant = redundant
+        current = {rank: held.source.node for rank, held in plan.sources.items() if held.source.tier == "memory"}
+        redundant = {} if spec.is_manual else redundant_slots(plan, holders, survey.inventories)
+        # Verify the slots that stay before anything that could replace them is evicted.
+        kept = current if evict_replicated else {rank: current[rank] for ranks in redundant.values() for rank in ranks}
+        if kept and (bad := await self._load_parts(request, split_plan(plan, kept))):
+            return bad
+        request.redundant, request.evict_replicated = redundant, evict_replicated
         if spec.is_manual or not (spec.reshard or plan.is_deduplicated):
             return await self._load_parts(request, split_plan(plan, holders, nodes))
         if context.coordinator.is_multi_node:
             # Shards that change nodes are loaded first, so that the other nodes can fetch their chunks from there.
-            current = {rank: held.source.node for rank, held in plan.sources.items() if held.source.tier == "memory"}
             moving = {rank: node for rank, node in holders.items() if current.get(rank) != node}
             if moving and (bad := await self._load_parts(request, split_plan(plan, moving))):
                 return bad
@@ -354,9 +365,12 @@ class Restore:
         """Send `request` to each node with its part of the plan. Return (node, shard) for each shard that failed."""
         requests = {node: self._load_on_node(node, request, parts[node]) for node in sorted(parts)}
         bad: list[tuple[str, BadShard]] = []
+        no_room: NoRoom | None = None
         for node, result in (await gather_from_live_nodes(self._context, requests)).items():
             if isinstance(result, LoadShardsReply):
                 bad += [(node, shard) for shard in result.bad]
+            elif isinstance(result, NoRoom):
+                no_room = no_room or result
             elif isinstance(result, Unreachable) and node != self._context.node:
                 raise TryAgain(
                     f"job {self._job.name}: node {node} was lost while its ranks were being restored: {result.message}",
@@ -364,6 +378,8 @@ class Restore:
                 ) from result
             else:
                 raise result
+        if no_room is not None and not bad:  # Nothing is evicted for a plan that has failed anyway.
+            raise no_room
         return bad
 
     async def _load_on_node(self, node: str, request: LoadShardsRequest, part: RestorePlan) -> LoadShardsReply:

@@ -242,6 +242,8 @@ class LoadShardsRequest(NodeMessage, tag="bring"):
     """
     redundant: dict[str, list[Rank]] = {}
     """Node -> the ranks whose shards it may evict, because this restore has verified them on other nodes."""
+    evict_replicated: bool = False
+    """The shards fit in no other way, so the receiver may evict the older, replicated step."""
 
 
 class BadShard(Struct, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ from signal import SIGKILL, SIGTERM
 from tests.site.hardware import Rates
 from tests.site.measurement import FILE_OVERHEAD
 from tests.site.registry import scenario
-from tests.site.spec import Spec
+from tests.site.spec import JOB, Spec
 
 SIZE = {"shard_gb": 8, "rates": Rates(node_network=1)}
 LIMIT = 4.1 * Spec().ranks_per_node * (Spec(**SIZE).shard_bytes + FILE_OVERHEAD)
@@ -37,6 +37,47 @@ def paced_job_survives_faults(site):
     site.lose(site.nodes[0])  # the other nodes' ranks shift
     site.boot()
     assert site.wait_for_resume().step == replicated
+
+
+def _lose_a_node_before_its_replication_is_recorded(site):
+    """The survivors are full, with two steps that they must keep, and their ranks shift."""
+    _replicate(site, 2)
+    site.wait_for_commit("memory")
+    step = site.committed["memory"]
+    site.sleep(12)
+    site.redis.silent_for.update(node.name for node in site.nodes)
+    site.sleep(7)
+    assert site.committed["peer"] < step
+    site.lose(site.nodes[0])
+    site.redis.kill()  # with the reports that were held up
+    site.redis.reconnect()
+    site.redis.start()
+    site.boot()
+    return step
+
+
+@scenario(nodes=[3], **PACED)
+def full_nodes_restore_a_step_from_unrecorded_replicas(site):
+    step = _lose_a_node_before_its_replication_is_recorded(site)
+    assert site.wait_for_resume(within=300).step == step
+    assert not site.log.find("restore_failed")
+
+
+@scenario(nodes=[3], **PACED, full=True)
+def full_nodes_keep_the_replicated_step_if_the_newer_one_is_damaged(site):
+    from baftd.checkpoint.model.ids import CheckpointId
+    from baftd.memory.slot_file import IMAGE_OFFSET
+
+    step = _lose_a_node_before_its_replication_is_recorded(site)
+    replicated, job = site.committed["peer"], site.nodes[1].service.jobs[JOB]
+    rank = max(job.machine.tables)  # Its replica was on the lost node.
+    slot = job.machine.find_slot(rank, CheckpointId(1, step))
+    with open(job.arena.slot_path(rank, slot.index), "r+b") as file:
+        file.seek(IMAGE_OFFSET + slot.shard.image_length // 2)
+        file.write(b"damaged")
+    site.oracle.damaged.add(step)
+    assert site.wait_for_resume(within=300).step == replicated
+    assert not site.log.find("restore_failed")
 
 
 @scenario(**PACED, save_at=12, steps=13)
