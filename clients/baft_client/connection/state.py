@@ -273,7 +273,7 @@ class SessionState(ConnectionHandler):
             return grant
 
     def _wait_for_slot_work(self) -> bool:
-        """Wait while a grant is expected. Return False if the work has stalled, as it does without a lost node."""
+        """Wait while a grant is expected. Return False if the work has stalled, for example on a lost node."""
         limit = SAVE_TIMEOUT if self.save_timeout is None else max(self.save_timeout, MIN_STALL_SECONDS)
         idle, remaining = 0.0, SLOT_WORK_TIMEOUT
         while idle < limit:
