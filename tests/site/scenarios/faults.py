@@ -23,12 +23,16 @@ def _preempt(site, grace):
 
 
 def _kill_job(site):
-    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
+    kill_job(site)
 
 
 def _start_job(site):
     for node in site.nodes:
         node.start_job()
+
+
+def kill_job(site):
+    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
 
 
 def restart_daemon(site, node, after=0):
@@ -393,7 +397,7 @@ def leader_restarts_with_another_redis(site):
     site.wait_until(lambda: site.committed["memory"] > site.committed["peer"], "a step without replicas")
     (leader,) = (node for node in site.nodes if site.log.find("restore_plan")[0].process == f"{node.name}/daemon")
     step = site.committed["memory"]
-    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
+    kill_job(site)
     site.redis.elsewhere.add(leader.name)
     restart_daemon(site, leader)
     for node in site.nodes:
@@ -411,7 +415,7 @@ def job_crashes_while_a_node_uses_another_redis(site):
     site.wait_until(lambda: site.committed["memory"] > site.committed["peer"], "a step without replicas")
     step = site.committed["memory"]
     site.redis.elsewhere.add("n1")
-    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
+    kill_job(site)
     site.sleep(90)
     assert site.log.find("crashed")
     site.redis.elsewhere.clear()

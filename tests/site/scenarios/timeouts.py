@@ -8,7 +8,7 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 from tests.site.hardware import Rates
 from tests.site.kernel import kernel
 from tests.site.registry import scenario
-from tests.site.scenarios.faults import restart_daemon
+from tests.site.scenarios.faults import kill_job, restart_daemon
 from tests.site.spec import JOB, REFERENCE
 
 SMALL = {"ranks_per_node": 1, "step_seconds": 10}
@@ -18,10 +18,6 @@ LOCAL = {"redundancy": "none"}
 def _slow_down(node, **rates):
     """Change the rates of one node. A piece of a default shard has 1 GB."""
     node.hardware.rates = Rates(**rates)
-
-
-def _kill_job(site):
-    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
 
 
 def _resume(site, label):
@@ -41,7 +37,7 @@ def resume_behind_slow_digests(site):
     (slow,) = (node for node in site.nodes if f"{node.name}/daemon" != leader)
     _slow_down(slow, digest=0.02)
     site.sleep(12)  # until it has sealed another step
-    _kill_job(site)
+    kill_job(site)
     step = site.committed["memory"] + 1
     restart_daemon(site, slow)
     for node in site.nodes:
@@ -116,7 +112,7 @@ def commands_behind_slow_digests(site):
 
     (node,) = site.nodes
     site.wait_for_commit("memory")
-    _kill_job(site)
+    kill_job(site)
     _slow_down(node, digest=0.02)
     for request, reply in [(ListRequest, ListReply), (VerifyRequest, VerifyReply), (RestoreRequest, RestoreReply)]:
         restart_daemon(site, node)
@@ -133,7 +129,7 @@ def gc_behind_slow_disk(site):
     (node,) = site.nodes
     site.wait_for_commit("memory")
     _slow_down(node, node_disk=0.2)
-    _kill_job(site)
+    kill_job(site)
     site.sleep(1)
     assert node.request(GcRequest(job=JOB)).bytes
     _slow_down(node)
