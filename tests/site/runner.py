@@ -10,7 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT = 1800
-"""Real seconds for one run. The largest take up to 13 minutes on a slow machine that runs other tests too."""
+"""Real seconds for one run. The largest take over ten minutes on a slow machine that runs other tests too."""
 
 
 def run(scenario, seed, redis_server, module="worker", timeout=TIMEOUT):
