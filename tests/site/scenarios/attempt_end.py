@@ -3,6 +3,7 @@
 from signal import SIGKILL, SIGTERM
 
 from tests.site.registry import scenario
+from tests.site.scenarios.faults import kill_job
 from tests.site.scenarios.membership import SMALL
 
 SPARSE = {**SMALL, "settings": {"interval": "5 steps", "copies_every": "60 s"}}
@@ -27,10 +28,6 @@ def _stop_daemon(site, node):
     site.send(SIGTERM, node.daemon)
     site.wait_until(lambda: not node.daemon.alive, "the daemon's exit", 30)
     node.start_daemon()
-
-
-def _kill_job(site):
-    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
 
 
 def _start_job(site):
@@ -112,7 +109,7 @@ def shutdown_while_training(site):
 @scenario(**SPARSE, full=True)
 def end_by_crash(site):
     committed, _ = _train(site)
-    _kill_job(site)
+    kill_job(site)
     assert not site.log.wait_for_next("crashed", 10)
     site.wait_until(lambda: _saved(site) == (committed,) * 3, "the crash flush", 10)
     _start_job(site)
@@ -121,7 +118,7 @@ def end_by_crash(site):
 @scenario(**SPARSE, full=True)
 def end_by_crash_and_shutdown(site):
     committed, _ = _train(site)
-    _kill_job(site)
+    kill_job(site)
     _stop_daemon(site, site.nodes[0])
     assert _saved(site) == (committed,) * 3
     assert not site.log.find("crashed")

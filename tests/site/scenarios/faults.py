@@ -22,10 +22,6 @@ def _preempt(site, grace):
         site.boot()
 
 
-def _kill_job(site):
-    kill_job(site)
-
-
 def _start_job(site):
     for node in site.nodes:
         node.start_job()
@@ -111,14 +107,14 @@ def restart_during_a_write(site):
 @scenario(nodes=[1, 2])
 def crash_without_a_restart(site):
     _warm_up(site)
-    _kill_job(site)
+    kill_job(site)
     site.wait_until(lambda: site.committed["durable"] == site.committed["memory"], "the crash flush", 90)
     _start_job(site)
 
 
 def _crash_and_lose_a_node(site):
     _warm_up(site)
-    _kill_job(site)
+    kill_job(site)
     site.lose(site.nodes[0])
     return site.committed["peer"]
 
@@ -265,7 +261,7 @@ def restart_waits_for_a_daemon(site):
 @scenario(settings={"redundancy": "none"})
 def restart_waits_for_a_daemon_without_ranks(site):
     _warm_up(site)
-    _kill_job(site)
+    kill_job(site)
     step = site.committed["memory"]
     site.nodes[0].start_job()
     site.boot()
