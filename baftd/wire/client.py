@@ -15,6 +15,7 @@ from zmq.utils.monitor import recv_monitor_message
 from baftd import __version__
 from baftd.errors import BaftError, ProtocolError, Unreachable
 from baftd.wire import codec
+from baftd.wire._interrupts import call_uninterrupted
 from baftd.wire.credentials import check_socket_access, check_socket_path, is_dying, is_stopped, listener_pid
 from baftd.wire.messages import ErrorReply, Message, Progress, Reply, ResumeProgress, StatusReply, StatusRequest
 
@@ -57,8 +58,8 @@ class Connection:
         self._socket.sndhwm = 16
         self._socket.rcvhwm = 1024
         self._socket.maxmsgsize = 2 * codec.MAX_BYTES
-        self._monitor: zmq.Socket[bytes] = self._socket.get_monitor_socket(
-            zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+        self._monitor: zmq.Socket[bytes] = call_uninterrupted(
+            self._socket.get_monitor_socket, zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
         )
 
     @property
@@ -236,7 +237,7 @@ class Connection:
             self._socket.disable_monitor()
             self._monitor.close(0)
             self._socket.close(0)
-            self._context.term()
+            call_uninterrupted(self._context.term)
 
     def __enter__(self) -> Connection:
         return self

@@ -20,6 +20,7 @@ from baftd.checkpoint.model.membership import NodeInfo
 from baftd.errors import ProtocolError, Unreachable
 from baftd.telemetry import get_logger
 from baftd.wire import codec
+from baftd.wire._interrupts import call_uninterrupted
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 
@@ -102,7 +103,7 @@ class Link:
         configure_socket(socket, peer.control, heartbeat)
         socket.reconnect_ivl = 3_600_000  # ms, in effect never; -1 would discard the last messages received
         socket.connect_timeout = round(heartbeat.connect_timeout * 1000)
-        self._monitor: zmq.asyncio.Socket = socket.get_monitor_socket(zmq.EVENT_ALL)
+        self._monitor: zmq.asyncio.Socket = call_uninterrupted(socket.get_monitor_socket, zmq.EVENT_ALL)
         try:
             socket.connect(peer.control)
         except zmq.ZMQError as error:

@@ -28,6 +28,7 @@ from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters
 from baftd.telemetry.refusals import RejectionLog
 from baftd.wire import codec
+from baftd.wire._interrupts import call_uninterrupted
 from baftd.wire.keys import AllowList, Authenticator, NodeKeys
 from baftd.wire.link import HeartbeatConfig, Link, configure_socket, queue_message
 from baftd.wire.local_users import listener_user, peer_user
@@ -454,4 +455,4 @@ class Links:
         if authenticator is not None:
             authenticator.stop()
         if context is not None:
-            await asyncio.get_running_loop().run_in_executor(None, context.term)
+            await asyncio.get_running_loop().run_in_executor(None, call_uninterrupted, context.term)

@@ -28,6 +28,7 @@ from baftd.system.procfs import file_id
 from baftd.telemetry import get_logger
 from baftd.wire import codec, messages
 from baftd.wire._duplicates import DuplicateFilter
+from baftd.wire._interrupts import call_uninterrupted
 from baftd.wire.credentials import check_socket_path, parse_peer_address, prepare_run_dir
 from baftd.wire.lock import DaemonLock
 from baftd.wire.messages import Reply, Request
@@ -354,7 +355,7 @@ class Server:
             if router is not None and context is not None:
                 self._clean_up(self._unlink)
                 router.close(linger=int(linger * 1000))
-                await asyncio.get_running_loop().run_in_executor(None, context.term)
+                await asyncio.get_running_loop().run_in_executor(None, call_uninterrupted, context.term)
         finally:
             if lock is not None:
                 self._clean_up(lock.release)

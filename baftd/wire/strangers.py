@@ -14,6 +14,8 @@ import zmq
 import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
+from baftd.wire._interrupts import call_uninterrupted
+
 __all__ = ["HandshakeMonitor"]
 
 _FAILURE_REASONS: dict[int, str] = {
@@ -32,7 +34,7 @@ class HandshakeMonitor:
         self._on_failure = on_failure
         self._hosts: dict[int, str] = {}
         """Source address of each connection, by descriptor."""
-        self._monitor: zmq.asyncio.Socket = router.get_monitor_socket(_EVENTS)
+        self._monitor: zmq.asyncio.Socket = call_uninterrupted(router.get_monitor_socket, _EVENTS)
 
     async def watch(self) -> None:
         """Report failed handshakes until canceled."""

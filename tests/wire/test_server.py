@@ -38,6 +38,7 @@ from baftd.wire.messages import (
 )
 from baftd.wire.server import Incoming, Server
 from scripts.harness.daemon import NEVER, wait_until
+from tests.support.leaks import Holdings, leaked
 
 HELLO = Hello(job="gpt", rank=0, world=1, incarnation="0" * 32, pid=1, pid_start=2)
 
@@ -520,3 +521,27 @@ def test_a_daemon_that_cannot_die_is_named_with_what_holds_it(path: Path) -> Non
         finally:
             dying.kill()
     assert f"(pid {dying.pid}) at {path} was killed, but cannot exit because it is blocked" in str(caught.value)
+
+
+def test_signals_neither_fail_a_request_nor_leak_its_connection(path: Path) -> None:
+    """`baftd run` handles signals and opens connections for as long as the job runs."""
+    handled, done, main = [], threading.Event(), threading.get_ident()
+
+    def send_signals() -> None:
+        while not done.wait(0.00002):
+            signal.pthread_kill(main, signal.SIGUSR1)
+
+    before = Holdings.now()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(Echo(path))
+        stack.callback(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, lambda *_: handled.append(1)))
+        sender = threading.Thread(target=send_signals)
+        sender.start()
+        stack.callback(sender.join, 10)
+        stack.callback(done.set)
+        for _ in range(100):
+            with Connection(path) as connection:
+                assert isinstance(connection.request(msgspec.structs.replace(HELLO)), Welcome)
+    assert handled
+    assert signal.SIGUSR1 not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    assert leaked(before) == []
