@@ -154,6 +154,17 @@ prepare_browser() {
         say "missing: chromium chromium-driver; the browser test will be skipped (as root: apt-get install both)"
 }
 
+# Install the shells whose completion is tested, and the linter for the deployment scripts.
+prepare_shells() {
+    local missing=() program
+    for program in zsh fish shellcheck; do
+        command -v "$program" >/dev/null 2>&1 || missing+=("$program")
+    done
+    if [ ${#missing[@]} -gt 0 ] && ! install_packages "${missing[@]}"; then
+        say "missing: ${missing[*]}; their tests will be skipped (as root: apt-get install ${missing[*]})"
+    fi
+}
+
 # Install MindSpore (800 MB) if it has a wheel for this platform. Without it, its tests are skipped with a message.
 prepare_mindspore() {
     local stamp=.venv/.mindspore-prepared inputs

@@ -48,6 +48,7 @@ if selects_slow_tests "$@"; then
 fi
 if [[ " $* " == *" --full "* ]]; then
     prepare_frameworks scripts/frameworks/full/*.txt
+    prepare_shells
     prepare_platforms
 fi
 
