@@ -130,7 +130,9 @@ class ParityStore:
         self._files[index].invalidate()
         capacity = -(-max(1, length) // BUFFER_ALIGNMENT) * BUFFER_ALIGNMENT
         accumulator = self._accumulators.pop(index, None)
-        if accumulator is None or not length <= accumulator.capacity <= 2 * capacity:
+        # Shards vary a little between steps. A buffer from a smaller group would take the other buffer's memory.
+        largest = capacity + max(BUFFER_ALIGNMENT, capacity // 100)
+        if accumulator is None or not length <= accumulator.capacity <= largest:
             del accumulator
             fd = self._files[index].begin(capacity)
             try:

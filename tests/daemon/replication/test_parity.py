@@ -224,6 +224,21 @@ def test_a_daemon_that_starts_again_still_has_its_parity(shm_path: Path) -> None
     asyncio.run(body())
 
 
+@pytest.mark.parametrize(("needed", "allocated"), [(12, 12), (11, 12), (8, 8), (6, 6), (13, 13)])
+def test_a_buffer_is_reused_only_for_a_block_of_about_its_size(shm_path, needed, allocated):
+    async def body():
+        async with parity_group(shm_path, {"a": 0, "b": 0}) as group:
+            node = group.nodes["a"]
+            store, threads = node.job.parity, node.context.workers.background_threads
+            for size in (12, needed):
+                index = store.reserve_buffer()
+                store.prepare_buffer(index, size * MIB, threads, lambda nbytes: None)
+                store.release_buffer(index, None)
+            assert [buffer.nbytes for buffer in store.idle_buffers()] == [allocated * MIB]
+
+    asyncio.run(body())
+
+
 def test_memory_of_a_portion_that_cannot_be_offered_is_used_again(
     shm_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -80,6 +80,18 @@ def full_nodes_keep_the_replicated_step_if_the_newer_one_is_damaged(site):
     assert not site.log.find("restore_failed")
 
 
+@scenario(nodes=[3], **SIZE, settings=PACED["settings"] | {"redundancy": "parity"}, full=True)
+def full_nodes_encode_parity_again_after_a_replacement(site):
+    """The same memory holds three slots and the parity. The two survivors begin a block of twice the usual size."""
+    _replicate(site, 2)
+    site.sleep(12)
+    replicated = site.committed["peer"]
+    site.lose(site.nodes[0])
+    site.boot()
+    assert site.wait_for_resume(within=300).step == replicated
+    _replicate(site, 2)
+
+
 @scenario(**PACED, save_at=12, steps=13)
 def paced_job_saves_and_finishes(site):
     """Forced snapshots wait for the replication that frees their slot."""
