@@ -81,6 +81,15 @@ def test_resume_after_an_exception_and_after_the_end(zygote: Zygote, run_dirs: R
 
 
 @pytest.mark.full
+def test_a_dcp_save_has_the_position_of_a_worker_that_reads_ahead(jobs: Jobs) -> None:
+    options = {"noise": False, "workers": 1}
+    expected = state(jobs.run(**options).check())
+    jobs.run(baftd={"interval": 1}, until=1, **options).check()
+    run = jobs.run(baftd={"interval": 1}, **options)
+    assert (resumed(run), state(run)) == (1, expected)
+
+
+@pytest.mark.full
 def test_continues_from_dcp_saves_and_from_the_folder(jobs: Jobs) -> None:
     expected = state(jobs.run(noise=False).check())  # neither has the RNG state
     jobs.run(noise=False, baftd={"interval": 1}, until=1, end="kill").check_killed()

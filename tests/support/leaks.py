@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from multiprocessing.resource_tracker import _resource_tracker
 from pathlib import Path
 
 from tests.support.threads import read_thread_files, thread_names
@@ -65,7 +66,7 @@ def _fds() -> frozenset[str]:
             target = os.readlink(f"/proc/self/fd/{name}")
         except OSError:  # the one that listed the directory
             continue
-        if not target.startswith(_KEPT_FDS):
+        if not target.startswith(_KEPT_FDS) and int(name) != _resource_tracker._fd:
             found.add(f"{name} -> {target}")
     return frozenset(found)
 

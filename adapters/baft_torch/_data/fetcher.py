@@ -19,6 +19,7 @@ from torch.utils.data import IterableDataset, _DatasetKind, get_worker_info
 from baft_torch._data.digest import quick_digest
 from baft_torch._data.holdings import NUMBERS, Slot, changed_slots, find_slots, is_generator, is_opaque_iterator
 from baft_torch._data.loader import has_state
+from baft_torch._data.worker_state import patch_worker_states
 from baft_torch._state import rng as _rng
 from baft_torch._util.patching import patch_attribute
 from baftd.checkpoint.serialization.state_tree import decode, encode
@@ -99,6 +100,7 @@ class RecordingFetcher:
         self._dataset, self._is_stream = dataset, isinstance(dataset, IterableDataset)
         if self.report is None:
             self._worker = getattr(get_worker_info(), "id", 0)
+            patch_worker_states()
         self._initial_generators: dict[str, bytes] = {}
         self._generators, self._has_ended = {}, False
         slots = self._search()

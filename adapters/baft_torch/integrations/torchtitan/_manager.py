@@ -18,6 +18,7 @@ from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_client.explicit import ExplicitSession
 from baft_client.process._pauses import call_paused, pause, pause_calls, pause_while, reading
 from baft_client.session import Session
+from baft_torch._data.worker_state import patch_worker_states
 from baft_torch.integrations.dcp import CheckpointStore
 from baft_torch.integrations.torchtitan._releases import CheckpointManager, check_manager, filesystem
 from baftd.checkpoint.model.ids import check_job_name
@@ -60,6 +61,7 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         self._enabled = getattr(config, "enable", True)  # 0.4 builds no manager if checkpoints are off
         if self._enabled:
             check_job_name(config.job)
+            patch_worker_states()
         self._job = config.job
         self._log = get_logger("torch").bind(job=config.job)
         self._reported_step = 0
