@@ -481,6 +481,8 @@ INVALID_FROM_STALE_NODE += [("lose", 1, 0, 0), ("join", 1, 5, 1), ("propose", 1,
 """An invalid proposal comes from a node that is lost, or that has joined with another incarnation."""
 INVALID_WITH_STALE_TOKEN: list[Event] = [("open", 3, 0, 0), ("want", 0, 0, 5), ("propose", 0, 0, 5)]
 """A request is both invalid and fenced. Both coordinators must report the same one of the two errors."""
+FENCED_AND_ABORTED: list[Event] = [("open", 3, 0, 0), ("again", 0, 1, 1), *[("seal", 0, 1, 0), ("skip", 1, 0, 0)] * 2]
+"""A report of the previous attempt is fenced, and one rank skips the steps that another has sealed."""
 ANOMALY = st.sampled_from((0,) * 10 + (1, 2, 3, 4, 5, 6, 7, 8, 1, 3, 3, 3))
 """Selects an unusual or invalid variant of an event. The most frequent value, 0, selects none."""
 
@@ -522,6 +524,7 @@ def test_redis_and_the_state_machine_make_the_same_decisions(
         @example(ENDED)
         @example(INVALID_FROM_STALE_NODE)
         @example(INVALID_WITH_STALE_TOKEN)
+        @example(FENCED_AND_ABORTED)
         @example([("step", 0, 0, 4), ("teach", 0, 0, 7), ("again", 0, 0, 3)])  # invalid, but reported as replicated
         def check(events: list[Event]) -> None:
             async def play() -> None:
