@@ -38,7 +38,7 @@ def launch_all(node_zygote: Zygote) -> Iterator[LaunchAll]:
     ("fault", "message"),
     [
         ("paused", ""),
-        ("stop", "rank 1 .*probably stalled|its attempt on node node-b has ended"),
+        ("stop", "rank 1 .*(probably stalled|stalled: stopped by a signal)|its attempt on node node-b has ended"),
         ("kill", "has stopped making steps, and its attempt on node node-b has ended"),
     ],
 )
