@@ -458,6 +458,26 @@ def test_replication_of_the_newest_step_starts_without_another_commit(stage: Sta
     run(scenario())
 
 
+def test_quarantining_a_step_stops_its_replication_and_keeps_the_previous_replicas(stage: Stage) -> None:
+    stage.policy = CommitPolicy(copies=True)
+
+    async def scenario() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 1)
+        for step, tier in ((1, "memory"), (1, "peer"), (2, "memory")):
+            await send_report(coordinator, report(stage, token, 0, step, 1, tier))
+        assert stage.view.replicating == CheckpointId(1, 2)
+        known = ShardInventory(NODE, INSTANCE_ID, (), quarantined=((CheckpointId(1, 2), "its digest is wrong"),))
+        await coordinator.join("gpt", known)
+        late = await send_report(coordinator, report(stage, token, 0, 2, 1, "peer"))
+        assert (late.verdict, late.view.peer, late.view.replicating) == (Verdict.DEAD, CheckpointId(1, 1), None)
+        await send_report(coordinator, report(stage, token, 0, 3, 1))
+        assert stage.view.replicating == CheckpointId(1, 3)
+        await coordinator.close()
+
+    run(scenario())
+
+
 def test_replication_is_spaced_out_only_while_steps_are_committed(stage: Stage) -> None:
     stage.policy = CommitPolicy(copies=True, copies_seconds=2.0)
 

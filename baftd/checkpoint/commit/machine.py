@@ -290,6 +290,7 @@ class JobCoordinator:
             self._begin_epoch(now)
         elif records:
             self._durable.drop_abandoned()
+            self._peer.drop_quarantined()
             self._invalidate_view()
         if inventory.copied is not None and inventory.copied.is_newer_than(self._peer.latest):
             records.append(self._record_replicated(inventory.copied))

@@ -137,6 +137,11 @@ class PeerCommitTracker:
         self._started_at = now + pause if pause else None
         self.retry_at = now + max(pause, RESUME_RETRY_SECONDS)
 
+    def drop_quarantined(self) -> None:
+        """End the round of a quarantined step. Completing it would free the replicas of the previous, valid one."""
+        if self.in_progress in self._history.quarantined:
+            self.in_progress = None
+
     def remove_node(self, node: str, instance_id: str) -> None:
         """Discard the reports of a lost node instance."""
         self.reporters = {rank: source for rank, source in self.reporters.items() if source != (node, instance_id)}
