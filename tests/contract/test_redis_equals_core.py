@@ -536,11 +536,13 @@ def test_redis_and_the_state_machine_make_the_same_decisions(
             loop.run_until_complete(asyncio.wait_for(play(), 60))
 
         seen: Counter[str] = Counter()
-        check()
+        try:
+            check()
+        finally:
+            loop.run_until_complete(remote.close())
         expected = {"CheckpointCommitted memory", "StepAborted", "CommitWithdrawn", "quarantined", "fenced"}
         if policy.durable:
             expected |= {"CheckpointCommitted durable", "TierAborted durable", "WriteManifest"}
         if policy.copies:
             expected |= {"CheckpointCommitted peer", "TierAborted peer"}
         assert expected <= set(seen), "the run must reach every case that it tests"
-        loop.run_until_complete(remote.close())
