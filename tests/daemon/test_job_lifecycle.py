@@ -37,6 +37,12 @@ def run_to_end(dirs: RunDirs, **options: object) -> TrainerProcess:
     return trainer
 
 
+def wait_until_idle(daemon: Daemon) -> None:
+    """Wait until the daemon has handled the trainer's exit. Until then, even a forced gc keeps the job."""
+    request = GcRequest(job="fault", dry_run=True, force=True)
+    wait_until(lambda: daemon.request(request).bytes > 0, "the job's memory can be freed")
+
+
 @pytest.mark.smoke
 def test_train_die_resume_finish(run_dirs: RunDirs, daemon: Daemon) -> None:
     with TrainerProcess(run_dirs, steps=10, kill={"step": 6}) as trainer:
@@ -248,6 +254,7 @@ def test_fresh_abandons_and_gc_frees(run_dirs: RunDirs) -> None:
         listed = daemon.request(ListRequest(job="fault"))
         assert isinstance(listed, ListReply)
         assert all(row.epoch == 2 or row.state == "abandoned" for row in listed.rows)
+        wait_until_idle(daemon)
         dry = daemon.request(GcRequest(job="fault", dry_run=True, force=True))
         assert isinstance(dry, GcReply)
         assert dry.bytes > 0
@@ -261,7 +268,8 @@ def test_nothing_restorable_says_how_far_it_was(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs) as daemon:
         with TrainerProcess(run_dirs, steps=9, kill={"step": 6}) as trainer:
             trainer.wait()
-        daemon.request(GcRequest(job="fault", force=True))
+        wait_until_idle(daemon)
+        assert daemon.request(GcRequest(job="fault", force=True)).bytes > 0
         with TrainerProcess(run_dirs, steps=9) as trainer:
             assert trainer.wait() == 3
             failed = trainer.last("failed")
