@@ -1,7 +1,7 @@
 """Entry point of `baftd SUBCOMMAND ...`: parse the arguments and turn errors into exit codes.
 
 Exit codes: 0 ok, 1 error, 2 usage, 3 nothing restorable, 4 verification failed, 5 degraded, 6 daemon or coordinator
-unreachable, 75 try again, 130 interrupted.
+unreachable, 75 try again, 130 interrupted. After SIGTERM or SIGHUP, a command cleans up and dies of that signal.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import threading
 from collections.abc import Sequence
 
 from baftd import __version__
+from baftd.cli.common._interrupt import exit_if_terminated, report_interrupt, unwind_on_termination
 from baftd.cli.common.help import Parser, mark_advanced
 from baftd.cli.common.options import print_error
 from baftd.errors import BaftError, UsageError
@@ -73,6 +74,9 @@ VERBS = {name: summary for group in _GROUPS.values() for name, summary in group.
 _MODULES = {"list": "list_", "import": "import_", "init": "_init", "cancel": "_cancel", "restart": "_restart"}
 """Module names of subcommands that are private, or collide with a Python keyword or builtin."""
 
+_OWN_SIGNALS = frozenset({"start", "run", "check", "selftest"})
+"""Subcommands that handle SIGTERM and SIGHUP themselves."""
+
 _EXIT_CODES = """\
 exit codes: 0 ok, 1 error, 2 usage, 3 nothing restorable, 4 verification failed, 5 degraded,
             6 daemon or coordinator unreachable, 75 try again"""
@@ -120,6 +124,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
         complete(build_parser)
     code = _run(sys.argv[1:])
+    if _OWN_SIGNALS.isdisjoint(sys.argv[1:2]):
+        exit_if_terminated(code)
     if "obstore" in sys.modules:
         _exit_without_finalizing(code)
     return code
@@ -166,15 +172,15 @@ def _run(arguments: list[str]) -> int:
         if unknown:
             hint = _trainer_setting_hint(unknown[0]) or f"Run `baftd {parsed.verb} --help` for usage."
             raise UsageError(f"unrecognized arguments: {' '.join(unknown)}.", hint=hint)
-        code = int(parsed.run(parsed))
+        with contextlib.nullcontext() if parsed.verb in _OWN_SIGNALS else unwind_on_termination():
+            code = int(parsed.run(parsed))
         sys.stdout.flush()
         return code
     except BaftError as error:
         print_error(error, as_json="--json" in arguments)
         return error.exit_code
-    except KeyboardInterrupt:
-        print("baftd: interrupted.", file=sys.stderr)
-        return 130
+    except KeyboardInterrupt as interrupt:
+        return report_interrupt(interrupt)
     except BrokenPipeError:
         # The reader closed the pipe (`baftd list | head`). Redirect stdout so that the final flush cannot fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
