@@ -334,7 +334,10 @@ class RedisCoordinator:
             self._jobs.check_not_lost(job, expected, history)
             token = FencingToken(expected + 1, incarnation)
             seen = history.observe_step(plan.highest_step)
-            return (*seen, *history.open_epoch(token, world=world, parent=plan.checkpoint, expected=expected))
+            opened = history.open_epoch(
+                token, world=world, parent=plan.checkpoint, expected=expected, rollback=plan.rollback
+            )
+            return (*seen, *opened)
 
         async with self._on_confirmed_primary():
             await self._update_history(job, change)

@@ -83,6 +83,14 @@ class _StoredShard(TypedDict):
     place: _Location
 
 
+class _Rollback(TypedDict):
+    epoch: Count
+    shared_step: Count | None
+    abandoned_step: Count
+    reached_step: Count
+    is_settled: bool
+
+
 class _EpochFields(TypedDict):
     token: _Token
     world: World
@@ -95,6 +103,8 @@ class _Epoch(_EpochFields, total=False):
 
     has_committed: bool
     divergences: list[tuple[Count, Count | None, Rank, Text, _Checkpoint | None]]
+    rollback: _Rollback
+    initial_step: Count
 
 
 class _Plan(TypedDict):

@@ -399,7 +399,9 @@ class JobCoordinator:
             return Effects((), (PublishView(self.view),))
         token = FencingToken(expected + 1, incarnation)
         records = list(self.history.observe_step(plan.highest_step))
-        records += self.history.open_epoch(token, world=world, parent=plan.checkpoint, expected=expected)
+        records += self.history.open_epoch(
+            token, world=world, parent=plan.checkpoint, expected=expected, rollback=plan.rollback
+        )
         self._begin_epoch(now)
         return Effects(tuple(records), (PublishView(self.view),))
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from baftd.checkpoint.model._rollback import Rollback, merge_rollbacks
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import EpochMetadata
@@ -105,6 +106,17 @@ class History:
         """For each epoch in the lineage, its last step that is in the lineage, or None if all are."""
         return dict(self._limits)
 
+    @property
+    def rollback(self) -> Rollback | None:
+        """What rollbacks have abandoned. It also applies to a head that was opened without a record of its own."""
+        merged = None
+        for epoch in reversed(self.epochs()):
+            is_fresh_start = epoch.parent is None and epoch.revision >= 0 and epoch.rollback is None
+            if is_fresh_start:
+                break
+            merged = merge_rollbacks(merged, epoch.rollback)
+        return merged
+
     def epochs(self) -> tuple[EpochMetadata, ...]:
         """Return all known epochs, oldest first."""
         return tuple(self._epochs[number] for number in sorted(self._epochs))
@@ -166,7 +178,13 @@ class History:
     # ------------------------------------------------------------ updates
 
     def open_epoch(
-        self, token: FencingToken, *, world: int, parent: CheckpointId | None, expected: int
+        self,
+        token: FencingToken,
+        *,
+        world: int,
+        parent: CheckpointId | None,
+        expected: int,
+        rollback: Rollback | None = None,
     ) -> tuple[Record, ...]:
         """Open an epoch by compare-and-set: `expected` must be the newest epoch, and `token` must be the next one.
 
@@ -194,7 +212,7 @@ class History:
             )
         if parent is not None and self.is_abandoned(parent) and parent.epoch not in self._epochs:
             raise UsageError(f"cannot resume from {parent}: fencing epoch {parent.epoch} is not in the job's history.")
-        return self._add(EpochMetadata(token, world, parent))
+        return self._add(EpochMetadata(token, world, parent, rollback=rollback))
 
     def reparent(self, token: FencingToken, parent: CheckpointId | None) -> tuple[Record, ...]:
         """Give the head an older parent because the planned one failed verification.

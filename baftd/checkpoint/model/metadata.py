@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Literal, TypeAlias
 
+from baftd.checkpoint.model._rollback import Rollback, merge_rollbacks
 from baftd.checkpoint.model.divergence import Divergence, merge_divergences
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.records import (
@@ -115,6 +116,8 @@ class EpochMetadata:
         has_committed: Tracked only for epochs that start at step 0. None means unknown.
         divergences: Step ranges with non-finite tensors. Like `has_committed`, an annotation that any node may add
             later.
+        rollback: An annotation, which daemons before 0.6.0 drop. Read `History.rollback` instead.
+        initial_step: An annotation of an epoch without a parent: the step of the script's checkpoint at which it began.
     """
 
     token: FencingToken
@@ -123,6 +126,8 @@ class EpochMetadata:
     revision: int = 0
     has_committed: bool | None = None
     divergences: tuple[Divergence, ...] = ()
+    rollback: Rollback | None = None
+    initial_step: int = 0
 
     def divergence(self, step: int) -> Divergence | None:
         """Return the divergence that covers a step of this epoch, if any."""
@@ -132,7 +137,13 @@ class EpochMetadata:
         """Add the annotations of another record of the same epoch."""
         known = [flag for flag in (self.has_committed, other.has_committed) if flag is not None]
         divergences = merge_divergences((*self.divergences, *other.divergences))
-        return replace(self, has_committed=max(known, default=None), divergences=divergences)
+        return replace(
+            self,
+            has_committed=max(known, default=None),
+            divergences=divergences,
+            rollback=merge_rollbacks(self.rollback, other.rollback),
+            initial_step=max(self.initial_step, other.initial_step),
+        )
 
     def checkpoint_at(self, step: int) -> CheckpointId:
         """Return the checkpoint at `step` in this epoch: its parent, or one of its own later steps."""
@@ -154,6 +165,10 @@ class EpochMetadata:
                 [mark.start, mark.stop, mark.rank, mark.tensor, checkpoint_record(mark.last_finite)]
                 for mark in self.divergences
             ]
+        if self.rollback is not None:
+            record["rollback"] = self.rollback.to_record()
+        if self.initial_step:
+            record["initial_step"] = self.initial_step
         return record
 
     @staticmethod
@@ -170,6 +185,8 @@ class EpochMetadata:
                     Divergence(int(start), stop and int(stop), int(rank), str(tensor), checkpoint_from_record(finite))
                     for start, stop, rank, tensor, finite in record.get("divergences", ())
                 ),
+                Rollback.from_record(record["rollback"]) if "rollback" in record else None,
+                int(record.get("initial_step", 0)),
             )
         except (KeyError, TypeError, ValueError) as error:
             raise FormatError(f"malformed fencing epoch record: {error!r}") from error

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypedDict
 
+from baftd.checkpoint.model._rollback import Rollback
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -47,6 +48,7 @@ class RestorePlan:
         sources: One source for each rank that saved the checkpoint.
         passed_over: The reason why each newer step was skipped, newest first.
         incomplete: Those of these reasons where shards are merely absent, with no sign of damage. Not serialized.
+        rollback: What the epoch that opens with this plan records. Not serialized.
     """
 
     checkpoint: CheckpointId | None
@@ -57,6 +59,7 @@ class RestorePlan:
     passed_over: tuple[str, ...]
     highest_step: int
     incomplete: frozenset[str] = field(default=frozenset(), compare=False)
+    rollback: Rollback | None = field(default=None, compare=False)
 
     @property
     def step(self) -> int:

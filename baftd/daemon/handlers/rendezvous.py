@@ -15,6 +15,7 @@ from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.handlers.resume_shards import ResumeShards, waiting_ranks
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._rollback import find_undone_rollback, record_own_checkpoints
 from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
@@ -242,9 +243,13 @@ class RendezvousClient:
         client.resume.restored_id = message.id
         if not message.keep_open:
             self._shards.stop_reading(job, client)
-        if message.ok:
+        if message.ok and (refusal := find_undone_rollback(job, message)):
+            self._abort(job, client.attempt_id, refusal)
+        elif message.ok:
             job.apply(job.machine.restored(client.rank, token))
             client.resume.loaded, client.resume.initial_step = True, message.initial_step
+            client.resume.own_step = message.own_step
+            client.resume.choice = message.choice
             client.step = max(client.step, message.initial_step)
             self.update(job, client.attempt_id)
         else:
@@ -271,6 +276,7 @@ class RendezvousClient:
                 # Send the schedule before the first step boundary, so that all ranks agree on whether to snapshot it.
                 self._context.server.send(client.peer, self._snapshots.cadence(job, wire_token(token)))
                 self._context.server.send(client.peer, Ack(id=request_id))
+        record_own_checkpoints(job)
         job.remove_stale_ranks()  # an earlier attempt with more ranks may have left locks and control pages
         loaded = self._shards.result(job)
         job.log.info("restored", epoch=token.epoch, step=loaded.plan.step if loaded else None)
@@ -343,4 +349,5 @@ def _rank_state(client: Client) -> RankPresence:
         takeover=takeover,
         reshard=reshard,
         initial_step=client.resume.initial_step,
+        choice=client.resume.choice,
     )

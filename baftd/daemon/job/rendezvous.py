@@ -191,10 +191,24 @@ class Rendezvous:
             attempt.stage = "gathering"
         if attempt.stage in ("gathering", "loading") and not attempt.missing():
             if len(attempt.in_state("loaded")) == world:
-                attempt.error = self._find_step_conflict(attempt)
+                attempt.error = self._find_rollback_conflict(attempt) or self._find_step_conflict(attempt)
                 attempt.stage = "training" if attempt.error is None else "failed"
             elif attempt.stage == "gathering" and not attempt.in_state("resumes"):
                 attempt.stage, attempt.loading_started_at = "loading", now  # a previous leader gave them their plan
+
+    def _find_rollback_conflict(self, attempt: _Attempt) -> RankError | None:
+        """Return an error if some ranks have set the script's checkpoint aside, and others may have kept it."""
+        reported = [member for _, member in attempt.members.values() if member.initial_step is not None]
+        rolled_back = [member.rank for member in reported if member.choice == "rolled_back"]
+        others = [member.rank for member in reported if member.choice in (None, "own")]
+        if not rolled_back or not others:
+            return None
+        return RankError(
+            f"job {self.job}: a rollback has abandoned the script's checkpoint on {format_ranks(rolled_back)}, but "
+            f"{format_ranks(others)} may continue from one.",
+            hint="Do not load that checkpoint, or load the same one on every rank, with all trainers and daemons "
+            "upgraded to 0.6.0 or later.",
+        )
 
     def _find_step_conflict(self, attempt: _Attempt) -> RankError | None:
         """Return an error if the ranks would continue from different steps, and so never save the same one."""

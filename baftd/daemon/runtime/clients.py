@@ -12,6 +12,7 @@ import enum
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.ids import FencingToken, WriterId
 from baftd.errors import RankError
@@ -59,6 +60,9 @@ class ResumeState:
     """Whether the trainer was told which checkpoint to load."""
     initial_step: int | None = None
     """See `RankPresence.initial_step`."""
+    own_step: int = 0
+    choice: Choice | None = None
+    """See `Restored`, as for `own_step`."""
     loaded: bool = False
     failed: bool = False
     progress_sent_at: float = float("-inf")

@@ -10,6 +10,7 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
 from baftd.errors import FormatError
+from baftd.storage.base._rollback import read_rollback
 from baftd.storage.base.interface import DurableCheckpoint, Tier
 from baftd.storage.base.lineage import StoredLineage
 from baftd.storage.base.tags import Tag
@@ -42,12 +43,25 @@ class StoredJob:
         return cls(checkpoints, fence, tier.tags(job) if checkpoints else (), damage)
 
     def inventory(self, history: History, node: str, store: str = "") -> ShardInventory:
-        """Return the shards, with the epochs and divergence marks to merge into `history`. See `durable_inventory`."""
+        """Return the shards, with the epochs and their annotations to merge into `history`. See `durable_inventory`."""
         fence = self.fence if self.fence is not None and history.find(self.fence.epoch) is None else None
         is_ancestor = self.ancestor_filter(fence.epoch) if fence is not None else None
         inventory = durable_inventory(self.checkpoints, fence, node, store, is_ancestor)
         unknown = [tag for tag in self.tags if tag.kind == DIVERGED and not history.divergence(tag.checkpoint)]
-        return replace(inventory, epochs=tuple(_with_marks(epoch, unknown) for epoch in inventory.epochs))
+        epochs = [_with_marks(epoch, unknown) for epoch in inventory.epochs]
+        return replace(inventory, epochs=(*epochs, *self._recover_rollback(history, epochs)))
+
+    def _recover_rollback(self, history: History, epochs: Sequence[EpochMetadata]) -> list[EpochMetadata]:
+        """Return the newest epoch with the stored rollback as an annotation, if `history` has lost that."""
+        stored = read_rollback(self.tags)
+        if stored is None:
+            return []
+        is_known = any(epoch.rollback and epoch.rollback.epoch >= stored.epoch for epoch in history.epochs())
+        newest = max([*history.lineage, *epochs], key=lambda epoch: epoch.token.epoch, default=None)
+        if is_known or newest is None:
+            return []
+        # A record from a later epoch than the head would prevail over the next rollback.
+        return [replace(newest, rollback=replace(stored, epoch=min(stored.epoch, newest.token.epoch)))]
 
     def ancestor_filter(self, head: int) -> Callable[[CheckpointId], bool] | None:
         """Return a test for the checkpoints that the newest epoch, `head`, can descend from, or None if all qualify."""

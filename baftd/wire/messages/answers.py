@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from baftd.checkpoint.model._rollback import Rollback
 from baftd.wire.messages.common import (
     Count,
     Digest,
@@ -154,6 +155,8 @@ class ResumePlan(Message, tag="resume_plan"):
     """The checkpoint is deduplicated and this attempt does not reshard. The rank reads its replicated tensors from
     `shards`, and its auxiliary state and unreplicated tensors from `source`.
     """
+    rollback: Rollback | None = None
+    """Which of the script's own checkpoints are abandoned."""
 
 
 class SlotInfo(Struct, frozen=True):

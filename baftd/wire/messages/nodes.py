@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from baftd.checkpoint.model._incident import Evidence, Request
+from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.serialization.shard import CHUNK
 from baftd.wire.messages._equality import DigestQuery, DigestReport
 from baftd.wire.messages._operating import RunsReply
@@ -113,6 +114,8 @@ class RankPresence(Struct, frozen=True, kw_only=True):
     reshard: bool = False
     initial_step: Count | None = None
     """`Restored.initial_step`, or None if the daemon has not received it."""
+    choice: Choice | None = None
+    """`Restored.choice`. Daemons before 0.6.0 send none."""
 
 
 class RendezvousRequest(NodeMessage, tag="start_news"):

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from baftd.checkpoint.model._rollback import Choice
 from baftd.wire.messages._equality import DeclaredFingerprints
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
 from baftd.wire.messages.pipeline import ScheduleInfo
@@ -94,6 +95,10 @@ class Restored(Message, tag="restored"):
     """The rank may read the checkpoint until it registers its layout."""
     initial_step: Count = 0
     """The later step from which the rank continues with a state that the script has loaded itself, or 0."""
+    own_step: Count = 0
+    """The step of the script's own checkpoint, whether or not it is used, or 0."""
+    choice: Choice | None = None
+    """What became of that checkpoint. None from a trainer before 0.6.0."""
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):

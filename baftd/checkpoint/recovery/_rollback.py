@@ -1,0 +1,54 @@
+"""Decide whether a restore is a rollback, and what its epoch records about that and earlier ones."""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+from baftd.checkpoint.model._rollback import Rollback
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId
+
+__all__ = ["Selection", "next_rollback"]
+
+Selection: TypeAlias = Literal["newest", "operator", "fresh", "provisional"]
+"""How an epoch's parent was selected: as the newest usable one, by its step, by `fresh=True`, or only to persist it."""
+
+
+def next_rollback(
+    history: History, parent: CheckpointId | None, selection: Selection, highest_step: int
+) -> Rollback | None:
+    """Return the record for the next epoch, which resumes from `parent`.
+
+    Selecting a step is a rollback even if it is baftd's newest, because the script may have a later file. So is
+    skipping diverged steps. Falling back because newer checkpoints are lost or damaged is not.
+    """
+    earlier = history.rollback
+    epoch = history.epoch + 1
+    if selection == "fresh":
+        return None if earlier is None else Rollback(epoch, shared_step=None)
+    highest_step = max(highest_step, history.highest_step)
+    is_rollback = selection == "operator" or (selection == "newest" and _skips_divergence(history, parent))
+    if not is_rollback:
+        return None if earlier is None else earlier.with_progress(highest_step)
+    shared_step = _shared_step(history, parent)
+    if earlier is None or earlier.shared_step is None:
+        return Rollback(epoch, shared_step).with_progress(highest_step)
+    combined = Rollback(epoch, min(shared_step, earlier.shared_step), earlier.abandoned_step, earlier.reached_step)
+    return combined.with_progress(highest_step)
+
+
+def _skips_divergence(history: History, parent: CheckpointId | None) -> bool:
+    """Return True if the lineage diverged after `parent`."""
+    resumed_step = 0 if parent is None else parent.step
+    for epoch in history.lineage:
+        for mark in epoch.divergences:
+            if mark.start > resumed_step and history.in_lineage(epoch.token, mark.start):
+                return True
+    return False
+
+
+def _shared_step(history: History, parent: CheckpointId | None) -> int:
+    """Return a step up to which the lineage and a branch from `parent` are the same."""
+    if parent is None:
+        return history.lineage[-1].initial_step
+    return 0 if history.is_abandoned(parent) else parent.step

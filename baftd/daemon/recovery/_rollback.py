@@ -1,0 +1,94 @@
+"""Keep a job's `Rollback` up to date: when an epoch opens, in the durable tier, and when the ranks have loaded."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+
+from baftd.checkpoint.model._rollback import choose_checkpoint
+from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, FencingToken
+from baftd.checkpoint.recovery._rollback import Selection, next_rollback
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.job._restore_spec import RestoreSpec
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.survey import SURVEY_TIMEOUT
+from baftd.daemon.runtime._fanout import gather_from_live_nodes
+from baftd.errors import UsageError
+from baftd.storage.base._rollback import rollback_tag
+from baftd.wire.messages import Restored
+from baftd.wire.messages.nodes import UpdateTags, WireTag
+
+__all__ = ["find_undone_rollback", "record_own_checkpoints", "store_rollback", "with_rollback"]
+
+
+async def with_rollback(job: LocalJob, spec: RestoreSpec, plan: RestorePlan, highest_step: int) -> RestorePlan:
+    """Add the record that the plan's epoch opens with."""
+    history = await job.context.coordinator.history(job.name)
+    highest_step = max(highest_step, plan.highest_step, job.highest_step)
+    return replace(plan, rollback=next_rollback(history, plan.checkpoint, _selection(spec), highest_step))
+
+
+def _selection(spec: RestoreSpec) -> Selection:
+    if spec.attempt_id.endswith(PROVISIONAL_SUFFIX):
+        return "provisional"
+    if spec.fresh:
+        return "fresh"
+    return "newest" if spec.step is None and spec.at_most is None else "operator"
+
+
+async def store_rollback(job: LocalJob, token: FencingToken, stores: Iterable[str]) -> None:
+    """Have the nodes in `stores` write the job's record, if it has one. Every restore thus repeats a failed write."""
+    context = job.context
+    history = await context.coordinator.history(job.name)
+    rollback = history.rollback
+    if rollback is None or history.token != token or token.is_provisional:
+        return
+    tag = rollback_tag(rollback, time.time())
+    wire_tag = WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), tag.detail)
+    request = UpdateTags(node=context.node, job=job.name, put=[wire_tag])
+    writes = {node: context.ask(node, request, timeout=SURVEY_TIMEOUT) for node in stores}
+    for result in (await gather_from_live_nodes(context, writes)).values():
+        if isinstance(result, BaseException):
+            raise result
+
+
+def find_undone_rollback(job: LocalJob, message: Restored) -> UsageError | None:
+    """Return an error if a rank has kept an abandoned checkpoint of its own, as trainers before 0.6.0 do."""
+    if choose_checkpoint(message.initial_step, message.step, job.machine.history.rollback) != "rolled_back":
+        return None
+    return UsageError(
+        f"job {job.name} was rolled back and resumes from step {message.step}, but rank {message.rank} would continue "
+        f"from the script's checkpoint of step {message.initial_step}.",
+        hint="Do not load that checkpoint, or upgrade the trainer's baftd. A direct caller of Session.resume() must "
+        "also pass follows_rollback=True. To continue from that checkpoint on purpose, pass fresh=True for one launch.",
+    )
+
+
+def record_own_checkpoints(job: LocalJob) -> None:
+    """Record what the script has offered on this node, once the newest attempt trains.
+
+    Training does not wait for this. If it fails, the rollback stays unsettled, which only favors baftd's checkpoints.
+    """
+    history = job.machine.history
+    head = history.head
+    assert head is not None
+    attempt_id = head.token.incarnation
+    reports = {client.rank: client.resume for client in job.clients.of_attempt(job.name, attempt_id)}
+    speaks_for_job = 0 in reports and reports[0].choice is not None
+    annotated = head
+    if head.parent is None and 0 in reports:
+        annotated = replace(annotated, initial_step=reports[0].initial_step or reports[0].own_step)
+    if (rollback := history.rollback) is not None:
+        rejected = [report.own_step for report in reports.values() if report.choice == "rolled_back"]
+        has_fenced_ranks = any(
+            client.is_training and client.attempt_id != attempt_id for client in job.clients.of_job(job.name)
+        )
+        rollback = replace(
+            rollback,
+            abandoned_step=max([rollback.abandoned_step, *rejected]),
+            is_settled=rollback.is_settled or (speaks_for_job and not has_fenced_ranks),
+        )
+        annotated = replace(annotated, rollback=rollback)
+    if annotated != head:
+        job.context.tasks.start(job.annotate(annotated), f"record of the script's checkpoint of {job.name}")
