@@ -30,6 +30,7 @@ from baftd.daemon.durable._shutdown import last_steps, save_jobs, until_all_stal
 from baftd.daemon.durable.crash_flush import CrashFlusher
 from baftd.daemon.gc import GarbageCollector
 from baftd.daemon.handlers._keepalive import Keepalive
+from baftd.daemon.handlers._local_runs import LocalRuns
 from baftd.daemon.handlers._operator import OperatorHandler
 from baftd.daemon.handlers._roster import RosterHandler
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
@@ -294,7 +295,8 @@ class Service:
         self.supervisors = SupervisorHandler(
             context, self.jobs, rank_failures, requester, self.trainers.terminations.delays_end
         )
-        self.rosters = RosterHandler(context, self.clients)
+        local_runs = LocalRuns(context, self.clients, self.jobs)
+        self.rosters = RosterHandler(context, self.clients, local_runs)
         self.rosters.listeners.append(self._on_roster)
         self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)
         http_url = self.http.url if self.http is not None else ""
@@ -303,7 +305,7 @@ class Service:
         )
         context.report_job = self.queries.activity.report
         self.manual_restore = ManualRestoreHandler(context, self.restorer, self.job, self.queries.known_jobs)
-        self.operators = OperatorHandler(context, self.queries, self.manual_restore)
+        self.operators = OperatorHandler(context, self.queries, self.manual_restore, local_runs)
         metadata = NodeInfo(
             settings.node,
             instance_id,

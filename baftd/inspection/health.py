@@ -80,7 +80,8 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
             f"instead of {one.expected_seconds:.3g} s"
             for one in progress.stragglers
         ]:
-            yield Issue("warning", f"{join_limited(slow, 3, '; ')}. Check the node, or `baftd drain` it.", "straggler")
+            advice = "Check the node." if progress.run is None else "Check the node, or `baftd drain` it."
+            yield Issue("warning", f"{join_limited(slow, 3, '; ')}. {advice}", "straggler")
     job = next((job for job in status.jobs if job.job == name), None)
     if (unsaved := status.unsaved.get(name)) and (job is None or unsaved not in job.problems):
         yield Issue("warning", unsaved)

@@ -10,7 +10,7 @@ import argparse
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import add_json, add_settings, duration_argument, job_name, print_json
-from baftd.cli.common.render import print_line
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import Degraded
 
 if TYPE_CHECKING:
@@ -33,16 +33,19 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.cli.common._job_request import JobRequest
 
     job, end = arguments.job, JobRequest(arguments).run(_find_end)
+    keep_nodes = f"Keep its nodes running until `baftd list --job {job}` shows the step that you need as durable."
     if end.status not in (0, CANCELED_STATUS) or end.evidence:
         raise Degraded(
             f"job {job} has ended with status {end.status}: {'; '.join(end.evidence or [end.reason]).rstrip('.')}.",
-            hint=f"Keep its nodes running until `baftd list --job {job}` shows the step that you need as durable.",
+            hint=keep_nodes,
         )
     if arguments.json:
         print_json("cancel", {"job": job, "status": end.status, "step": end.step, "saved": end.action})
     else:
         what = "was canceled" if end.status else "had finished by itself"
         print_line(f"Job {job} {what}: {end.action.rstrip('.') or '`baftd list` shows its checkpoints'}.")
+    if not end.action:  # A `baftd run` of 0.4.0 saves only after the end of its run.
+        print_stderr(f"no `baftd run` of job {job} has reported its last save, which may be unfinished. {keep_nodes}")
     return 0
 
 

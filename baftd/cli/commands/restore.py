@@ -6,7 +6,7 @@
 
 A normal restart does not need this command: resume() finds the newest step. Use it to preview a
 restore, to select an older step, or to fetch and verify the shards before the trainers start.
-A job under `baftd run` then restarts by itself; pass --force while it trains.
+Pass --force while the job trains. The last lines say whether `baftd run` restarts it, or you must.
 It needs a daemon in the cluster. With --to DIR, it is the same as `baftd export`.
 """
 
@@ -24,7 +24,7 @@ from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_age, format_bytes, pluralize
-from baftd.errors import BaftError, Unreachable, UsageError
+from baftd.errors import Unreachable, UsageError
 
 if TYPE_CHECKING:
     from baftd.wire.messages import RestoreReply
@@ -48,6 +48,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Request the restore, then print the plan and the next step."""
+    from baftd.cli.common._supervision import RestoreOutlook, Supervision
+
     if arguments.to is not None:
         if arguments.dry_run or arguments.force:
             raise UsageError("--dry-run and --force cannot be used with --to: an export does not modify the job.")
@@ -57,18 +59,25 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.format is not None:
         raise UsageError("--format requires --to.", hint="Pass a new directory for the exported files with --to DIR.")
     route = Route(source.settings, arguments.job)
+    before = None
     try:
+        if arguments.force:
+            before = Supervision.read(route, arguments.job).check(route, "restore")
         reply = _request_restore(arguments, source, route)
     except Unreachable as error:
         error.message += " Selecting or previewing the step to resume from needs the daemon and its coordinator."
         error.hint += " `baftd list`, `show`, `verify` and `export` can read the durable tier without them."
         raise
-    restarts = False if reply.dry_run else _is_supervised(route, reply.job)
+    outlook = RestoreOutlook(restarts=False, warning="")
+    if not reply.dry_run:
+        outlook = RestoreOutlook.of(before, Supervision.read(route, reply.job), has_fenced=bool(reply.fenced))
     if arguments.json:
-        more = {"estimate_seconds": _estimate_seconds(reply), "restarts": restarts}
+        more = {"estimate_seconds": _estimate_seconds(reply), "restarts": outlook.restarts}
         print_json("restore_plan", reply_fields(reply) | more)
     else:
-        _print(reply, restarts=restarts)
+        _print(reply, restarts=outlook.restarts)
+    if outlook.warning:
+        print_stderr(f"warning: {outlook.warning}")
     return 0
 
 
@@ -90,19 +99,6 @@ def _request_restore(arguments: argparse.Namespace, source: CheckpointSource, ro
         epoch=arguments.epoch,
     )
     return route.ask(request, RestoreReply, timeout=120, progress=ProgressLine(silent=arguments.json))
-
-
-def _is_supervised(route: Route, job: str) -> bool | None:
-    """Return whether a `baftd run` will restart the job, or None if that is unknown."""
-    from baftd.wire.messages._operating import RunsReply, RunsRequest
-
-    try:
-        reply = route.ask(RunsRequest(job), RunsReply)
-    except BaftError:  # The restore has succeeded, and the advice then covers both cases.
-        return None
-    if reply.outdated:
-        return None
-    return any(one.is_running for one in reply.runs.values()) or (None if reply.errors else False)
 
 
 def _estimate_seconds(reply: RestoreReply) -> float:
@@ -137,13 +133,11 @@ def _print(reply: RestoreReply, *, restarts: bool | None) -> None:
         print_line(f"next: `baftd run` restarts the job from this step; see `baftd status --job {reply.job}`.")
         print_line("Once it trains, undoing this with another `baftd restore` needs --force.")
         return
+    where = " on all of its nodes" if reply.nodes > 1 else ""
+    launch = f"restart the job with {ranks}{where}, using the same command as before."
     if restarts is None:
-        print_line("A job under `baftd run` of 0.5.0 or later restarts by itself. For any other job:")
-    if reply.nodes > 1:
-        print_line(f"next: restart the job with {ranks} on all of its nodes, using the same command as before.")
+        print_line(f"next: see in `baftd status --job {reply.job}` whether a `baftd run` starts another attempt.")
+        print_line(f"If none does, {launch}")
     else:
-        print_line(f"next: restart the job with {ranks}, using the same command as before, for example")
-        print_line(
-            f"    torchrun --nproc-per-node {reply.world} train.py" if reply.world > 1 else "    python train.py"
-        )
-    print_line("With a different number of ranks or a different layout, the script must call resume(reshard=True).")
+        print_line(f"next: {launch}")
+    print_line("With a different number of ranks or a different layout, the script must pass reshard=True.")

@@ -14,11 +14,12 @@ from typing import TypeVar
 from baftd.checkpoint.model._account import Entry
 from baftd.checkpoint.model._incident import Request
 from baftd.cli.common._route import NoDaemon, Route
+from baftd.cli.common._supervision import Supervision
 from baftd.cli.common.options import resolve_settings
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.coordination._roster_access import UPGRADE_HINT, refuse_outdated
-from baftd.display import encodable, format_age
+from baftd.display import encodable, format_age, join_limited
 from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.inspection._account import final_entry
 from baftd.inspection._roles import describe_run
@@ -87,6 +88,8 @@ class JobRequest:
         if (roster := stored.rosters.get(job)) is not None and roster.phase != "over":
             if self._request.kind == "restart" and not roster.attempts:
                 raise BaftError(f"job {job} has not started its first attempt.", hint="`baftd nodes` shows why.")
+            if self._request.kind == "restart":
+                roster = Supervision.read(self._route, job).check(self._route, "restart").roster or roster
             self._known = {"": self._last_known(roster.account.entries)}
             try:
                 ask(RosterRequest(job, "submit", request=self._request), RosterReply)
@@ -105,13 +108,15 @@ class JobRequest:
                 raise
             found = RunsReply()
         refuse_outdated(found.outdated)
+        supervision = Supervision(job, found).check(self._route, self._request.kind)
+        found = supervision.found
         if not (runs := {node: one for node, one in found.runs.items() if one.is_running}):
             for text in found.errors.values():
                 raise Unreachable(f"job {job} was not found, but {text}")
             accounts += [one.account for one in found.runs.values()]
             ends = sorted(filter(None, map(final_entry, accounts)), key=lambda e: e.at)
             how = f" Its last run ended with status {ends[-1].status}: {ends[-1].reason.rstrip('.')}." if ends else ""
-            hint = "`baftd status` lists the jobs. To stop trainers that run without it, send them SIGTERM."
+            hint = "`baftd status` lists the jobs. Stop other trainers, or a `baftd run` before 0.5.0, with SIGTERM."
             raise BaftError(f"job {job} is not running under `baftd run`.{how}", hint=hint)
         for node, one in runs.items():
             if one.account is None:
@@ -121,6 +126,10 @@ class JobRequest:
                     f"job {job} is ending: {one.pending.reason}.", hint="Launch it again once it has ended."
                 )
             self._known[node] = self._last_known(one.account.entries)
+        if nodes := supervision.nodes_without_run:
+            print_stderr(
+                f"the ranks on {join_limited(nodes, 8)} have no `baftd run`. Stop them, unless their launcher does."
+            )
         for node, text in (found.errors | ask(RunsRequest(job, [*runs], self._request), RunsReply).errors).items():
             print_stderr(f"a `baftd run` on {node} may miss the request: {text}")
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from baftd.checkpoint.model._account import Account, Entry
 from baftd.checkpoint.model.ids import check_job_name
+from baftd.daemon.handlers._local_runs import LocalRuns
 from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
 from baftd.daemon.runtime._fanout import ask_nodes, live_peers
 from baftd.daemon.runtime.context import DaemonContext
@@ -13,7 +14,7 @@ from baftd.daemon.status.queries import QueryHandler
 from baftd.errors import ProtocolError, TryAgain, Unreachable
 from baftd.wire import codec
 from baftd.wire.messages import ListRequest, Message, Ping, Pong, RestoreRequest, StatusRequest
-from baftd.wire.messages._operating import RunsReply, RunsRequest, RunState
+from baftd.wire.messages._operating import RunsReply, RunsRequest
 from baftd.wire.messages.nodes import NodeRunRequest, Relay, RelayReply
 from baftd.wire.server import Peer
 
@@ -24,8 +25,11 @@ if TYPE_CHECKING:
 class OperatorHandler:
     """Handles `Relay`, `RunsRequest` and `NodeRunRequest`."""
 
-    def __init__(self, context: DaemonContext, queries: QueryHandler, restores: ManualRestoreHandler) -> None:
+    def __init__(
+        self, context: DaemonContext, queries: QueryHandler, restores: ManualRestoreHandler, runs: LocalRuns
+    ) -> None:
         self._context, self._queries, self._restores = context, queries, restores
+        self._runs = runs
         self._stored: dict[str, list[Entry]] = {}
 
     async def handle(self, peer: Peer, message: RunsRequest) -> None:
@@ -57,8 +61,9 @@ class OperatorHandler:
         context, board, job = self._context, self._context.incidents, check_job_name(message.job)
         if message.request is not None:
             board.submit(job, message.request)
-        run = RunState(board.is_running(job) or context.roster(job) is not None, board.account(job), board.pending(job))
-        return RunsReply({context.node: run} if run.is_running or run.account else {})
+        run = self._runs.describe(job)
+        has_ranks = run.trainers is not None and run.trainers.epoch > 0
+        return RunsReply({context.node: run} if run.is_running or run.account or has_ranks else {})
 
     async def _ask_runs(self, message: RunsRequest) -> RunsReply:
         context = self._context

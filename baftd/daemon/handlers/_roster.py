@@ -21,6 +21,7 @@ from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.coordination._roster import LONG_SILENCE, MIN_LEASE, Observation, advance
 from baftd.coordination._roster_access import RosterAccess
+from baftd.daemon.handlers._local_runs import LocalRuns
 from baftd.daemon.runtime._device_claims import DeviceClaims
 from baftd.daemon.runtime._fanout import ask_nodes, memory_shards
 from baftd.daemon.runtime.clients import ClientTable
@@ -56,11 +57,14 @@ class RosterHandler:
             returns True, a `baftd run` with a running command is not told of changes.
     """
 
-    def __init__(self, context: DaemonContext, clients: ClientTable) -> None:
+    def __init__(self, context: DaemonContext, clients: ClientTable, local_runs: LocalRuns) -> None:
         self.listeners: list[Callable[[str, Roster], bool | None]] = []
         self._context = context
         self._lease = max(context.settings.node_lease, MIN_LEASE)
         self._clients, self._claims = clients, DeviceClaims(context.node, context.clock)
+        self._local_runs = local_runs
+        self._clock_offset: float | None = None
+        """How far the clock of Redis is ahead of this daemon's."""
         self._runs: dict[str, _LocalRun] = {}
         self._host, self._started_at = "", inf
 
@@ -106,6 +110,7 @@ class RosterHandler:
         context, store, job = self._context, self._access.store, message.job
         run = await self._local_run(message)
         stored = await store.sync(job, context.node, self._complete(job, message.report, run), self._lease)
+        self._clock_offset = stored.now - context.clock()
         is_behind = message.known is not None and (stored.roster is None or stored.roster.revision < message.known)
         if is_behind and message.copy is not None:
             stored = await store.write(job, stored.roster, message.copy)
@@ -133,6 +138,8 @@ class RosterHandler:
         ranks = [one for one in self._clients.of_job(report.job) if one.is_training and one.resume.requested_at]
         reshards = any(one.resume.options[2] for one in ranks) if ranks else None
         report = self._claims.annotate(job, report, self._training_jobs())
+        if self._clock_offset is not None:
+            report = self._local_runs.complete(job, report, self._context.clock() + self._clock_offset)
         return replace(report, holds=run.holds, reshards=reshards, devices={})
 
     async def _local_run(self, message: RosterSync) -> _LocalRun:

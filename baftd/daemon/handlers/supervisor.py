@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from baftd.checkpoint.model._incident import BadState, Request
 from baftd.checkpoint.model.ids import FencingToken, check_job_name
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
+from baftd.daemon.handlers._local_runs import find_rollback
 from baftd.daemon.job._bad_state import BadStateWatch
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
@@ -94,15 +95,11 @@ class SupervisorHandler:
         return reply
 
     def _request(self, message: IncidentSync) -> Request | None:
-        """Return what ends the attempt now. A rollback is read from the history, so no notice of it can get lost."""
+        """Return what ends the attempt now."""
         job = self._jobs.get(message.job)
         if (pending := self._context.incidents.pending(message.job)) is not None:
             return None if job is not None and self._delays_end(job) else pending
-        if job is None or job.token is None or not 0 < message.epoch < job.token.epoch:
-            return None
-        later = [one.token for one in job.machine.history.epochs() if one.token.epoch > message.epoch]
-        is_manual = {one.is_manual for one in later if not one.is_provisional}
-        return Request(kind="rollback", at=message.epoch) if is_manual == {True} else None
+        return find_rollback(job, message.epoch)
 
     async def _bad_state(self, name: str, epoch: int, *, may_wait: bool) -> BadState | None:
         job = self._jobs.get(name)

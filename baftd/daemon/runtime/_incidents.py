@@ -55,6 +55,10 @@ class IncidentBoard:
             return False
         return not any(entry.kind == END for entry in account.entries)
 
+    def epoch(self, job: str) -> int:
+        """Return the fencing epoch in which the job's latest `baftd run` has seen its ranks resume, or 0."""
+        return self._reports[job][1].epoch if job in self._reports else 0
+
     def submit(self, job: str, request: Request) -> None:
         """Keep a request for the job's `baftd run`, if this node has one without a roster. A cancellation stands."""
         pending = self.pending(job)

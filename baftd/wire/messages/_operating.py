@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._incident import Request
-from baftd.wire.messages.common import Job, Message, Name, Text
+from baftd.wire.messages.common import Count, Job, Message, Name, Text
 
 
 class RunsRequest(Message, tag="runs_request"):
@@ -17,16 +17,29 @@ class RunsRequest(Message, tag="runs_request"):
     request: Request | None = None
 
 
+class TrainerState(Struct, kw_only=True):
+    """The newest of a job's ranks that are training on a node."""
+
+    epoch: Count = 0
+    """Their fencing epoch, or 0 if there are none."""
+    has_run: bool = False
+    """Whether the node has a `baftd run` of any release for them."""
+    is_watched: bool = False
+    """Whether that would notice a rollback, and that the next attempt has resumed."""
+
+
 class RunState(Struct):
     """The latest run of a job. A node has no `account` of a run with a roster."""
 
     is_running: bool
     account: Account | None
     pending: Request | None
+    trainers: TrainerState | None = None
+    """None from a daemon of 0.5.0."""
 
 
 class RunsReply(Message, tag="runs_reply"):
-    """The nodes that know of a run, those whose daemon is too old to tell, and why others have not answered."""
+    """The nodes that have a run or ranks, those whose daemon is too old to tell, and why others have not answered."""
 
     runs: dict[Name, RunState] = {}
     outdated: list[Name] = []

@@ -32,6 +32,7 @@ from baftd.wire.messages import (
     VerifyRequest,
 )
 from baftd.wire.messages._operating import RunsReply, RunsRequest
+from baftd.wire.messages._roster import RosterReply, RosterRequest
 from scripts.harness.daemon import RunDirs
 from tests.cli.samples import STATUS
 from tests.support.cli import Cli, Serve
@@ -178,10 +179,10 @@ def test_verify_that_fails(cli: Cli, serve: Serve) -> None:
 
 
 def test_restore(cli: Cli, serve: Serve) -> None:
-    server = serve({RestoreRequest: PLAN, RunsRequest: RunsReply()})
+    server = serve({RestoreRequest: PLAN, RosterRequest: RosterReply(), RunsRequest: RunsReply()})
     code, out, _ = cli("restore", "--job", "gpt", "--at-most", "11", "--force")
     assert code == 0
-    request = server.received[0]
+    (request,) = (message for message in server.received if isinstance(message, RestoreRequest))
     assert (request.at_most, request.step, request.force, request.dry_run) == (11, None, True, False)
     for text in (
         "restore plan for job gpt: step 10 (fencing epoch 2, 10 updates), 2 ranks, 4.66 GiB",
@@ -189,7 +190,7 @@ def test_restore(cli: Cli, serve: Serve) -> None:
         "skipped: step 12: rank 1 has no verified shard",
         "steps lost: 2 (the job had reached 12)",
         "fetched and verified in 1.2 s",
-        "torchrun --nproc-per-node 2",
+        "next: restart the job with 2 ranks, using the same command as before.",
     ):
         assert text in out
 
