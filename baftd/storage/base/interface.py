@@ -123,6 +123,8 @@ class ShardWrite:
     """If None, or if the tier has no hard links, the shard is stored as one safetensors file."""
     hasher: HasherFactory = plain_hasher
     """Digests the chunks that the write reads from `fd`, which need not be all."""
+    stream: Callable[[memoryview], None] | None = None
+    """Replaces `fd` for a shard that no file holds, and excludes `incremental`. Fills a buffer with the next bytes."""
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,8 @@ into a buffer that fits in the CPU cache.
 
 If O_DIRECT is unsupported, the blocks go through the page cache. Writeback starts immediately and is awaited one block
 later, so only a few blocks are cached at a time.
+
+A shard that comes as a stream is written by one thread, from a private buffer that is hashed first.
 """
 
 from __future__ import annotations
@@ -109,9 +111,8 @@ class BulkWriter:
         try:
             self._direct = enable_direct_io(self.ops, fd)
             self.ops.preallocate(fd, self.shard.length + -self.shard.length % PAGE)
-            share_work(
-                range(0, self.shard.length, self.block), self.threads, lambda starts: self._work(fd, offsets, starts)
-            )
+            threads = self.threads if self.shard.stream is None else 1
+            share_work(range(0, self.shard.length, self.block), threads, lambda starts: self._work(fd, offsets, starts))
             self.ops.truncate(fd, self.shard.length)
         except BaseException:
             self.ops.close(fd)
@@ -120,22 +121,42 @@ class BulkWriter:
 
     def _work(self, fd: int, offsets: list[int], starts: Iterator[int]) -> None:
         previous_block: tuple[int, int] | None = None
-        hash_buffer = memoryview(bytearray(min(HASH_BUFFER_BYTES, self.shard.length)))
+        write_block = self._slot_writer(fd, offsets) if self.shard.stream is None else self._stream_writer(fd)
         for start in starts:
             size = min(self.block, self.shard.length - start)
             self.bounds.admit(size, f"writing {self.label}")
-            self._write_block(fd, start, size)
+            write_block(start, size)
             if not self._direct:
                 self.ops.start_writeback(fd, start, size)
                 if previous_block is not None:
                     self.ops.finish_writeback(fd, *previous_block)
                 previous_block = (start, size)
-            self._verify_written_chunks(offsets, start, size, hash_buffer)
             with self._lock:
                 self._written += size
                 written = self._written
             if self.bounds.progress is not None:
                 self.bounds.progress(written)
+
+    def _slot_writer(self, fd: int, offsets: list[int]) -> Callable[[int, int], None]:
+        """Return a function that writes and verifies the block of the slot with a given start and size."""
+        hash_buffer = memoryview(bytearray(min(HASH_BUFFER_BYTES, self.shard.length)))
+
+        def write_block(start: int, size: int) -> None:
+            self._write_block(fd, start, size)
+            self._verify_written_chunks(offsets, start, size, hash_buffer)
+
+        return write_block
+
+    def _stream_writer(self, fd: int) -> Callable[[int, int], None]:
+        """Return the same for a stream, whose blocks must be written in order."""
+        reader = SequentialReader(self.shard, self.label)
+        buffer = memoryview(mmap.mmap(-1, self.block))
+
+        def write_block(start: int, size: int) -> None:
+            reader.read_into(buffer[:size])
+            self._write_all(fd, buffer[: size + -size % PAGE], start)
+
+        return write_block
 
     def _map(self, start: int, size: int) -> memoryview:
         """Map `size` bytes of the shard at `start`, both multiples of `PAGE`.
@@ -215,6 +236,43 @@ class BulkWriter:
             read_slot(self.shard, self.label, part, offset + at)
             found.update(part)
         check_slot_chunk(self.shard, self.label, number, found.digest())
+
+
+class SequentialReader:
+    """Reads a shard from its start to its end, and verifies each chunk as its last byte is read."""
+
+    def __init__(self, shard: ShardWrite, label: str) -> None:
+        self._shard = shard
+        self._label = label
+        self._offset = 0
+        self._chunk = 0
+        self._begin_chunk()
+
+    def read_into(self, buffer: memoryview) -> None:
+        """Fill `buffer` with the next bytes. Raises `VerificationFailed`, or the stream's error."""
+        if self._shard.stream is None:
+            read_slot(self._shard, self._label, buffer, self._offset)
+        else:
+            self._shard.stream(buffer)
+        self._offset += len(buffer)
+        at = 0
+        while at < len(buffer):
+            size = min(self._chunk_remaining, len(buffer) - at)
+            self._digest.update(buffer[at : at + size])
+            at += size
+            self._chunk_remaining -= size
+            if self._chunk_remaining == 0:
+                self._verify_chunk()
+
+    def _verify_chunk(self) -> None:
+        check_slot_chunk(self._shard, self._label, self._chunk, self._digest.digest())
+        self._chunk += 1
+        if self._chunk < len(self._shard.chunks):
+            self._begin_chunk()
+
+    def _begin_chunk(self) -> None:
+        offset, self._chunk_remaining = self._shard.chunks[self._chunk]
+        self._digest = self._shard.hasher(offset, self._chunk_remaining)
 
 
 def read_slot(shard: ShardWrite, label: str, buffer: memoryview, start: int) -> None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from baftd.errors import BaftError, Degraded
 from baftd.storage.base.interface import ShardWrite
-from baftd.storage.io.writer import TransferControl, check_slot_chunk, read_slot
+from baftd.storage.io.writer import SequentialReader, TransferControl
 from baftd.storage.objectstore.client import ObjectStoreClient, run_abortable
 from baftd.storage.objectstore.errors import translate_store_error
 
@@ -116,7 +116,6 @@ class Upload:
     before_complete: Callable[[], object]
     stall_timeout: float = STALL_TIMEOUT
     _offset: int = 0
-    _chunk: int = 0
 
     def run(self, name: str) -> str:
         """Write the object `name` and return its ETag.
@@ -132,7 +131,7 @@ class Upload:
 
         self._part = part_size(self.shard.length)
         self._buffers = _BufferPool(min(self._part, self.shard.length))
-        self._begin_chunk()
+        self._reader = SequentialReader(self.shard, self.label)
         self._watchdog = TransferWatchdog(f"writing {self.label}", self.bounds, self.stall_timeout)
 
         async def work() -> str:
@@ -171,8 +170,7 @@ class Upload:
         size = min(self._part, self.shard.length - self._offset)
         self.bounds.admit(size, f"writing {self.label}")
         part = self._buffers.take(size)
-        read_slot(self.shard, self.label, part, self._offset)
-        self._check(part)
+        self._reader.read_into(part)
         self._offset += size
         self._report_progress(self._offset - MAX_CONCURRENT_PARTS * self._part)
         self._watchdog.record_progress()
@@ -181,24 +179,3 @@ class Upload:
     def _report_progress(self, done: int) -> None:
         if self.bounds.progress is not None and done > 0:
             self.bounds.progress(done)
-
-    def _check(self, part: memoryview) -> None:
-        """Hash the part and verify each chunk that ends in it."""
-        at = 0
-        while at < len(part):
-            size = min(self._chunk_remaining, len(part) - at)
-            self._digest.update(part[at : at + size])
-            at += size
-            self._chunk_remaining -= size
-            if self._chunk_remaining == 0:
-                self._verify_chunk()
-
-    def _verify_chunk(self) -> None:
-        check_slot_chunk(self.shard, self.label, self._chunk, self._digest.digest())
-        self._chunk += 1
-        if self._chunk < len(self.shard.chunks):
-            self._begin_chunk()
-
-    def _begin_chunk(self) -> None:
-        offset, self._chunk_remaining = self.shard.chunks[self._chunk]
-        self._digest = self.shard.hasher(offset, self._chunk_remaining)
