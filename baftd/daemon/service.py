@@ -120,6 +120,7 @@ from baftd.wire.messages import (
     TraceRequest,
     VerifyRequest,
 )
+from baftd.wire.messages._chunk_lease import LeaseChunks
 from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages._operating import RunsRequest
 from baftd.wire.messages._roster import RosterRequest, RosterSync, WarmImports
@@ -144,7 +145,7 @@ SIGNAL_ITERATIONS = 3
 """Event loop iterations within which the handler of a delivered signal has run."""
 _QUERIES = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
 _LONG_COMMANDS = ListRequest | VerifyRequest | RestoreRequest | GcRequest
-_LONG_CALLS = Declare | FetchChunks | Save | Finish | PinRequest
+_LONG_CALLS = Declare | FetchChunks | LeaseChunks | Save | Finish | PinRequest
 
 
 @dataclass

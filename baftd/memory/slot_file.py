@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     import numpy as np
     import numpy.typing as npt
 
-__all__ = ["IMAGE_OFFSET", "SlotFile", "file_size"]
+__all__ = ["IMAGE_OFFSET", "SlotFile", "file_size", "release_range"]
 
 IMAGE_OFFSET = HEADER_BYTES
 RELEASE_STEP = 256 << 20
@@ -55,6 +55,14 @@ _libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c
 def file_size(image_capacity: int) -> int:
     """Return the size of a slot file for shards of up to `image_capacity` bytes."""
     return IMAGE_OFFSET + -(-image_capacity // PAGE) * PAGE
+
+
+def release_range(fd: int, path: str, start: int, stop: int) -> None:
+    """Zero a range of an open file, and free the pages that are entirely within it. Raises `OSError`."""
+    for offset in range(start, stop, RELEASE_STEP):
+        while _libc.fallocate(fd, _PUNCH_HOLE, offset, min(RELEASE_STEP, stop - offset)) != 0:
+            if (code := ctypes.get_errno()) != errno.EINTR:
+                raise OSError(code, f"the memory of slot {path} cannot be released: {os.strerror(code)}")
 
 
 class SlotFile(MemoryFile):
@@ -282,10 +290,7 @@ class SlotFile(MemoryFile):
     def release(self) -> None:
         """Free the memory of everything but the header. The size and all mappings stay valid. Raises `OSError`."""
         before = os.fstat(self.fd)
-        for offset in range(IMAGE_OFFSET, self.size, RELEASE_STEP):
-            while _libc.fallocate(self.fd, _PUNCH_HOLE, offset, min(RELEASE_STEP, self.size - offset)) != 0:
-                if (code := ctypes.get_errno()) != errno.EINTR:
-                    raise OSError(code, f"the memory of slot {self.path} cannot be released: {os.strerror(code)}")
+        release_range(self.fd, self.path, IMAGE_OFFSET, self.size)
         os.utime(self.fd, ns=(before.st_atime_ns, before.st_mtime_ns))  # `memory_retention` counts from this time
 
     def pread(self, offset: int, length: int) -> bytes:

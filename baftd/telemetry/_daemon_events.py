@@ -12,6 +12,7 @@ LEADS = {
     "baseline_not_scanned": "the restored parameters could not be checked for non-finite values",
     "caller_failed": "serving a transfer for {host} failed",
     "checkpoint_discarded": "a checkpoint was discarded",
+    "chunks_not_freed": "the memory of chunks that the ranks have loaded could not be released",
     "coordinator_away": "the coordinator is unreachable",
     "coordinator_file_damaged": "{path} is damaged",
     "coordinator_unclear": "the coordinator's state is unknown",

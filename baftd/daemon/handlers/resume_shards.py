@@ -10,6 +10,7 @@ from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._oversized import MIN_COPIES, MIN_COPIES_WITH_REPLICAS, find_oversized
 from baftd.daemon.recovery.partial_shards import PartialShards
 from baftd.daemon.recovery.shard_loader import LoadResult, ShardLoader
 from baftd.daemon.runtime.clients import Client, ClientState
@@ -22,6 +23,7 @@ from baftd.wire.messages import (
     ResumePlan,
     ResumeProgress,
 )
+from baftd.wire.messages._chunk_lease import ChunksLeased, LeaseChunks
 from baftd.wire.messages.nodes import (
     LoadShardsReply,
     LoadShardsRequest,
@@ -37,7 +39,7 @@ def waiting_ranks(job: LocalJob, attempt_id: str) -> list[Client]:
 
 
 class ResumeShards:
-    """Handles `LoadShardsRequest` and `FetchChunks` for all jobs."""
+    """Handles `LoadShardsRequest`, `LeaseChunks` and `FetchChunks` for all jobs."""
 
     def __init__(self, context: DaemonContext, snapshots: SnapshotHandler) -> None:
         self._context = context
@@ -92,6 +94,8 @@ class ResumeShards:
             self._loaded.pop(job.name, None)
             loaded = LoadResult(token, plan)
         remote = self._remote_sources(job, token, plan, message.chunk_sources)
+        streamed = await self._find_streamed(job, token, plan) if message.reshard and not message.chunk_sources else []
+        remote.update({rank: [plan.sources[rank]] for rank in streamed})
         # Do not verify again what the leader's previous request has just loaded.
         verified = {rank: image for rank, image in loaded.images.items() if message.chunk_sources and not image.partial}
         whole = {rank: held for rank, held in plan.sources.items() if rank not in remote and rank not in verified}
@@ -113,6 +117,16 @@ class ResumeShards:
         if not bad:
             self._loaded[job.name] = LoadResult(token, plan, images, message.reshard)
         return LoadShardsReply(bad=bad)
+
+    async def _find_streamed(self, job: LocalJob, token: FencingToken, plan: RestorePlan) -> list[int]:
+        """Return the ranks whose shards were assigned to this node's slots, but must be opened as partial shards."""
+        if not all(client.resume.accepts_partial_shards for client in waiting_ranks(job, token.incarnation)):
+            return []
+        absent = {
+            rank: held for rank, held in plan.sources.items() if not job.machine.find_slot(rank, held.shard.checkpoint)
+        }
+        copies = MIN_COPIES_WITH_REPLICAS if self._context.replicates else MIN_COPIES
+        return sorted(await find_oversized(self._context, job.name, absent, copies))
 
     def _remote_sources(
         self, job: LocalJob, token: FencingToken, plan: RestorePlan, record: bytes
@@ -159,7 +173,7 @@ class ResumeShards:
         plan = loaded.plan
         client.state, client.resume.has_plan = ClientState.RESTORING, True
         if job.name in self._partial:
-            self._partial[job.name].readers.add(client.rank)
+            self._partial[job.name].add_reader(client.rank)
         reply = ResumePlan(
             id=request_id,
             token=wire_token(loaded.token),
@@ -174,24 +188,30 @@ class ResumeShards:
             world=plan.world if plan.checkpoint else 0,
             shards=loaded.shards(),
             divided=plan.is_deduplicated and not loaded.reshard,
+            leases_chunks=True,
+            rollback=job.machine.history.rollback,
         )
         self._context.server.send(client.peer, reply)
 
-    async def fetch_chunks(self, job: LocalJob, client: Client, message: FetchChunks) -> None:
+    async def fetch_chunks(self, job: LocalJob, client: Client, message: FetchChunks | LeaseChunks) -> None:
         """Fetch the chunks of partial shards that a rank is about to read."""
         token = self._snapshots.authorize(job, client, message.token, message.rank)
         try:
-            await self._fetch_chunks(job, client, message)
+            reply = await self._fetch_chunks(job, client, message)
         except TryAgain as error:
             failed = job.stats.failed_attempt
             if failed is None or failed[0] != token:
                 raise
             raise TryAgain(failed[1].message, hint=failed[1].hint or error.hint) from error  # name the original cause
-        self._context.server.send(client.peer, Ack(id=message.id))
+        self._context.server.send(client.peer, reply)
 
-    async def _fetch_chunks(self, job: LocalJob, client: Client, message: FetchChunks) -> None:
+    async def _fetch_chunks(
+        self, job: LocalJob, client: Client, message: FetchChunks | LeaseChunks
+    ) -> Ack | ChunksLeased:
         context, partial, started = self._context, self._partial.get(job.name), self._context.clock()
         if partial is None or client.rank not in partial.readers:
+            if isinstance(message, LeaseChunks) and not message.wanted:
+                return ChunksLeased(id=message.id, count=0)
             raise TryAgain(
                 f"job {job.name}: node {context.node} no longer has the shards that {client} is reading, because "
                 "another rank failed or the daemon restarted.",
@@ -202,13 +222,21 @@ class ResumeShards:
             if context.clock() - started >= 1.0:
                 self._send_progress(client, message.id, "fetching tensor ranges", started)
 
-        await partial.fetch(message.chunks, lambda: context.call_in_loop(send_progress))
+        def on_progress() -> None:
+            context.call_in_loop(send_progress)
+
+        if isinstance(message, FetchChunks):
+            await partial.fetch(message.chunks, on_progress)
+            return Ack(id=message.id)
+        count = await partial.lease(message, on_progress)
+        context.workers.progress.record(job.name, "transfer")  # also if another rank had fetched the chunks
+        return ChunksLeased(id=message.id, count=count)
 
     def stop_reading(self, job: LocalJob, client: Client) -> None:
         """Record that a rank has closed its checkpoint, and remove the partial shards after the last one."""
         partial = self._partial.get(job.name)
         if partial is not None and job.token is not None and job.token.incarnation == client.attempt_id:
-            partial.readers.discard(client.rank)
+            partial.remove_reader(client.rank)
             if not partial.readers and not any(one.alive for one in waiting_ranks(job, client.attempt_id)):
                 self.close_partial_shards(job)
 

@@ -35,6 +35,7 @@ from baftd.wire.messages import (
     TerminationRequest,
     Timings,
 )
+from baftd.wire.messages._chunk_lease import LeaseChunks
 from baftd.wire.messages._idle import IdleRequest
 from baftd.wire.server import Peer
 
@@ -91,7 +92,7 @@ class TrainerHandler:
             if message.job != client.job or message.rank != client.rank:
                 raise UsageError(f"{client} of job {client.job} asked to resume rank {message.rank} of {message.job}.")
             self._rendezvous.resume(job, client, message)
-        elif isinstance(message, FetchChunks):
+        elif isinstance(message, FetchChunks | LeaseChunks):
             await self.shards.fetch_chunks(job, client, message)
         elif isinstance(message, Restored):
             await self._rendezvous.restored(job, client, message)

@@ -1,23 +1,29 @@
 """Partial shards: the chunks of other ranks' shards that this node's ranks read during a restore.
 
 A partial shard is a sparse file with the offsets of a slot. It starts with the shard's header and auxiliary state, and
-further chunks are fetched and verified when a rank requests them. It has no slot header and the state machine does not
-know it, so it is never reported, served or recovered. The full shard stays at its sources, which keep the checkpoint
-until the attempt commits a step.
+further chunks are fetched and verified when a rank leases them. `ChunkCache` decides when they are freed again.
+
+The file has no slot header and the state machine does not know it, so it is never reported, served or recovered. The
+full shard stays at its sources, which keep the checkpoint until the attempt commits a step.
+
+When the attempt fails or the daemon restarts, the files are unlinked but not emptied. A rank's last lease therefore
+stays intact, and its next request fails.
 """
 
 from __future__ import annotations
 
 import asyncio
+import mmap
 import os
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredShard
+from baftd.checkpoint.recovery._chunk_cache import ChunkCache
 from baftd.checkpoint.serialization.header import header_length, parse_shard_header
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
@@ -29,11 +35,11 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import run_until_stopped
 from baftd.damage import is_damage
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, UsageError
-from baftd.memory.slot_file import IMAGE_OFFSET, file_size
+from baftd.memory.slot_file import IMAGE_OFFSET, file_size, release_range
 from baftd.peers.file_range import FileRange
-from baftd.storage.base.interface import ChunkSelector, ChunkTable
-from baftd.storage.io.reader import chunk_runs
+from baftd.storage.base.interface import ChunkTable
 from baftd.wire.messages import SlotShard
+from baftd.wire.messages._chunk_lease import Chunk, ChunkRun, LeaseChunks, by_rank, to_runs
 from baftd.wire.messages.nodes import BadShard
 
 __all__ = ["PartialShards"]
@@ -52,6 +58,17 @@ class _PartialShard:
     digests: bytes = b""
     present: set[int] = field(default_factory=set)
     """The chunks that have been written and verified."""
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+@dataclass
+class _Requests:
+    """The lease requests of one local rank, which are handled one at a time."""
+
+    sequence: int = 0
+    """That of the newest request."""
+    granted: int | None = None
+    """The answer to it, once there is one."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -76,8 +93,11 @@ class PartialShards:
     """The partial shards of one attempt on this node. Use only on the event loop."""
 
     def __init__(self, context: DaemonContext, job: LocalJob, token: FencingToken) -> None:
-        self.readers: set[int] = set()
-        """The local ranks that were given these files and may still read them."""
+        self._readers: dict[int, _Requests] = {}
+        self._cache = ChunkCache(lambda chunk: self._shards[chunk[0]].table[chunk[1]][1])
+        self._memory_lock = asyncio.Lock()
+        """Held while chunks get or lose their memory, so that none is fetched again while it is being freed."""
+        self._fetched_bytes = 0
         self._context = context
         self._job = job
         self._token = token
@@ -87,9 +107,20 @@ class PartialShards:
         self._closed = False
 
     @property
-    def nbytes(self) -> int:
-        """Return the number of bytes fetched so far."""
-        return sum(shard.table[number][1] for shard in self._shards.values() for number in shard.present)
+    def readers(self) -> Collection[int]:
+        """The local ranks that were given these files and may still read them."""
+        return self._readers.keys()
+
+    def add_reader(self, rank: int) -> None:
+        """Record that a local rank is given these files."""
+        self._readers.setdefault(rank, _Requests())
+        self._cache.add_reader(rank)
+
+    def remove_reader(self, rank: int) -> None:
+        """Record that a rank has closed the files or died. Chunks that are being fetched for it stay leased."""
+        requests = self._readers.pop(rank, None)
+        if requests is not None and not requests.lock.locked():
+            self._cache.remove_reader(rank)
 
     async def open(self, sources: Mapping[int, Sequence[StoredShard]]) -> tuple[dict[int, SlotShard], list[BadShard]]:
         """Create a file for each rank in `sources` and fetch its header and auxiliary state. Raises `NoRoom`.
@@ -111,7 +142,9 @@ class PartialShards:
         return images, bad
 
     async def fetch(self, chunks: Iterable[tuple[int, Collection[int]]], on_progress: Callable[[], None]) -> None:
-        """Make the chunks readable, given as (saving rank, chunk indices). Worker threads call `on_progress`.
+        """Make chunks readable until `close`, for a trainer before 0.6.0. Worker threads call `on_progress`.
+
+        The chunks are given as (saving rank, chunk indices).
 
         Raises:
             UsageError: A shard or chunk does not exist.
@@ -119,18 +152,33 @@ class PartialShards:
             Degraded: All sources of a shard have failed.
             TryAgain: The attempt has ended.
         """
-        requests = []
-        for rank, numbers in chunks:
-            shard = self._shards.get(rank)
-            if shard is None or max(numbers, default=0) >= len(shard.table):
-                raise UsageError(f"job {self._job.name}: no partial shard of rank {rank} has the requested chunks.")
-            requests.append((shard, numbers))
-        fetches = (self._fetch_with_retry(shard, numbers, on_progress) for shard, numbers in requests)
-        await gather_all(fetches)
+        wanted = self._expand(to_runs((rank, number) for rank, numbers in chunks for number in numbers))
+        await self._pin(wanted)
+        await self._fetch_all(wanted, on_progress)
+
+    async def lease(self, message: LeaseChunks, on_progress: Callable[[], None]) -> int:
+        """Replace a reader's lease, and return how many of the wanted chunks it may read. Raises like `fetch`."""
+        rank = message.rank
+        requests = self._readers[rank]
+        async with requests.lock:
+            self._check_open()
+            if message.sequence < requests.sequence or self._readers.get(rank) is not requests:
+                raise TryAgain(f"job {self._job.name}: rank {rank} no longer waits for these chunks.")
+            if message.sequence == requests.sequence and requests.granted is not None:
+                return requests.granted
+            requests.sequence = message.sequence
+            requests.granted = None
+            wanted = self._expand(message.wanted)
+            planned = None if message.planned is None else self._expand(message.planned)
+            self._cache.update_plan(rank, planned, self._expand(message.finished))
+            granted = await allocate(self._context, self._job, lambda: self._grant(rank, wanted))
+            await self._fetch_all(granted, on_progress)
+            requests.granted = len(granted)
+            return requests.granted
 
     def close(self) -> None:
         """Stop all transfers and remove the files."""
-        self._job.log.info("partial_shards_removed", shards=len(self._shards), fetched=self.nbytes)
+        self._job.log.info("partial_shards_removed", shards=len(self._shards), fetched=self._fetched_bytes)
         self._closed = True
         for stop in self._transfers:
             stop.set()
@@ -142,6 +190,17 @@ class PartialShards:
         if self._closed:
             raise TryAgain(f"job {self._job.name}: the restore was aborted.", hint="Restart the job.")
 
+    def _expand(self, runs: Iterable[ChunkRun]) -> list[Chunk]:
+        """Return the chunks of a request. Raises `UsageError` unless they all exist."""
+        chunks: list[Chunk] = []
+        for rank, start, stop in runs:
+            if rank not in self._shards or stop > len(self._shards[rank].table):
+                raise UsageError(f"job {self._job.name}: no partial shard of rank {rank} has the requested chunks.")
+            chunks += ((rank, number) for number in range(start, stop))
+        return chunks
+
+    # ------------------------------------------------------------------ opening
+
     async def _open(self, sources: Sequence[StoredShard]) -> SlotShard:
         self._check_open()
         metadata = sources[0].shard
@@ -150,12 +209,13 @@ class PartialShards:
             shard.sources = list(sources)
             if not shard.present:  # usually these two chunks are the entire header and auxiliary state
                 await self._transfer(shard, lambda table: {0, len(table) - 1})
+                self._cache.pin((metadata.rank, number) for number in shard.present)
         self._check_open()
         length = header_length(os.pread(shard.fd, 8, IMAGE_OFFSET))
-        await self._fetch_missing(shard, [number for number, (start, _) in enumerate(shard.table) if start < length])
+        await self._fetch_pinned(shard, [number for number, (start, _) in enumerate(shard.table) if start < length])
         self._check_open()
         header = await self._context.workers.urgent(parse_shard_header, os.pread(shard.fd, length, IMAGE_OFFSET))
-        await self._fetch_missing(shard, range(header.aux_first_chunk, len(shard.table)))
+        await self._fetch_pinned(shard, range(header.aux_first_chunk, len(shard.table)))
         return SlotShard(
             shard.path, IMAGE_OFFSET, metadata.image_length, metadata.root_digest, shard.digests, partial=True
         )
@@ -167,6 +227,116 @@ class PartialShards:
         os.ftruncate(fd, file_size(metadata.image_length))
         self._job.arena.grant_access(path)
         return shard
+
+    async def _fetch_pinned(self, shard: _PartialShard, numbers: Sequence[int]) -> None:
+        await self._pin([(shard.metadata.rank, number) for number in numbers])
+        await self._fetch_missing(shard, numbers)
+
+    # ------------------------------------------------------------------ memory
+
+    async def _grant(self, rank: int, wanted: Sequence[Chunk]) -> Sequence[Chunk]:
+        """Lease a prefix of `wanted` to a rank, and back it with memory. Raises `NoRoom`."""
+        async with self._memory_lock:
+            available = await self._context.workers.urgent(self._context.memory.available)
+            try:
+                return await self._grant_within(rank, wanted, self._cache.capacity(available))
+            except NoRoom:  # Try with a single chunk before any checkpoint is evicted.
+                return await self._grant_within(rank, wanted, 0)
+
+    async def _grant_within(self, rank: int, wanted: Sequence[Chunk], capacity: int) -> Sequence[Chunk]:
+        self._check_open()
+        total = sum(shard.metadata.image_length for shard in self._shards.values())
+        granted = self._cache.lease(rank, wanted, capacity, total)
+        await self._evict(capacity - self._cache.missing_bytes(granted))
+        await self._reserve(granted)
+        self._cache.add(granted)
+        return granted
+
+    async def _pin(self, chunks: Sequence[Chunk]) -> None:
+        """Back chunks with memory until `close`. Raises `NoRoom`."""
+
+        async def attempt() -> None:
+            async with self._memory_lock:
+                try:
+                    await self._reserve(chunks)
+                except NoRoom:
+                    await self._evict(0)
+                    await self._reserve(chunks)
+                self._cache.pin(chunks)
+
+        await allocate(self._context, self._job, attempt)
+
+    async def _evict(self, capacity: int) -> None:
+        """Free the chunks that the cache gives up to stay within `capacity`."""
+        self._check_open()
+        holes: dict[int, list[tuple[int, int]]] = {}
+        for rank, start, stop in to_runs(sorted(self._cache.evict(capacity))):
+            self._shards[rank].present.difference_update(range(start, stop))
+            holes.setdefault(rank, []).append(self._hole(rank, start, stop))
+        paths = {rank: self._shards[rank].path for rank in holes}
+
+        def release(fds: Mapping[int, int]) -> None:
+            for rank, fd in fds.items():
+                for low, high in holes[rank]:
+                    release_range(fd, paths[rank], low, high)
+
+        if not holes:
+            return
+        try:
+            await self._run_on_files(holes, release)
+        except OSError as error:  # The memory budget still counts them, and the load may fit anyway.
+            self._job.log.warning("chunks_not_freed", why=str(error))
+
+    def _hole(self, rank: int, start: int, stop: int) -> tuple[int, int]:
+        """Return the file range to free for evicted chunks. It includes the pages that they share with absent ones."""
+        table = self._shards[rank].table
+        low = table[start][0] - mmap.PAGESIZE
+        high = sum(table[stop - 1]) + mmap.PAGESIZE
+        # The first and the last chunk of a shard are pinned, which ends these loops.
+        while table[start][0] > low and (rank, start - 1) not in self._cache:
+            start -= 1
+        while sum(table[stop - 1]) < high and (rank, stop) not in self._cache:
+            stop += 1
+        return IMAGE_OFFSET + table[start][0], IMAGE_OFFSET + sum(table[stop - 1])
+
+    async def _reserve(self, chunks: Iterable[Chunk]) -> None:
+        """Allocate memory for those of the chunks that have none. Raises `NoRoom`."""
+        self._check_open()
+        missing = sorted(chunk for chunk in chunks if chunk not in self._cache)
+        if not missing:
+            return
+        nbytes = self._cache.missing_bytes(missing)
+        runs = to_runs(missing)
+        tables = {rank: self._shards[rank].table for rank, _, _ in runs}
+        path = self._shards[missing[0][0]].path  # One reservation covers all files, since each check lists them all.
+
+        def reserve(fds: Mapping[int, int]) -> None:
+            try:
+                with self._context.memory.allocating(self._job.name, path, fetched=nbytes):
+                    for rank, start, stop in runs:
+                        offset = tables[rank][start][0]
+                        os.posix_fallocate(fds[rank], IMAGE_OFFSET + offset, sum(tables[rank][stop - 1]) - offset)
+            except OSError as error:
+                raise NoRoom(f"{self._job.arena.path} cannot grow by {nbytes} bytes: {error.strerror}.") from error
+
+        async with self._context.allocation_lock:
+            await self._run_on_files(tables, reserve)
+
+    async def _run_on_files(self, ranks: Iterable[int], work: Callable[[Mapping[int, int]], None]) -> None:
+        """Call `work` in a thread, with a descriptor for the shard of each rank."""
+        self._check_open()
+        with ExitStack() as stack:
+            fds = {rank: stack.enter_context(self._transferring(self._shards[rank]))[0] for rank in ranks}
+            await run_until_stopped(self._context.workers.urgent, lambda: work(fds), threading.Event())
+        self._check_open()
+
+    # ------------------------------------------------------------------ fetching
+
+    async def _fetch_all(self, chunks: Iterable[Chunk], on_progress: Callable[[], None]) -> None:
+        """Fill chunks that are leased or pinned."""
+        self._check_open()
+        requests = by_rank(chunks).items()
+        await gather_all(self._fetch_with_retry(self._shards[rank], numbers, on_progress) for rank, numbers in requests)
 
     async def _fetch_with_retry(
         self, shard: _PartialShard, numbers: Collection[int], on_progress: Callable[[], None]
@@ -182,32 +352,19 @@ class PartialShards:
                     raise
 
     async def _fetch_missing(
-        self, shard: _PartialShard, numbers: Iterable[int], on_progress: Callable[[], None] = lambda: None
+        self, shard: _PartialShard, numbers: Collection[int], on_progress: Callable[[], None] = lambda: None
     ) -> None:
+        if shard.present.issuperset(numbers):  # do not wait for the transfer of a rank that is further ahead
+            return
         async with shard.lock:
             if missing := set(numbers) - shard.present:
-                await allocate(self._context, self._job, lambda: self._reserve(shard, missing))
                 await self._transfer(shard, lambda table: missing, on_progress)
 
-    async def _reserve(self, shard: _PartialShard, numbers: Collection[int]) -> None:
-        """Back the chunks with memory. Raises `NoRoom`."""
-        context, table = self._context, shard.table
-        nbytes = sum(table[number][1] for number in numbers)
-
-        def reserve(fd: int) -> None:
-            try:
-                with context.memory.allocating(self._job.name, shard.path, fetched=nbytes):
-                    for first, last in chunk_runs(table, numbers):
-                        os.posix_fallocate(fd, IMAGE_OFFSET + table[first][0], sum(table[last]) - table[first][0])
-            except OSError as error:
-                raise NoRoom(f"{shard.path} cannot grow by {nbytes} bytes: {error.strerror}.") from error
-
-        async with context.allocation_lock:
-            with self._transferring(shard) as (fd, stop):
-                await run_until_stopped(context.workers.urgent, lambda: reserve(fd), stop)
-
     async def _transfer(
-        self, shard: _PartialShard, select: ChunkSelector, on_progress: Callable[[], None] = lambda: None
+        self,
+        shard: _PartialShard,
+        select: Callable[[ChunkTable], set[int]],
+        on_progress: Callable[[], None] = lambda: None,
     ) -> None:
         """Fetch the selected chunks from the first source that works. The caller holds the shard's lock."""
         failures: list[BadShard] = []
@@ -227,8 +384,9 @@ class PartialShards:
                 failures.append(describe_bad_shard(source.shard.rank, source.source, error))
                 await self._on_source_failure(shard.metadata, source.source, error)
             else:
-                wanted = select(shard.table)
-                shard.present.update(number for number in range(len(shard.table)) if number in wanted)
+                fetched = select(shard.table)
+                shard.present |= fetched
+                self._fetched_bytes += sum(shard.table[number][1] for number in fetched)
                 return
         raise _NoSource(self._job.name, shard.metadata, failures)
 

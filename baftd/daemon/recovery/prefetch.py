@@ -23,6 +23,7 @@ from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._oversized import find_oversized
 from baftd.daemon.recovery.early_verification import MAX_AGE, slot_version
 from baftd.daemon.recovery.sources import fetch_into, slot_capacity
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
@@ -189,6 +190,7 @@ class Prefetcher:
                 prefetch.shards = {
                     rank: PrefetchedShard(one, arena.partial_path(rank)) for rank, one in sources.items()
                 }
+            await self._drop_oversized(name, prefetch)
             if prefetch.shards:
                 job = await open_job(name)
                 # Unlike `gather`'s default, this also waits for all threads after a cancellation.
@@ -205,6 +207,12 @@ class Prefetcher:
             for shard in left:
                 shard.finished.set()
             _remove(left)
+
+    async def _drop_oversized(self, name: str, prefetch: _Prefetch) -> None:
+        sources = {rank: shard.source for rank, shard in prefetch.shards.items() if not shard.is_borrowed}
+        for rank in await find_oversized(self._context, name, sources):
+            prefetch.shards.pop(rank).finished.set()
+            self._context.log.info("not_prefetched", job=name, rank=rank, why="the shards are too large for this node")
 
     async def plan(self, name: str, suspects: Collection[str] = ()) -> tuple[JobSurvey, RestorePlan] | None:
         """Return what a restore would choose now, without waiting for `suspects` or other silent nodes."""

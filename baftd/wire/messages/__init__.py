@@ -16,6 +16,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from baftd.wire.messages._chunk_lease import ChunksLeased, LeaseChunks
 from baftd.wire.messages._equality import Comparison, PerRankState
 from baftd.wire.messages._idle import IdleReply, IdleRequest
 from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
@@ -251,7 +252,7 @@ Request: TypeAlias = (
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest
-    | RosterSync | RosterRequest | WarmImports | RunsRequest | IdleRequest
+    | RosterSync | RosterRequest | WarmImports | RunsRequest | IdleRequest | LeaseChunks
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""
 
@@ -261,7 +262,7 @@ Reply: TypeAlias = (
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
     | SnapshotRequest | SaveReply | FailuresReply | HeadReply | RosterSyncReply | RosterReply | WarmImports
     | RunsReply | PartialForkReply
-    | Comparison | PerRankState | IncidentSyncReply | IdleReply
+    | Comparison | PerRankState | IncidentSyncReply | IdleReply | ChunksLeased
 )  # fmt: skip
 """Messages that a daemon sends to clients."""
 

@@ -118,7 +118,7 @@ class SlotShard(Struct, frozen=True):
     chunk_digests: Annotated[bytes, Meta(max_length=1 << 26)] = b""
     """16 bytes per chunk in storage order, to identify a corrupt tensor. If empty, only the root digest is checked."""
     partial: bool = False
-    """The file is not a slot. It holds the header, the auxiliary state and the chunks requested with `FetchChunks`."""
+    """The file is not a slot. It holds the header, the auxiliary state and the chunks that ranks have requested."""
 
 
 class RankShard(Struct, frozen=True):
@@ -155,6 +155,8 @@ class ResumePlan(Message, tag="resume_plan"):
     """The checkpoint is deduplicated and this attempt does not reshard. The rank reads its replicated tensors from
     `shards`, and its auxiliary state and unreplicated tensors from `source`.
     """
+    leases_chunks: bool = False
+    """The daemon accepts `LeaseChunks`. Releases before 0.6.0 accept only `FetchChunks`."""
     rollback: Rollback | None = None
     """Which of the script's own checkpoints are abandoned."""
 

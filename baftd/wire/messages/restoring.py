@@ -8,7 +8,7 @@ __all__ = ["FetchChunks"]
 
 
 class FetchChunks(Message, tag="fetch_chunks"):
-    """Fetch and verify chunks of the partial shards in `ResumePlan.shards`.
+    """Fetch and verify chunks of the partial shards in `ResumePlan.shards`, and keep them until the load ends.
 
     Reply: `ResumeProgress` (several), then `Ack` once all of them can be read, or `ErrorReply`.
     """

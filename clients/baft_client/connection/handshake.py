@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import Literal, TypeVar
 
 from baft_client.connection.io_thread import IoThread
@@ -20,6 +21,7 @@ from baftd.errors import BaftError, Fenced, ProtocolError, Unreachable, UsageErr
 from baftd.settings import Settings
 from baftd.telemetry import Logger, get_logger
 from baftd.wire.messages import Ack, FetchChunks, Message, Progress, Restored, Resume, ResumePlan, ResumeProgress
+from baftd.wire.messages._chunk_lease import Chunk, ChunksLeased, LeaseChunks, by_rank, to_runs
 
 __all__ = ["Handshake", "ProgressLogger", "request_reply"]
 
@@ -57,6 +59,7 @@ class Handshake:
         self._clock = clock
         self._reader: ShardReader | SavedShards | None = None
         self._engine: CopyEngine | None = None
+        self._lease_numbers = itertools.count(1)
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
 
     def resume(
@@ -159,13 +162,25 @@ class Handshake:
         identity = self._state.identity
         if plan.world != identity.world and identity.rank == 0:
             self._log.info("another_world", saved_by=plan.world, starting=identity.world, step=plan.step)
+        timeout = self._rendezvous_timeout(self._settings.connect_timeout)
 
-        def fetch(chunks: Mapping[int, list[int]]) -> None:
-            message = FetchChunks(token=plan.token, rank=identity.rank, chunks=list(chunks.items()))
-            timeout = self._rendezvous_timeout(self._settings.connect_timeout)
-            request_reply(self._link, message, timeout, Ack, log=self._log)
+        def lease(wanted: Sequence[Chunk], planned: Sequence[Chunk] | None, finished: Sequence[Chunk]) -> int:
+            if not plan.leases_chunks:
+                if wanted:
+                    fetch = FetchChunks(token=plan.token, rank=identity.rank, chunks=list(by_rank(wanted).items()))
+                    request_reply(self._link, fetch, timeout, Ack, log=self._log)
+                return len(wanted)
+            message = LeaseChunks(
+                token=plan.token,
+                rank=identity.rank,
+                sequence=next(self._lease_numbers),
+                wanted=to_runs(wanted),
+                planned=None if planned is None else to_runs(planned),
+                finished=to_runs(finished),
+            )
+            return request_reply(self._link, message, timeout, ChunksLeased, log=self._log).count
 
-        return SavedShards(plan.shards, engine, job=identity.job, world=plan.world, step=plan.step, fetch=fetch)
+        return SavedShards(plan.shards, engine, job=identity.job, world=plan.world, step=plan.step, lease=lease)
 
     def restored(self, ok: bool, reason: str, *, keep_open: bool = False) -> None:
         """Report the result of the load. Implements `Session.restored`.

@@ -3,11 +3,11 @@
     resumed = session.resume(reshard=True)
     shards = resumed.shards
     fills = plan_reads(shards.saved(), wanted, rank=session.rank)    # raises if any range is missing
-    shards.prefetch(fills)                                           # optional: one request for all remote data
+    shards.prefetch(fills)                                           # optional: fetches ahead, and frees what was read
     for fill in fills:
         shards.read(fill, address)                                   # reads only the requested bytes
 
-In a cluster, shards from other nodes or the durable tier are partial: the daemon fetches only the chunks that are read.
+Shards that are not in the node's slots are partial: the daemon fetches the chunks that are read, and frees them again.
 
 The daemon has already verified all data. Headers and auxiliary state are verified again on open. A chunk is verified
 again on its first read if at least an eighth of it is requested. Sparser reads, such as a few columns of a large
@@ -17,7 +17,7 @@ matrix, rely on the daemon's check.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from math import prod
@@ -28,8 +28,9 @@ import numpy as np
 import numpy.typing as npt
 
 from baft_client.engine.base import CopyEngine
+from baft_client.restore._chunk_window import ChunkLeaser, ChunkWindow
 from baft_client.restore.dedup_reader import DedupShardReader
-from baft_client.restore.shard_reader import ChunkFetcher, ShardReader
+from baft_client.restore.shard_reader import ShardReader
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.planning.reshard import (
     RangeRead,
@@ -42,11 +43,15 @@ from baftd.checkpoint.planning.reshard import (
 )
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, format_box, volume
+from baftd.checkpoint.sharding.ranges import Box, format_box, split_row_major, volume
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.wire.messages import RankShard
+from baftd.wire.messages._chunk_lease import Chunk
 
 __all__ = ["SavedShards", "split_aux_state"]
+
+_COMPARED_ELEMENTS = 1 << 22
+"""How many elements of two tensors are held in memory at a time to compare them."""
 
 
 class SavedShards:
@@ -60,7 +65,7 @@ class SavedShards:
         job: str,
         world: int,
         step: int,
-        fetch: ChunkFetcher | None = None,
+        lease: ChunkLeaser | None = None,
     ) -> None:
         """Map all slots and read their headers and auxiliary state.
 
@@ -70,7 +75,7 @@ class SavedShards:
             job: Expected job name.
             world: Expected number of saving ranks.
             step: Expected step.
-            fetch: Requests missing chunks. Required if a shard is partial.
+            lease: Requests chunks. Required if a shard is partial.
 
         Raises:
             FormatError: A shard is missing, malformed or from another step.
@@ -78,14 +83,15 @@ class SavedShards:
         """
         self.bytes_read = 0
         """Number of bytes copied out of the shards so far."""
-        self._fetch = fetch
+        has_partial = any(shard.image.partial for shard in shards)
+        self._window = ChunkWindow(lease) if lease is not None and has_partial else None
         self._images: dict[int, ShardReader] = {}
         missing = sorted(set(range(world)) - {shard.rank for shard in shards})
         if missing or len(shards) != world:
             raise FormatError(f"expected {world} shards for step {step}, got {len(shards)}; missing: {missing[:16]}.")
         try:
             for shard in sorted(shards, key=lambda shard: shard.rank):
-                image = ShardReader(shard.image, engine, job=job, rank=shard.rank, fetch=fetch)
+                image = ShardReader(shard.image, engine, job=job, rank=shard.rank, window=self._window)
                 self._images[shard.rank] = image
                 if (image.world, image.step) != (world, step):
                     found = f"step {image.step} of {image.world} ranks"
@@ -100,7 +106,7 @@ class SavedShards:
     def of_one_rank(cls, rank: int, image: ShardReader) -> SavedShards:
         """Wrap one rank's open shard, to read the tensor ranges that it contains."""
         shards = cls.__new__(cls)
-        shards.bytes_read, shards._fetch, shards._images = 0, None, {rank: image}
+        shards.bytes_read, shards._window, shards._images = 0, None, {rank: image}
         return shards
 
     @property
@@ -170,7 +176,8 @@ class SavedShards:
             return True
         if box is None or (same_layout and volume(box) == prod(a.entry.shape)):
             return False
-        return self._view(a, box).tobytes() == self._view(b, box).tobytes()
+        pieces = split_row_major(box, _COMPARED_ELEMENTS)
+        return all(self._view(a, piece).tobytes() == self._view(b, piece).tobytes() for piece in pieces)
 
     def _view(self, tensor: SavedTensor, box: Box) -> npt.NDArray[np.void]:
         entry = tensor.entry
@@ -182,28 +189,28 @@ class SavedShards:
     # ------------------------------------------------------------------------------------ reading
 
     def prefetch(self, fills: Iterable[ReadPlan]) -> None:
-        """Fetch the remote data of all `fills` in one request. Otherwise each read makes its own.
+        """Announce the remaining reads in their order, so that their remote data is fetched in few requests.
+
+        The node may then free everything else that this rank has read. Other reads remain possible.
 
         Raises:
-            NoRoom: The data does not fit in the node's shared memory.
-            Degraded: No source can supply it.
+            NoRoom: Not even one chunk fits in the node's shared memory.
+            Degraded: No source can supply the data.
         """
-        if self._fetch is None:
-            return
-        missing: dict[int, set[int]] = {}
+        if self._window is not None:
+            self._window.plan(self._remote_reads(fills))
+
+    def _remote_reads(self, fills: Iterable[ReadPlan]) -> dict[Hashable, list[Chunk]]:
+        """Return the chunks of each read from a partial shard."""
+        reads = {}
         for fill in fills:
             for read in map(self._prefer_local, fill.reads):
-                image, request = self._images[read.source.rank], fill.request
-                if image.is_partial and (
-                    chunks := image.missing_chunks(
-                        read.source.stored_name, read_geometry(read, request), request.itemsize
-                    )
-                ):
-                    missing.setdefault(read.source.rank, set()).update(chunks)
-        if missing:
-            self._fetch({rank: sorted(chunks) for rank, chunks in missing.items()})
-            for rank, fetched in missing.items():
-                self._images[rank].mark_fetched(fetched)
+                image = self._images[read.source.rank]
+                if image.is_partial:
+                    name = read.source.stored_name
+                    region = read_geometry(read, fill.request)
+                    reads[image.read_key(name, region)] = image.chunks(name, region, fill.request.itemsize)
+        return reads
 
     def _prefer_local(self, read: RangeRead) -> RangeRead:
         """Redirect a read from a partial shard to a full local shard that has a tensor with the same digests."""
@@ -250,7 +257,8 @@ class SavedShards:
                 f"{format_box(wanted.box)} of tensor {wanted.name!r} has shape {shape} with {wanted.itemsize}-byte "
                 f"elements, but the array has shape {target.shape} with {target.itemsize}-byte elements."
             )
-        self.prefetch([fill])
+        if self._window is not None and not self._window.expects_reads:
+            self._window.expect(self._remote_reads([fill]))
         for read in map(self._prefer_local, fill.reads):
             index: list[Any] = [
                 slice(start - low, stop - low) for (start, stop), (low, _) in zip(read.box, wanted.box, strict=True)

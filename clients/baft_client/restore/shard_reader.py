@@ -1,16 +1,17 @@
 """Reader for one serialized shard in a slot that the daemon holds for the restore.
 
 Data is verified while it is copied to the caller's memory. Restored tensors never alias the slot. In a partial shard,
-chunks are fetched by the daemon before their first use.
+chunks are leased from the daemon for as long as they are being copied.
 """
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import product
+from collections.abc import Hashable, Iterable, Iterator
+from functools import partial
+from itertools import pairwise, product
 from types import TracebackType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -18,6 +19,7 @@ import numpy.typing as npt
 from baft_client._parallel import map_parallel, split_range
 from baft_client.engine.base import CopyEngine
 from baft_client.restore import pages
+from baft_client.restore._chunk_window import ChunkWindow
 from baftd.checkpoint.planning.reshard import ReadGeometry
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
@@ -25,11 +27,9 @@ from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntr
 from baftd.errors import FormatError, ModelMismatch, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 from baftd.wire.messages import SlotShard
+from baftd.wire.messages._chunk_lease import Chunk
 
-__all__ = ["ChunkFetcher", "ShardReader"]
-
-ChunkFetcher: TypeAlias = Callable[[Mapping[int, list[int]]], None]
-"""Blocks until the daemon has fetched chunks of partial shards, given as saving rank -> chunk indices."""
+__all__ = ["ShardReader"]
 
 MAX_VERIFY_RATIO = 8
 """Maximum number of bytes to hash for each byte that is copied."""
@@ -64,7 +64,7 @@ class ShardReader:
         job: str,
         rank: int,
         threads: int = 0,
-        fetch: ChunkFetcher | None = None,
+        window: ChunkWindow | None = None,
     ) -> None:
         """Map the slot and read its header.
 
@@ -74,17 +74,17 @@ class ShardReader:
             job: Expected job name.
             rank: Expected rank.
             threads: Number of threads that copy and verify. 0 uses one per available CPU, up to 8.
-            fetch: Requests missing chunks. Required if the shard is partial.
+            window: Makes chunks readable. Required if the shard is partial.
 
         Raises:
             FormatError: The shard is malformed or belongs to another job or rank.
             VerificationFailed: The header or auxiliary state does not match its digest.
         """
-        if source.partial and (fetch is None or not source.chunk_digests):
+        if source.partial and (window is None or not source.chunk_digests):
             raise FormatError(f"{source.path} is a partial shard, but its missing chunks cannot be requested.")
         self.is_partial = source.partial
         """Whether tensor data must be fetched before it is read."""
-        self._fetch = fetch
+        self._window = window if source.partial else None
         self._engine = engine
         self._threads = threads
         self._root_digest = source.digest
@@ -124,7 +124,6 @@ class ShardReader:
             raise VerificationFailed(f"the chunk digests of {slot.path} do not match its root digest.")
         self._actual_digests = self.parsed.digest_table(self.parsed.aux_length)
         self._verified = np.zeros(len(chunks), dtype=bool)
-        self._present = np.full(len(chunks), not source.partial)
         self._by_name = {placement.stored_name: placement for placement in self.parsed.placements}
         self._address = slot.address
         for pad in self.parsed.pads:
@@ -203,9 +202,22 @@ class ShardReader:
                 raise ModelMismatch(f"tensor {name!r} has {nbytes} bytes here and {saved} in step {self.step}.")
             runs.append(_Run(placement, 0, nbytes, address))
         self._check_open()
-        if self.is_partial:
-            self._fetch_chunks(sorted({n for run in runs for n in self.missing_chunks(run.placement.stored_name)}))
-        self._read(runs)
+        self._fetch_and_read(runs)
+
+    def _fetch_and_read(self, runs: list[_Run]) -> None:
+        """Like `_read`, for chunks that may have to be fetched first."""
+        if self._window is None:
+            self._read(runs)
+            return
+        pieces: dict[Chunk, list[_Run]] = {}
+        for placement, start, nbytes, destination in runs:
+            for offset in range(0, nbytes, CHUNK):
+                chunk = (self.parsed.rank, placement.first_chunk + (start + offset) // CHUNK)
+                address = None if destination is None else destination + offset
+                piece = _Run(placement, start + offset, min(CHUNK, nbytes - offset), address)
+                pieces.setdefault(chunk, []).append(piece)
+        for batch in self._window.read(None, lambda: list(pieces)):
+            self._read(piece for chunk in batch for piece in pieces[chunk])
 
     def _read(self, runs: Iterable[_Run]) -> None:
         """Verify runs of chunks, and copy those that have a destination."""
@@ -256,7 +268,21 @@ class ShardReader:
             raise UsageError(f"a region of shape {region.shape} of tensor {name!r} does not fit shape {target.shape}.")
         if not target.size:
             return
-        self._require(placement, region, target.itemsize)
+        _check_inside(placement, region, target.itemsize)
+        if self._window is None:
+            self._copy_readable(placement, region, target)
+            return
+        batches = self._window.read(self.read_key(name, region), partial(self.chunks, name, region, target.itemsize))
+        if CHUNK % target.itemsize:  # an element can span two chunks, so copy single bytes
+            region = region._replace(shape=(*region.shape, target.itemsize), source_strides=(*region.source_strides, 1))
+            target = target[..., np.newaxis].view(np.uint8)
+        for batch in batches:
+            start = (batch[0][1] - placement.first_chunk) * CHUNK
+            stop = (batch[-1][1] + 1 - placement.first_chunk) * CHUNK
+            for piece, piece_target in _clip(region, target, start, stop):
+                self._copy_readable(placement, piece, piece_target)
+
+    def _copy_readable(self, placement: TensorPlacement, region: ReadGeometry, target: npt.NDArray[Any]) -> None:
         run = target.nbytes if _is_contiguous(region, target.itemsize) and target.flags.c_contiguous else 0
         if run >= CHUNK:
             self._copy_run(placement, region.source_offset, int(target.ctypes.data), run)
@@ -267,17 +293,21 @@ class ShardReader:
         if touched_bytes <= MAX_VERIFY_RATIO * target.nbytes:
             for first, last in touched:
                 self._verify(placement, first, last)
-        source = self.region(name, region, target.itemsize)
+        source = self._view(placement, region, target.itemsize)
         np.copyto(_as_units(target), _as_units(source), casting="no")
 
     def region(self, name: str, region: ReadGeometry, itemsize: int) -> npt.NDArray[np.void]:
-        """Return an unverified view of a region in the slot. The view is invalid once the reader is closed."""
+        """Return an unverified view of a region, valid until `close`. For a partial shard, return a copy."""
         placement = self._placement(name)
         self._check_open()
-        inside = [(count - 1) * step for count, step in zip(region.shape, region.source_strides, strict=True)]
-        if region.source_offset < 0 or region.source_offset + sum(inside) + itemsize > placement.nbytes:
-            raise UsageError(f"a region of tensor {name!r} extends outside its {placement.nbytes} bytes.")
-        self._require(placement, region, itemsize)
+        _check_inside(placement, region, itemsize)
+        if not self.is_partial:
+            return self._view(placement, region, itemsize)
+        copy = np.empty(region.shape, np.dtype((np.void, itemsize)))
+        self.copy_region(name, region, copy)
+        return copy
+
+    def _view(self, placement: TensorPlacement, region: ReadGeometry, itemsize: int) -> npt.NDArray[np.void]:
         return np.ndarray(
             region.shape,
             np.dtype((np.void, itemsize)),
@@ -295,31 +325,16 @@ class ShardReader:
         self._verify(placement, 0, placement.chunk_count)
         return bytes(self._actual_digests[start : start + DIGEST_BYTES * placement.chunk_count])
 
-    def missing_chunks(self, name: str, region: ReadGeometry | None = None, itemsize: int = 1) -> list[int]:
-        """Return the indices of the chunks that must be fetched to read a tensor, or a region of it."""
-        placement = self._placement(name)
-        missing = ~self._present[placement.first_chunk : placement.first_chunk + placement.chunk_count]
-        if region is not None and missing.any():
-            touched = np.zeros_like(missing)
-            for start, stop in _spans(region, itemsize) if all(region.shape) else ():
-                touched[start // CHUNK : -(-stop // CHUNK)] = True
-            missing &= touched
-        return [placement.first_chunk + number for number in np.flatnonzero(missing).tolist()]
+    def chunks(self, name: str, region: ReadGeometry, itemsize: int) -> list[Chunk]:
+        """Return the chunks that a region of a tensor touches, in ascending order."""
+        first = self._placement(name).first_chunk
+        spans = _spans(region, itemsize) if all(region.shape) else ()
+        touched = {number for start, stop in spans for number in range(start // CHUNK, -(-stop // CHUNK))}
+        return [(self.parsed.rank, first + number) for number in sorted(touched)]
 
-    def mark_fetched(self, chunks: Iterable[int]) -> None:
-        """Record that the daemon has fetched these chunks."""
-        self._present[list(chunks)] = True
-
-    def _require(self, placement: TensorPlacement, region: ReadGeometry, itemsize: int) -> None:
-        """Fetch the missing chunks of a region of a tensor."""
-        if self.is_partial:
-            self._fetch_chunks(self.missing_chunks(placement.stored_name, region, itemsize))
-
-    def _fetch_chunks(self, chunks: list[int]) -> None:
-        if chunks:
-            assert self._fetch is not None
-            self._fetch({self.parsed.rank: chunks})
-            self.mark_fetched(chunks)
+    def read_key(self, name: str, region: ReadGeometry) -> Hashable:
+        """Identify a call of `copy_region` to the `ChunkWindow`."""
+        return self.parsed.rank, name, region
 
     def _copy_run(self, placement: TensorPlacement, start: int, address: int, nbytes: int) -> None:
         """Copy a contiguous byte range of a tensor. Full chunks are hashed during the copy, by several threads."""
@@ -336,12 +351,18 @@ class ShardReader:
 
     def _verify(self, placement: TensorPlacement, first: int, last: int) -> None:
         """Verify the chunks in [first, last) of a tensor that have not been verified yet."""
+        if runs := self._unverified(placement, first, last):
+            self._read(runs)
+
+    def _unverified(self, placement: TensorPlacement, first: int, last: int) -> list[_Run]:
         done = self._verified[placement.first_chunk + first : placement.first_chunk + last]
         if done.all():
-            return
+            return []
+        runs = []
         for start, stop in _gaps(done):
             at, end = (first + start) * CHUNK, min((first + stop) * CHUNK, placement.nbytes)
-            self._read([_Run(placement, at, end - at, None)])
+            runs.append(_Run(placement, at, end - at, None))
+        return runs
 
     def _placement(self, name: str) -> TensorPlacement:
         placement = self._by_name.get(name)
@@ -356,10 +377,10 @@ class ShardReader:
             VerificationFailed: A digest does not match. The message names the tensor if the daemon sent chunk digests.
         """
         self._check_open()
-        if self.is_partial:
-            self._fetch_chunks([number for name in self._by_name for number in self.missing_chunks(name)])
+        runs: list[_Run] = []
         for placement in self.parsed.placements:
-            self._verify(placement, 0, placement.chunk_count)
+            runs += self._unverified(placement, 0, placement.chunk_count)
+        self._fetch_and_read(runs)
         if root_digest(self._actual_digests, self.parsed.length) != self._root_digest:
             raise VerificationFailed(
                 f"step {self.step} in {self._slot.path} does not match its root digest.",
@@ -400,6 +421,40 @@ class ShardReader:
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _last_offset(region: ReadGeometry) -> int:
+    """Return the offset of a region's last element in the saved tensor."""
+    steps = zip(region.shape, region.source_strides, strict=True)
+    return region.source_offset + sum((count - 1) * stride for count, stride in steps)
+
+
+def _check_inside(placement: TensorPlacement, region: ReadGeometry, itemsize: int) -> None:
+    if region.source_offset < 0 or _last_offset(region) + itemsize > placement.nbytes:
+        raise UsageError(f"a region of tensor {placement.stored_name!r} extends outside its {placement.nbytes} bytes.")
+
+
+def _clip(
+    region: ReadGeometry, target: npt.NDArray[Any], start: int, stop: int
+) -> Iterator[tuple[ReadGeometry, npt.NDArray[Any]]]:
+    """Yield the parts of a region and of its target whose elements are saved at offsets in [start, stop)."""
+    first, last = region.source_offset, _last_offset(region)
+    if last < start or first >= stop:
+        return
+    if start <= first and last < stop:
+        yield region, target
+        return
+    # Along the outermost axis in memory, separate the rows that contain a boundary from those on either side.
+    stride, axis = max((stride, axis) for axis, stride in enumerate(region.source_strides) if region.shape[axis] > 1)
+    count = region.shape[axis]
+    edges = {0, count}
+    for boundary in (start, stop):
+        if first < boundary <= last:
+            row = min((boundary - first) // stride, count - 1)
+            edges.update((row, row + 1))
+    for low, high in pairwise(sorted(edges)):
+        rows = target[(slice(None),) * axis + (slice(low, high),)]
+        yield from _clip(region._replace(shape=rows.shape, source_offset=first + low * stride), rows, start, stop)
 
 
 def _is_contiguous(region: ReadGeometry, itemsize: int) -> bool:

@@ -77,7 +77,7 @@ class OpenCheckpoint:
         return problems[0] if problems else plans[0]
 
     def prefetch(self, sources: Sequence[ReadPlan | bytes | None]) -> None:
-        """Fetch the ranges that are on other nodes or in the durable tier, in one request."""
+        """Announce the remaining reads. See `SavedShards.prefetch`."""
         self._shards.prefetch(source for source in sources if isinstance(source, ReadPlan))
 
     def read(self, plan: ReadPlan, target: torch.Tensor) -> None:

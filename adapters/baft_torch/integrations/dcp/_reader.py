@@ -100,6 +100,7 @@ class BaftStorageReader(StorageReader):
                     )
                 checkpoint.read(source, target)
                 planner.commit_tensor(item, target)
+        checkpoint.prefetch([])  # free the last chunks, because the checkpoint stays open until the next save
         self._connection.session.raise_if_fenced()
         future: Future[None] = Future()
         future.set_result(None)
