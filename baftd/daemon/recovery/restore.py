@@ -44,6 +44,7 @@ from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery._rollback import store_rollback, with_rollback
 from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
@@ -226,6 +227,7 @@ class Restore:
         if spec.fresh or spec.is_manual:
             self._add_notes(*await self._preserve_newest())
             await self._planner.check_same_store(job.name, self.survey)
+        self.plan = await with_rollback(job, spec, self.plan, self.highest_step)
         view = await self._context.coordinator.open_epoch(
             job.name, spec.attempt_id, self.plan, world=spec.world or self.plan.world, expected=expected
         )
@@ -456,6 +458,7 @@ class Restore:
         try:
             await workers.query_storage(tier.open_epoch, job.name, token)
             await self._record_lineage(token)
+            await store_rollback(job, token, self.survey.stores)
             await workers.query_storage(tier.sweep, job.name)
         except Fenced:
             raise
