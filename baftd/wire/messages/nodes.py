@@ -267,6 +267,43 @@ class LoadShardsReply(Message, tag="bring_reply"):
     bad: list[BadShard] = []
 
 
+class OperationRequest(NodeMessage, tag="operation"):
+    """Begin, renew or end the operation that `ShardWorkRequest`s belong to. Reply: `OperationReply`."""
+
+    job: Job
+    operation: Name
+    pauses_retention: bool = False
+    slots: Literal["", "hold", "release"] = ""
+    """Renew or end the hold of `InventoryRequest`. Only the holder of the job's restore lease may set this."""
+    has_ended: bool = False
+
+
+class OperationReply(Message, tag="operation_reply"):
+    """Reply to `OperationRequest`."""
+
+    done: Count = 0
+    """The bytes that the running `ShardWorkRequest` has processed."""
+
+
+class ShardWorkRequest(NodeMessage, tag="shard_work"):
+    """Read and verify the sources of `plan` without loading them into slots. Reply: `ShardWorkReply`."""
+
+    job: Job
+    operation: Name
+    plan: bytes
+    """As in `LoadShardsRequest`."""
+    write_as: WireToken | None = None
+    """Also write them to the receiver's durable tier, under this token."""
+
+
+class ShardWorkReply(Message, tag="shard_work_reply"):
+    """Reply to `ShardWorkRequest`."""
+
+    bad: list[BadShard]
+    parts: bytes
+    """The records of the written shards, encoded like `FinalizeRequest.parts`."""
+
+
 # ---------------------------------------------------------------- replication and parity
 
 
@@ -456,6 +493,8 @@ class FinalizeRequest(NodeMessage, tag="name_checkpoint"):
     """The records of all shards, as MessagePack."""
     parent: tuple[Epoch, Count] | None = None
     """(epoch, step) where the epoch of `origin` branched off."""
+    is_in_place: bool = False
+    """The shards were written for a `ShardWorkRequest`, so the coordinator cannot abort this checkpoint."""
 
 
 # ---------------------------------------------------------------- shard transfer
@@ -770,6 +809,8 @@ NodeRequest: TypeAlias = (
     | Relay
     | InventoryRequest
     | LoadShardsRequest
+    | OperationRequest
+    | ShardWorkRequest
     | FinalizeRequest
     | FetchRequest
     | ReplicaProbeRequest
@@ -787,6 +828,7 @@ NodeReply: TypeAlias = (
     Ack | ErrorReply | RendezvousReply | InventoryReply | LoadShardsReply | FetchOffer
     | ReplicaProbeReply | ReplicateReply | RebuildOffer | CapacityReply | RunProbeReply | RunsReply | RelayReply
     | NodeCatalog | ShardCopied | PinReply | NodeSnapshotReply | InterimProbeReply | InterimReply
+    | OperationReply | ShardWorkReply
 )  # fmt: skip
 """Replies to those requests."""
 
