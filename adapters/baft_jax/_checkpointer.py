@@ -125,7 +125,7 @@ class Checkpointer(LoopCheckpointer):
             timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
             initial_step: Steps that the state has already completed, because the script loaded a checkpoint of its own.
                 If the job has no checkpoint, or only older ones, nothing is loaded and counting continues from here.
-                Pass the same value on all ranks.
+                A step that a rollback has abandoned is ignored, with a warning. Pass the same value on all ranks.
 
         Returns:
             `state` itself for a new job. Otherwise a new tree, whose arrays have the template's dtypes, weak types and

@@ -358,6 +358,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
 
     def _restore(self, ckpt: Checkpointer) -> int:
         """Load the job's checkpoint and return its step."""
+        ckpt._session._own_checkpoint.count = ckpt.updates
         step = ckpt.resume(keep=self._keep - {"epochs"}, initial_step=self._initial_step, **self._resume)
         if step and ckpt.checkpoint_step is None:  # `initial_step` includes whatever the script skips itself
             ckpt.data.origin = {"init_step": 0, "initial_epoch": 0}

@@ -214,6 +214,7 @@ class Checkpointer(LoopCheckpointer):
             keep: Hyperparameters ("lr", "momentum") for which a value changed in the script replaces the saved one.
             initial_step: Steps that the attached state has already completed, because the script loaded a checkpoint of
                 its own. If the job's checkpoint is older, the parameters are kept and counting continues from here.
+                A step that a rollback has abandoned is ignored, with a warning.
 
         Returns:
             The number of completed steps, which is the index of the next step to run. A new job returns `initial_step`.

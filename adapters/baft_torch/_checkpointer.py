@@ -211,7 +211,7 @@ class Checkpointer(LoopCheckpointer):
                 the checkpoint's. A scheduler continues from its saved position with the new base rate.
             initial_step: Steps that the state has already completed, because the script loaded a checkpoint of its own.
                 If the job has no checkpoint, or only older ones, nothing is loaded and counting continues from here.
-                Pass the same value on all ranks.
+                A step that a rollback has abandoned is ignored, with a warning. Pass the same value on all ranks.
             initial_position: Where the data continues at `initial_step`: the epoch, counted from 0, and the number of
                 its batches that are trained. By default, `batches()` assumes one batch per step and logs a warning.
 

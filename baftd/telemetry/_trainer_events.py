@@ -257,6 +257,12 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "If you did not intend that, stop the job and see [Checkpoints](checkpoints.md).",
             lead="the job starts from the beginning",
         ),
+        "own_checkpoint_abandoned": Entry(
+            "The script's own checkpoint is newer, but baftd's is used because of a rollback. State that the script "
+            "has loaded and not attached still comes from that file.",
+            "Attach that state, or load an earlier file. To use the file on purpose, see "
+            "[Checkpoints](checkpoints.md#rollbacks-and-your-own-checkpoints).",
+        ),
         "fresh_ignored": Entry(
             "The script passes `fresh=True`, but `baftd restart` and a rollback always resume.",
             "Remove `fresh=True`, or the next failure starts the job over.",

@@ -73,7 +73,13 @@ class ExplicitSession(Session):
         Returns:
             This rank's shard, or all shards if `reshard` is set. None if the job has no checkpoint.
         """
-        resumed = self.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=self.settings.connect_timeout)
+        resumed = self.resume(
+            fresh=fresh,
+            takeover=takeover,
+            reshard=reshard,
+            timeout=self.settings.connect_timeout,
+            follows_rollback=True,
+        )
         self._saver.require_token(0.0)  # `fresh` alone would start without a daemon
         self.has_durable_tier = resumed.durable
         shards = resumed.shards

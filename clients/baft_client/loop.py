@@ -270,7 +270,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
             initial_step: Steps that the state has already completed, because the script loaded a checkpoint of its own.
                 If the job has no checkpoint, or only older ones, nothing is loaded and counting continues from here.
-                Pass the same value on all ranks.
+                A step that a rollback has abandoned is ignored, with a warning. Pass the same value on all ranks.
 
         Returns:
             The first step to run. A new job returns `initial_step`.
@@ -287,7 +287,12 @@ class LoopCheckpointer(LegacyHooks, ABC):
         if self._step is not None:
             raise UsageError("resume() was called twice.")
         resumed = self._session.resume(
-            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
+            fresh=fresh,
+            takeover=takeover,
+            reshard=reshard,
+            timeout=timeout,
+            initial_step=initial_step,
+            follows_rollback=True,
         )
         step = self._session._state.steps.current
         if resumed.image is not None or resumed.shards is not None:

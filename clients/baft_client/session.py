@@ -171,6 +171,7 @@ class Session:
         )
         self._state.link = self._link
         self._handshake = Handshake(settings, self._state, self._link, prefer=self._prefer, clock=clock)
+        self._own_checkpoint = self._handshake.own_checkpoint
         self._skips = SkipReporter(self._state, self._counters, strict=strict)
         self.recorder = Recorder()
         """Records the events of each step."""
@@ -311,6 +312,7 @@ class Session:
         reshard: bool = False,
         timeout: float | None = None,
         initial_step: int = 0,
+        follows_rollback: bool = False,
     ) -> Resumed:
         """Rendezvous with all ranks and get the checkpoint to resume from. Load it, then call `restored`.
 
@@ -321,8 +323,10 @@ class Session:
             reshard: Allow a world size or layout that differs from the checkpoint's. `Resumed.shards` then provides the
                 shards of all ranks. If one rank passes it, it applies to all.
             timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
-            initial_step: Steps that the caller's state has already completed. If this is later than `Resumed.step`, the
+            initial_step: Steps that the caller's state has already completed. If `Resumed.initial_step` is set, the
                 caller must keep that state and count from here. `restored` fails unless all ranks begin at one step.
+            follows_rollback: The caller loads the checkpoint whenever `Resumed.initial_step` is 0, even if its own
+                state is newer. Without this, `restored` fails if a rollback has abandoned `initial_step`.
 
         Returns:
             The step to resume from and a reader for its state.
@@ -333,6 +337,7 @@ class Session:
             NothingRestorable: The job had made progress, but none of its checkpoints can be restored.
             VerificationFailed: The selected shard is corrupt.
             RankError: The daemon has registered another world size, or another process with this rank.
+            UsageError: A rollback has abandoned `initial_step`, and the job has no checkpoint.
         """
         self._check_usable()
         if self._state.phase != "attached":
@@ -344,9 +349,14 @@ class Session:
                 self._log.warning("fresh_ignored", why="an operator has restarted the job", hint="Remove fresh=True.")
                 fresh = False
         resumed = self._handshake.resume(
-            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
+            fresh=fresh,
+            takeover=takeover,
+            reshard=reshard,
+            timeout=timeout,
+            initial_step=initial_step,
+            follows_rollback=follows_rollback,
         )
-        step = max(resumed.step, initial_step)
+        step = resumed.initial_step or resumed.step
         self._state.steps.current, self._state.steps.resumed = step, resumed.step
         self.run_reporter.resumed(step, resumed.epoch)
         if self._check is not None:

@@ -222,3 +222,5 @@ class Resumed:
     """Whether a durable tier is configured."""
     shards: SavedShards | None = None
     """Reader for the shards of all saving ranks. Set if any rank of this run passed `reshard=True`."""
+    initial_step: int = 0
+    """The caller's `initial_step` if the job continues from the caller's state instead of `step`, and otherwise 0."""

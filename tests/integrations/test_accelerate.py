@@ -12,6 +12,7 @@ import pytest
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, Run, framework_path
+from tests.support.rollback import ABANDONED, roll_back
 
 pytestmark = pytest.mark.slow
 
@@ -205,6 +206,17 @@ def test_load_state(jobs: Jobs) -> None:
     resumed = jobs.run(job="job", load_state="before")
     assert (resumed.reports[0]["start"], finals(resumed)) == (4, expected)
     assert "state_replaced" in resumed.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("resume", [{}, {"initial_step": 3, "initial_position": [1, 0]}], ids=["inferred", "stated"])
+def test_a_rollback_holds_against_load_state(jobs: Jobs, daemon: Daemon, resume: dict[str, Any]) -> None:
+    expected = finals(jobs.run(save_state_at=5))
+    jobs.run(job="job", kill_at=2).check_killed()
+    roll_back(daemon, "job", 1)
+    run = jobs.run(job="job", load_state="before", resume=resume)
+    assert (finals(run), run.reports[0]["start"]) == (expected, 1)
+    assert ABANDONED in run.output
 
 
 @pytest.mark.parametrize(

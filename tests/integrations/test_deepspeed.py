@@ -13,6 +13,7 @@ import pytest
 from scripts.harness.daemon import look_for
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, Run, framework_path
+from tests.support.rollback import ABANDONED, roll_back
 
 pytestmark = pytest.mark.slow
 
@@ -200,6 +201,19 @@ def test_native_checkpoint(jobs: Jobs) -> None:
     assert values(run, "final") == values(reference, "final")
     assert "continues from baftd's checkpoint of step 4" in run.output
     assert values(jobs.run(job="new", load_native="before", **config), "steps") == [8]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("resume", [{}, {"initial_step": 2, "initial_position": [0, 4]}], ids=["inferred", "stated"])
+def test_a_rollback_holds_against_a_native_checkpoint(jobs: Jobs, daemon: Any, resume: dict[str, Any]) -> None:
+    config = {"stage": 2, "precision": "bf16", "epochs": 2}
+    reference = jobs.run(**config)
+    jobs.run(job="files", save_native_at=4, **config).check()
+    jobs.run(job="job", kill_at=2, **config).check_killed()
+    roll_back(daemon, "job", 1)
+    run = jobs.run(job="job", load_native="before", resume=resume, **config)
+    assert (values(run, "resumed"), values(run, "final")) == ([1], values(reference, "final"))
+    assert ABANDONED in run.output
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from scripts.harness.zygote import Zygote
 from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs, Run, framework_path
 from tests.support.programs.unmodified_job import SCRIPTS
+from tests.support.rollback import ABANDONED, roll_back
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 full = pytest.mark.full
@@ -239,6 +240,19 @@ def test_ckpt_path(jobs: Jobs) -> None:
     run = jobs.run(job="older", **from_file)
     assert_resumed(run, expected, 6)
     assert "ckpt_path_newer" in run.output
+
+
+@full
+@all_versions
+@pytest.mark.parametrize(("step", "file_step", "limit"), [(2, 6, {}), (4, 12, {}), (5, 9, {"max_steps": 9})])
+def test_a_rollback_holds_against_ckpt_path(jobs: Jobs, daemon: Daemon, step: int, file_step: int, limit: Any) -> None:
+    config = {"features": ["every_3"], "trainer": limit}
+    expected = jobs.run(directory="files", **config).check()
+    jobs.run(job="gpt", stop_after=step, **config).check_killed()
+    roll_back(daemon, "gpt", step)
+    run = jobs.run(job="gpt", ckpt_path=f"files/step={file_step}.ckpt", **config)
+    assert_resumed(run, expected, step)
+    assert ABANDONED in run.output
 
 
 @full

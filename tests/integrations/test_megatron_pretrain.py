@@ -15,6 +15,7 @@ from scripts.harness.daemon import ROOT, Daemon, RunDirs
 from scripts.harness.zygote import Zygote
 from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs, Run, framework_path
+from tests.support.rollback import ABANDONED, roll_back
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -101,6 +102,20 @@ def test_newer_checkpoint_of_megatron_is_kept(pretrain: Pretrain) -> None:
     run = pretrain(f"{PLAIN} --load own", job="gpt", auto=True).check()
     assert "Megatron's checkpoint is at iteration 4 and baftd's at 2" in run.output
     assert run.reports[0]["iterations"] == pretrain(f"{PLAIN} --load own").check().reports[0]["iterations"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("arguments", [PLAIN, RAMP], ids=["plain", "ramp"])
+def test_a_rollback_holds_against_the_last_checkpoint_of_megatron(
+    pretrain: Pretrain, daemon: Daemon, arguments: str
+) -> None:
+    reference = pretrain(f"{arguments} {OWN}").check()
+    pretrain(arguments, auto=True, kill=1).check_killed()
+    roll_back(daemon, "gpt", 1)
+    run = pretrain(f"{arguments} --load own", auto=True)
+    assert ABANDONED in run.output
+    other_lines = [line for line in run.output.splitlines() if ABANDONED not in line]
+    assert_continues(Run(run.codes, "\n".join(other_lines), run.reports), reference, 1)
 
 
 def test_incompatible_release_names_the_supported_ones(pretrain: Pretrain) -> None:

@@ -17,6 +17,7 @@ import pytest
 from scripts.harness.daemon import ROOT, Daemon, RunDirs
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, Run, framework_path
+from tests.support.rollback import ABANDONED, roll_back
 
 pytestmark = pytest.mark.slow
 
@@ -202,6 +203,20 @@ def test_a_newer_mindformers_checkpoint_wins(launcher: Launcher, reference: Any)
     assert joined("logged", first, second, third) == list(range(2, 19, 2))
     assert joined("saved", first, second, third) == reference["saved"]
     assert second["steps"][0]["loss"] == pytest.approx(reference["steps"][8]["loss"], rel=1e-5)
+
+
+@pytest.mark.full
+def test_a_rollback_holds_against_the_files_of_a_finished_run(
+    launcher: Launcher, daemon: Daemon, reference: Any
+) -> None:
+    launcher.kill(commit=5, kill=5)
+    launcher.finish(job=None)
+    roll_back(daemon, "tiny", 5)
+    resumed = launcher.finish(set=RESUME_TRAINING)
+    assert ABANDONED in resumed["output"]
+    assert resumed["steps"] == reference["steps"][5:]
+    assert resumed["logged"] == reference["logged"][5:]
+    assert resumed["weights"] == reference["weights"]
 
 
 @pytest.mark.full

@@ -14,6 +14,7 @@ import pytest
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, Run, framework_path
+from tests.support.rollback import ABANDONED, roll_back
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +87,22 @@ def test_the_newer_of_the_folder_and_baftd_is_loaded(jobs: Jobs, reference: Refe
     run = jobs.run()
     assert outcome(run) == (6, 10, reference(1))
     assert "has only the model" in run.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("background", [False, True])
+def test_a_rollback_holds_against_the_folder(
+    jobs: Jobs, daemon: Daemon, reference: Reference, background: bool
+) -> None:
+    options = {"job": "job", "background": background}
+    jobs.run(until=2, **options).check()
+    jobs.run(baftd=False, enable=True, interval=3, until=3).check()
+    roll_back(daemon, "job", 2)
+    assert result(jobs.run(load_step=3, load_only=True, until=0, **options))["resumed"] == 3
+    assert result(jobs.run(load_step=3, until=0, **options))["resumed"] == 2
+    run = jobs.run(**options)
+    assert outcome(run) == (2, 10, reference(1))
+    assert ABANDONED in run.output
 
 
 @pytest.mark.full

@@ -15,6 +15,7 @@ from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs
 from tests.support.logs import unexpected_warnings
 from tests.support.programs.unmodified_job import SCRIPTS
+from tests.support.rollback import ABANDONED, roll_back
 from tests.support.transformers_jobs import VERSIONS, Trainers, version_path
 
 pytestmark = pytest.mark.slow
@@ -228,6 +229,18 @@ class TestTrainerCheckpoints:
         assert "missing or incomplete" in trainers.finish(**self.CONFIG, train=request)["error"]
         trainers.run(**self.CONFIG, kill=3).check_killed()
         assert trainers.finish(**self.CONFIG, train=request)["result"] == trainers.reference(**self.CONFIG)
+
+    @pytest.mark.parametrize(
+        "end", [pytest.param({"kill": 7, "commit": False}, marks=FULL), {}], ids=["killed", "finished"]
+    )
+    def test_a_rollback_holds_against_a_newer_one(self, trainers: Trainers, daemon: Daemon, end: Any) -> None:
+        trainers.run(**self.CONFIG, kill=2).check_killed()
+        trainers.run(**self.CONFIG, job=None, **end)
+        roll_back(daemon, "gpt", 2)
+        run = trainers.run(**self.CONFIG, train={"resume_from_checkpoint": True}).check()
+        assert run.reports[0]["starts"] == [2]
+        assert run.reports[0]["result"] == trainers.reference(**self.CONFIG)
+        assert ABANDONED in run.output
 
 
 def test_a_changed_batch_size_needs_ignore_data_skip(trainers: Trainers) -> None:

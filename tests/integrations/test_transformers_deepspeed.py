@@ -10,6 +10,7 @@ import pytest
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, framework_path
+from tests.support.rollback import ABANDONED, roll_back
 from tests.support.transformers_jobs import Trainers
 
 pytestmark = pytest.mark.slow
@@ -70,3 +71,15 @@ def test_a_new_job_continues_from_a_trainer_checkpoint(trainers: Trainers) -> No
     report = trainers.finish(**config, train={"resume_from_checkpoint": True})
     assert report["starts"] == [6]
     assert report["result"]["weights"] == trainers.reference(**config)["weights"]
+
+
+@pytest.mark.full
+def test_a_rollback_holds_against_a_trainer_checkpoint(trainers: Trainers, daemon: Daemon) -> None:
+    config: Any = {"args": arguments(1) | {"save_steps": 3}, "collator": "plain"}
+    trainers.run(**config, kill=2).check_killed()
+    trainers.finish(**config, job=None)
+    roll_back(daemon, "gpt", 2)
+    run = trainers.run(**config, train={"resume_from_checkpoint": True}).check()
+    assert run.reports[0]["starts"] == [2]
+    assert run.reports[0]["result"]["weights"] == trainers.reference(**config)["weights"]
+    assert ABANDONED in run.output

@@ -13,6 +13,7 @@ from baft_client.connection.io_thread import IoThread
 from baft_client.connection.state import SessionState
 from baft_client.engine.base import CopyEngine
 from baft_client.engine.factory import load_engine
+from baft_client.restore._own_checkpoint import OwnCheckpoint
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
@@ -52,6 +53,7 @@ class Handshake:
     ) -> None:
         """Initialize the handshake. `prefer` selects the engine that copies out of the slot."""
         self.plan: ResumePlan | None = None
+        self.own_checkpoint = OwnCheckpoint()
         self._settings = settings
         self._state = state
         self._link = link
@@ -63,25 +65,40 @@ class Handshake:
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
 
     def resume(
-        self, *, fresh: bool, takeover: bool, reshard: bool, timeout: float | None, initial_step: int = 0
+        self,
+        *,
+        fresh: bool,
+        takeover: bool,
+        reshard: bool,
+        timeout: float | None,
+        initial_step: int,
+        follows_rollback: bool,
     ) -> Resumed:
         """Request the resume plan and open its checkpoint. Implements `Session.resume`."""
         wait = self._settings.connect_timeout if timeout is None else timeout
         identity = self._state.identity
+        own = self.own_checkpoint
+        own.step = initial_step or own.step
         if not self._wait_for_daemon(FRESH_CONNECT_TIMEOUT if fresh and timeout is None else wait):
             error = self._state.rejection or self._link.unreachable(f"no answer within {wait:g} s")
             if not fresh or not isinstance(error, Unreachable):
                 raise error
             self._state.steps.initial = initial_step
             self._start_without_daemon()
-            return Resumed(step=0, updates=0, epoch=0, image=None)
+            return Resumed(step=0, updates=0, epoch=0, image=None, initial_step=initial_step)
         message = Resume(
             job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard, partial_shards=True
         )
         plan = request_reply(self._link, message, self._rendezvous_timeout(wait), ResumePlan, log=self._log)
         self._state.set_token(plan.token)
         self.plan = plan
-        self._state.steps.initial = initial_step if initial_step > plan.step else 0
+        # A caller that ignores the rollback reports the step that it keeps, and the daemon refuses that.
+        rollback = plan.rollback if follows_rollback else None
+        own.set_plan(plan.step, rollback)
+        if refusal := own.find_refusal(identity.job):
+            self.restored(ok=False, reason=str(refusal))
+            raise refusal
+        self._state.steps.initial = initial_step if own.choice == "own" else 0
         if identity.rank == 0:  # all ranks have the same plan
             for line in plan.passed_over:
                 self._log.warning("passed_over" if plan.step else "starting_over", why=line)
@@ -109,6 +126,7 @@ class Handshake:
             passed_over=tuple(plan.passed_over),
             seconds=plan.seconds,
             durable=plan.durable,
+            initial_step=self._state.steps.initial,
         )
 
     def _rendezvous_timeout(self, wait: float) -> float:
@@ -200,6 +218,7 @@ class Handshake:
         if not keep_open:
             self.close()
         plan, rank = self.plan, self._state.identity.rank
+        own = self.own_checkpoint
         message = Restored(
             token=plan.token,
             rank=rank,
@@ -208,10 +227,15 @@ class Handshake:
             reason=reason[:4096],
             keep_open=keep_open,
             initial_step=initial,
+            own_step=own.step,
+            choice=own.choice,
         )
         if ok:
             timeout = self._rendezvous_timeout(self._settings.connect_timeout)
             self._link.request(message, timeout, on_progress=ProgressLogger(self._log))
+            if own.choice == "rolled_back":
+                log = self._log.info if rank else self._log.warning
+                log("own_checkpoint_abandoned", note=own.format_abandoned())
             self._announce(summary)
             return
         with contextlib.suppress(BaftError):  # the caller's own error is more specific

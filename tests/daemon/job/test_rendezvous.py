@@ -31,8 +31,18 @@ def machine(**changes: Any) -> Rendezvous:
     return Rendezvous("gpt", node="n", **{"gather_wait": 30.0, "restore_wait": 60.0, **changes})
 
 
-def members(ranks: tuple[int, ...], state: Any = "resumes", **flags: bool) -> list[RankPresence]:
+def members(ranks: tuple[int, ...], state: Any = "resumes", **flags: Any) -> list[RankPresence]:
     return [RankPresence(rank=rank, pid=100 + rank, state=state, **flags) for rank in ranks]
+
+
+@pytest.mark.parametrize(
+    ("other", "kind"), [("rolled_back", "trains"), ("saved", "trains"), ("own", "failed"), (None, "failed")]
+)
+def test_no_rank_may_keep_a_checkpoint_that_another_has_found_abandoned(other: Any, kind: str) -> None:
+    rendezvous = machine()
+    rendezvous.report_ranks(A, 2, "n", members((0,), "loaded", initial_step=0, choice="rolled_back"), 0.0)
+    rendezvous.report_ranks(A, 2, "m", members((1,), "loaded", initial_step=0, choice=other), 0.0)
+    assert rendezvous.phase(A, 0.0).kind == kind
 
 
 def test_all_ranks_of_all_nodes_complete_it_once() -> None:

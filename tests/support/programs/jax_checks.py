@@ -21,6 +21,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import baft_jax
+from baftd.cli.main import main as baftd
 from baftd.errors import Degraded, ModelMismatch, UnsupportedTensor, UsageError
 
 jax.config.update("jax_num_cpu_devices", 4)
@@ -432,6 +433,11 @@ def scan_from_an_initial_step() -> None:
                 ckpt.step(state, count)
                 assert (ckpt.counters.began, len(transfers)) == (snapshots, 3 * snapshots)
                 assert ckpt._session.settle(30)
+    assert baftd(["restore", "--job", "scan", "--step", "3700"]) == 0
+    with baft_jax.attach(job="scan") as ckpt:
+        abandoned = {"step": put(np.int32(4900)), "w": put(np.full(4, 4900, np.int32), "x")}
+        state = ckpt.resume(abandoned, initial_step=4900)
+        assert [ckpt.steps, *state["w"].tolist()] == [3700] * 5
     with pytest.raises(UnsupportedTensor, match="only in step"), baft_jax.attach(job="scan-tree") as ckpt:
         ckpt.step([*ckpt.resume([1], initial_step=7), 2], 10)
 

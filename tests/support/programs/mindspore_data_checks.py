@@ -122,6 +122,14 @@ def check_a_new_job_continues_at_its_initial_step() -> None:
         assert batches == [batch for _, batch in expected]
 
 
+def check_a_rollback_holds_against_the_initial_step() -> None:
+    """Go back to the first epoch, although the script has moved itself to the second."""
+    seen = train("job", 2)
+    assert baftd(["restore", "--job", "job", "--step", "2", "--force"]) == 0
+    options: dict[str, Any] = {"initial_step": 6, "init_step": 6, "initial_epoch": 1}
+    assert seen + train("job", 1, **options) + train("job", **options) == train("")
+
+
 def check_a_callback_of_another_model_is_refused() -> None:
     """Refuse to train without saving."""
     net, optimizer, data = start()

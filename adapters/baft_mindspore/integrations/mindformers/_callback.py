@@ -126,11 +126,13 @@ class BaftCheckpoint(BaftCallback):
 
     def _restore(self, ckpt: Checkpointer) -> int:
         own_step, own_path = int(self._config.runner_config.initial_step), _internals.load_path(self._config)
+        own = ckpt._session._own_checkpoint
+        own.offer(own_step, str(own_path))
         step = ckpt.resume(keep=self._keep - {"epochs"}, initial_step=own_step, **self._resume)
-        if ckpt.checkpoint_step is not None and ckpt.checkpoint_step < own_step:
+        if ckpt.checkpoint_step is not None and own.choice == "own":
             note = f"resuming from {own_path}, which is newer than the job's checkpoint at step {ckpt.checkpoint_step}"
             self._log.warning("load_checkpoint_newer", step=step, note=note)
-        elif ckpt.checkpoint_step is not None and own_path:
+        elif ckpt.checkpoint_step is not None and own_path and own.choice == "saved":
             note = (
                 f"resuming from the job's checkpoint instead of {own_path} (step {own_step}). To start from that one, "
                 "use a new job name"

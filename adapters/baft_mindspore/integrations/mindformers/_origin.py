@@ -70,7 +70,7 @@ def resolve_origin(configured: Origin, saved: Mapping[str, Any], step: int, epoc
     Args:
         configured: Where MindFormers would start this run.
         saved: The origin in the job's checkpoint. It is empty for a new job.
-        step: The step at which the run resumes. It is at least `configured.initial_step`.
+        step: The step at which the run resumes. Only a rollback puts it before `configured.initial_step`.
         epoch_steps: Steps per epoch of `Model.train`, which is `sink_size` in sink mode.
         sinks: True in sink mode.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -117,8 +118,9 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
             They are counted from `initial_step`.
 
         Raises:
-            ModelMismatch: `accelerator.load_state()` has already loaded a newer checkpoint.
+            ModelMismatch: `accelerator.load_state()` has already loaded a newer checkpoint that is not abandoned.
         """
+        self._session._own_checkpoint.count = self._prepared.progress()
         super().resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep,
             initial_step=initial_step, initial_position=initial_position,
@@ -174,14 +176,18 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
         loaded = self._prepared.progress()
         super()._load(resumed)
         self._restored = True
-        if loaded > (saved := self._prepared.progress()):
+        saved = self._prepared.progress()
+        own = self._session._own_checkpoint
+        counts_per_step = max(1, saved // resumed.step)  # a scheduler may step once for each process
+        own.infer_step(math.ceil((loaded - saved) / counts_per_step))
+        if own.choice == "own":
             raise ModelMismatch(
                 f"the optimizer or scheduler was already at step {loaded}, but at step {saved} in the job's newest "
                 "baftd checkpoint.",
                 hint="To continue from the loaded state, pass its step as resume(initial_step=). To continue from "
                 "baftd's, do not call accelerator.load_state().",
             )
-        if loaded:
+        if loaded and own.choice == "saved":
             self._warn_once(
                 "state_replaced",
                 f"the optimizer or scheduler was at step {loaded}, and continues from baftd's checkpoint instead",

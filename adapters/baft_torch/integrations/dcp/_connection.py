@@ -68,6 +68,7 @@ class Connection:
         takeover: bool,
         timeout: float,
         session_type: type[ExplicitSession],
+        initial_step: int = 0,
     ) -> None:
         """Connect and open the newest checkpoint. All ranks of `group` must call this."""
         self.timeout = timeout
@@ -92,13 +93,13 @@ class Connection:
                     hint="Call init_process_group() before creating the CheckpointStore.",
                 )
             try:
-                self._open(fresh=fresh, takeover=takeover)
+                self._open(fresh=fresh, takeover=takeover, initial_step=initial_step)
             except UsageError as error:
                 if error.code != UsageError.code or self.session.has_token:
                     raise
                 # The daemon refuses another world size on all ranks. Any other cause makes the retry fail as well.
                 self._replace_session()
-                self._open(fresh=fresh, takeover=takeover, reshard=True)
+                self._open(fresh=fresh, takeover=takeover, reshard=True, initial_step=initial_step)
             self._gather_metadata()
         except BaseException:
             self.session.close()
@@ -106,8 +107,11 @@ class Connection:
 
     # ------------------------------------------------------------ reading
 
-    def _open(self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False) -> None:
+    def _open(
+        self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False, initial_step: int = 0
+    ) -> None:
         session = self.session
+        session._own_checkpoint.step = initial_step
         if self.timeout != SAVE_TIMEOUT:
             session.use_fixed_timeouts()
         shards = session.open(fresh=fresh, takeover=takeover, reshard=reshard)

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any
 
+from baft_client._counts import to_count
 from baft_client.explicit import ExplicitSession
 from baft_client.process._pauses import pause
 from baft_client.session import SAVE_TIMEOUT
@@ -37,6 +38,7 @@ class CheckpointStore:
         takeover: bool = False,
         timeout: float = SAVE_TIMEOUT,
         settings: Settings | None = None,
+        initial_step: int = 0,
     ) -> None:
         """Rendezvous with all ranks and open the job's newest checkpoint, from the fastest tier that has it.
 
@@ -48,19 +50,30 @@ class CheckpointStore:
             timeout: Seconds that a save waits for the previous save, for a free slot, and for its commit. The
                 default counts from the last progress of a durable write, and any other value from the start.
             settings: Settings to use. By default they are loaded the same way as for the CLI.
+            initial_step: The step of the newest checkpoint that the script keeps elsewhere. See `should_load`.
 
         Raises:
             Unreachable: No daemon was found within `connect_timeout`.
             TryAgain: A previous run of the job is still training.
             NothingRestorable: The job had made progress, but none of its checkpoints can be restored.
-            UsageError: An argument is invalid, or the job's checkpoint was not saved through DCP.
+            UsageError: An argument is invalid, the job's checkpoint was not saved through DCP, or the job has none and
+                a rollback has abandoned `initial_step`.
         """
         self._connection = Connection(
-            job, group, settings, fresh=fresh, takeover=takeover, timeout=timeout, session_type=self._session_type
+            job,
+            group,
+            settings,
+            fresh=fresh,
+            takeover=takeover,
+            timeout=timeout,
+            session_type=self._session_type,
+            initial_step=to_count(initial_step, "CheckpointStore(initial_step=)"),
         )
         self.job = job
         self.resume_step = self._connection.last_step
         """The step of the checkpoint that this run found at its start, or 0 if there is none. Equal on all ranks."""
+        self.should_load = self.resume_step > 0 and self._connection.session._own_checkpoint.choice != "own"
+        """Whether the job continues from `resume_step`, rather than from `initial_step` or from the beginning."""
         self.has_durable_tier = self._connection.session.has_durable_tier
         """Whether the daemon is configured with a durable tier."""
 

@@ -144,8 +144,9 @@ class DeepSpeedCheckpointer(Checkpointer):
 
         Raises:
             ModelMismatch: The ZeRO stage, precision or partitioning differs from the checkpoint's, or the engine has
-                already loaded a newer DeepSpeed checkpoint.
+                already loaded a newer DeepSpeed checkpoint that no rollback has abandoned.
         """
+        self._session._own_checkpoint.count = self._engine.global_steps
         with self._partitions.exposed():
             step = super().resume(
                 fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep,
@@ -375,13 +376,15 @@ class DeepSpeedCheckpointer(Checkpointer):
     def _check_progress(self, saved: int) -> None:
         """Choose between the checkpoint and one that `engine.load_checkpoint()` has already loaded."""
         loaded = self._engine.global_steps
-        if loaded > saved:
+        own = self._session._own_checkpoint
+        own.infer_step(loaded - saved)
+        if own.choice == "own":
             raise ModelMismatch(
                 f"the engine is already at step {loaded}, but the job's newest baftd checkpoint is at step {saved}.",
                 hint="To continue from the engine's state, call resume(initial_step=engine.global_steps). To continue "
                 "from baftd's, do not call engine.load_checkpoint().",
             )
-        if loaded:
+        if loaded and own.choice == "saved":
             self._warn_once(
                 "engine_state_replaced",
                 f"the engine was at step {loaded}, and continues from baftd's checkpoint of step {saved} instead",

@@ -152,13 +152,16 @@ class FitHooks:
             checkpointer.close()
 
     def _resume(self) -> bool:
-        """Continue from the newer of baftd's checkpoint and `ckpt_path`. Return True if that is baftd's."""
+        """Continue from baftd's checkpoint or from `ckpt_path`. Return True if that is baftd's."""
         trainer = self._trainer
         path, file_step = trainer.ckpt_path, trainer.global_step
         rng = _rng.capture({})
         assert self.checkpointer is not None
+        own = self.checkpointer._session._own_checkpoint
+        if path:
+            own.offer(file_step, str(path))
         step = self.checkpointer.resume(**self._options.resume)
-        if path and 0 < step < file_step:
+        if step and own.choice == "own":
             self._warn(
                 "ckpt_path_newer",
                 f"resuming from {path} (step {file_step}), which is newer than baftd's checkpoint (step {step}). "
@@ -172,7 +175,7 @@ class FitHooks:
             _rng.restore(rng, {})
             self._state.requires_grad.restore({})
         elif step:
-            if path and file_step:
+            if own.step and own.choice == "saved":
                 self._warn(
                     "ckpt_path_superseded",
                     f"resuming from baftd's checkpoint (step {step}) instead of {path} (step {file_step}). To go back "

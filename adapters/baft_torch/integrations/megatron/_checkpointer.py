@@ -120,7 +120,7 @@ class MegatronCheckpointer(Checkpointer):
             timeout: Seconds to wait for the daemon.
             keep: Hyperparameters for which a value changed in the script replaces the checkpoint's.
             initial_step: The iteration that the script has already loaded from one of Megatron's own checkpoints. If it
-                is newer than baftd's checkpoint, nothing is loaded and the job continues from it.
+                is newer than baftd's checkpoint and no rollback has abandoned it, the job continues from it.
             initial_position: Where `batches()` continues at that iteration.
 
         Returns:
@@ -144,7 +144,9 @@ class MegatronCheckpointer(Checkpointer):
                 chunk.start_param_sync(force_sync=True)
             self._watch_epoch_start()
         step = self._session._state.steps.resumed
-        if step and iteration and step != iteration and not (step > iteration and self._expects_older_checkpoint):
+        choice = self._session._own_checkpoint.choice
+        is_replaced = choice == "saved" and iteration not in (0, step)
+        if (step and choice == "own") or (is_replaced and not self._expects_older_checkpoint):
             self._warn_once(
                 "newer_checkpoint",
                 f"Megatron's checkpoint is at iteration {iteration} and baftd's at {step}: continuing from the newer "

@@ -77,7 +77,7 @@ class PretrainRun(ExitStack):
             self.callback(patch_with_imports(self._loop, name, wraps(original)(partial(hook, original))))
 
     def resume(self, **options: Any) -> None:
-        """Continue from baftd's checkpoint, unless Megatron has loaded a newer one."""
+        """Continue from baftd's checkpoint, unless Megatron has loaded a newer one that is not abandoned."""
         args, loaded = self.args, self.args.iteration
         self._ckpt._expects_older_checkpoint = not getattr(args, "ckpt_step", None)
         try:
@@ -87,7 +87,7 @@ class PretrainRun(ExitStack):
             raise
         self._samples = args.consumed_train_samples
         self._loop.update_num_microbatches(self._samples)
-        if args.iteration > loaded:  # Megatron's checkpoint may ask to run its own iteration again
+        if args.iteration != loaded:  # Megatron's checkpoint may ask to run its own iteration again
             machine = get_rerun_state_machine()
             machine.state, machine.data_iterator_checkpoints = RerunState.NOT_RUNNING_YET, None
         if args.dataloader_type == "external":

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from baft_client.process._pauses import call_paused, pause
+from baft_client.restore._own_checkpoint import USE_NEW_JOB, OwnCheckpoint
 from baft_torch._dist.group import new_session
 from baft_torch._util.patching import patch_attribute
 from baft_torch.integrations.torchtitan._checkpointer import TitanCheckpointer
@@ -37,22 +38,23 @@ class BackgroundManager(BaftCheckpointManager):
         return _StoreView(self._job, self._resumed_step, self._ckpt is not None and self._ckpt.has_durable_tier)
 
     def _load_newest(self, step: int) -> bool:
-        ckpt = self._attach(partial(self._resumes_from_store, step))
+        ckpt = self._attach(partial(self._resumes_from_store, step), folder_step=self._folder_step(step))
         self._resumed_step = ckpt.steps
         if ckpt.outcome == "loaded":
             loaded = True
             self._restart_excluded_ema()
         elif ckpt.outcome == "saved_by_dcp":
             ckpt.close()
-            with closing(self._connect()):
+            with closing(self._connect(step)):
                 loaded = super()._load_newest(step)
             self._store = None
         else:
             loaded = call_paused(CheckpointManager.load, self, step)
         trainer = self.states.get("train_state")
         self._step = ckpt.steps if trainer is None else trainer.state_dict().get("step", ckpt.steps)
-        if ckpt.outcome == "saved_by_dcp" or self._step > ckpt.steps:
-            ckpt = self._attach(lambda _: False, initial_step=self._step)
+        initial_step = 0 if self.load_only else self._step
+        if ckpt.outcome == "saved_by_dcp" or initial_step > ckpt.steps:
+            ckpt = self._attach(lambda _: False, initial_step=initial_step)
         if not ckpt.has_durable_tier:
             self._warn_not_durable()
         if not self.load_only and hasattr(validator := self._validator_class(), "should_validate"):
@@ -60,13 +62,20 @@ class BackgroundManager(BaftCheckpointManager):
         return bool(loaded)
 
     def _attach(
-        self, should_load: Callable[[int], bool], *, initial_step: int = 0, reshard: bool = False
+        self,
+        should_load: Callable[[OwnCheckpoint], bool],
+        *,
+        folder_step: int = 0,
+        initial_step: int = 0,
+        reshard: bool = False,
     ) -> TitanCheckpointer:
         """Start a new attempt. An ordinary restart reads only this rank's shard, so resharding takes a second one."""
         if self._ckpt is not None:
             self._ckpt.close()
         with new_session(self._job) as session:
             ckpt = self._ckpt = TitanCheckpointer(session, self.states, self._excluded(), should_load)
+        session._own_checkpoint.step = folder_step
+        session._own_checkpoint.override = USE_NEW_JOB
         try:
             # torchtitan's schedulers take the base rate from the configuration, not from the checkpoint.
             ckpt.resume(initial_step=initial_step, reshard=reshard, keep=("lr",))
@@ -77,7 +86,7 @@ class BackgroundManager(BaftCheckpointManager):
         else:
             if ckpt.outcome != "other_layout":
                 return ckpt
-        return self._attach(should_load, initial_step=initial_step, reshard=True)
+        return self._attach(should_load, folder_step=folder_step, initial_step=initial_step, reshard=True)
 
     def _end_steps_after(self, validator: Any) -> None:
         """Include validation in the step. It follows `save()` and draws random numbers, and a resumed run skips it."""

@@ -13,6 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from baft_client.restore._own_checkpoint import OwnCheckpoint
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import Resumed
@@ -32,12 +33,16 @@ __all__ = ["TitanCheckpointer"]
 
 
 class TitanCheckpointer(Checkpointer):
-    """Saves a manager's states. Its `resume()` loads only what `should_load(step)` accepts, and sets `outcome`."""
+    """Saves a manager's states. Its `resume()` loads only if `should_load` agrees, and sets `outcome`."""
 
     outcome: Literal["not_loaded", "loaded", "saved_by_dcp", "other_layout"] = "not_loaded"
 
     def __init__(
-        self, session: Session, states: Mapping[str, Any], excluded: Collection[str], should_load: Callable[[int], bool]
+        self,
+        session: Session,
+        states: Mapping[str, Any],
+        excluded: Collection[str],
+        should_load: Callable[[OwnCheckpoint], bool],
     ) -> None:
         self._states, self._should_load = states, should_load
         self._excluded = [states[name] for name in excluded]
@@ -71,7 +76,7 @@ class TitanCheckpointer(Checkpointer):
         image: Any = resumed.image if resumed.shards is None else resumed.shards.image(0)
         if image is not None and "dcp" in image.small:
             self.outcome = "saved_by_dcp"
-        elif self._should_load(resumed.step):
+        elif self._should_load(self._session._own_checkpoint):
             with self._loading_like_dcp():
                 self.outcome = "loaded" if self._try_load(resumed) else "other_layout"
 

@@ -17,6 +17,7 @@ from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_client.explicit import ExplicitSession
 from baft_client.process._pauses import call_paused, pause, pause_calls, pause_while, reading
+from baft_client.restore._own_checkpoint import USE_NEW_JOB, OwnCheckpoint
 from baft_client.session import Session
 from baft_torch._data.worker_state import patch_worker_states
 from baft_torch.integrations.dcp import CheckpointStore
@@ -34,6 +35,10 @@ _BYPASSED_METHODS = r"^(dcp_save|dcp_load|_load_checkpoint|_flattened_model_stat
 
 class _SteppingSession(ExplicitSession):
     _reporting = Reporting.STEPS_WITH_OWN_SAVES
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._own_checkpoint.override = USE_NEW_JOB
 
 
 class _SteppingStore(CheckpointStore):
@@ -75,9 +80,9 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         """The job's checkpoints. The first access connects, on all ranks together."""
         return self._connect()
 
-    def _connect(self) -> CheckpointStore:
+    def _connect(self, requested: int = -1) -> CheckpointStore:
         if self._store is None:
-            self._store = _SteppingStore(self._job)
+            self._store = _SteppingStore(self._job, initial_step=self._folder_step(requested))
             if not self._store.has_durable_tier:
                 self._warn_not_durable()
         return self._store
@@ -107,8 +112,10 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         return config._owner if config is not None and getattr(config, "enable", True) else None
 
     def _load_newest(self, step: int) -> bool:
-        store = self._connect()
-        if not self._resumes_from_store(step, store.resume_step):
+        store = self._connect(step)
+        own = store._connection.session._own_checkpoint
+        own.step = self._folder_step(step)  # the script may have connected before it requested a step
+        if not self._resumes_from_store(step, own):
             return bool(super().load(step))
         states = {key: value for key, value in self.states.items() if key not in self._excluded()}
         with torch.no_grad():
@@ -126,8 +133,17 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         if "ema" in self.exclude_from_loading and isinstance(self.states["ema"], torch.optim.Optimizer):
             self.states["ema"].load_state_dict({})
 
-    def _resumes_from_store(self, requested: int, stored: int) -> bool:
-        """Return whether to load baftd's newest step, `stored`, rather than a checkpoint in the folder."""
+    def _folder_step(self, requested: int) -> int:
+        """Return the step in the folder from which torchtitan would continue the job, or 0."""
+        if requested == -1:
+            return max(0, int(self._find_load_step()))
+        return 0 if self.load_only else requested  # a run that saves nothing may read any step
+
+    def _resumes_from_store(self, requested: int, own: OwnCheckpoint) -> bool:
+        """Return whether to load baftd's newest step rather than `own`, the checkpoint in the folder."""
+        stored = own.saved_step
+        if own.choice == "rolled_back":
+            return True
         if requested != -1:
             if requested < stored and not self.load_only:
                 raise UsageError(
@@ -136,13 +152,12 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
                     "use another job name.",
                 )
             return 0 < stored == requested
-        in_folder = self._find_load_step()
-        if not stored or in_folder <= stored:
+        if not stored or own.choice == "saved":
             return stored > 0
-        if self._is_resumable(in_folder):
+        if self._is_resumable(own.step):
             return False
         self._log.warning(
-            "passed_over", why=f"step {in_folder} in {self.folder} has only the model, so training resumes at {stored}"
+            "passed_over", why=f"step {own.step} in {self.folder} has only the model, so training resumes at {stored}"
         )
         return True
 

@@ -26,6 +26,7 @@ from baft_torch.integrations.transformers._loop import loop_class
 from baft_torch.integrations.transformers._models import OtherModels, unwrap_engine
 from baft_torch.integrations.transformers._state import LoopState
 from baft_torch.integrations.transformers._support import check_loop_attributes
+from baftd.checkpoint.model._rollback import Choice
 from baftd.errors import BaftError, UsageError
 from baftd.telemetry import get_logger
 
@@ -159,9 +160,13 @@ class TrainingRun:
         hooks.wrap(trainer, "_load_best_model", self._finish_before)
         hooks.wrap(handler, "on_train_end", self._finish_before)
         self._models.offer(checkpointer)
+        own = checkpointer._session._own_checkpoint
+        checkpoint = self._arguments.get("resume_from_checkpoint")
+        if checkpoint is not None:
+            own.offer(trainer.state.global_step, str(checkpoint))
         step = checkpointer.resume(fresh=self._fresh, **self._options.resume)
         self._models.begin(checkpointer, change_early=self._state.shared.get("models_change_early", False))
-        if self._prefer_snapshot(step, self._arguments.get("resume_from_checkpoint")):
+        if self._prefer_snapshot(step, checkpoint, own.choice):
             self._resume()
         self._last_step, self._started = trainer.state.global_step, time.monotonic()
         self._epoch_first_step = self._last_step - self._loop.steps
@@ -273,8 +278,8 @@ class TrainingRun:
             return deepspeed.attach(model, job=self._job, extra=extra, **options.attach)
         return baft_torch.attach(model, optimizer, job=self._job, extra=extra, **options.attach)
 
-    def _prefer_snapshot(self, step: int, checkpoint: str | None) -> bool:
-        """Choose between baftd's loaded `step` and Trainer's `checkpoint`. Return True to continue from baftd's."""
+    def _prefer_snapshot(self, step: int, checkpoint: str | None, choice: Choice) -> bool:
+        """Apply the choice between baftd's loaded `step` and Trainer's `checkpoint`. Return True for baftd's."""
         trainer = self._trainer
         if self._unusable_request:
             if not step:
@@ -285,9 +290,11 @@ class TrainingRun:
             self._warn("trainer_checkpoint_ignored", f"{self._unusable_request}. Resuming from baftd's step {step}")
         if checkpoint is None or not step:
             return step > 0
+        if choice == "rolled_back":
+            return True
         requested = f"{checkpoint} (step {trainer.state.global_step})"
-        if step >= trainer.state.global_step or trainer.args.save_only_model:
-            reason = "has no optimizer state" if step < trainer.state.global_step else "is not newer"
+        if choice == "saved" or trainer.args.save_only_model:
+            reason = "has no optimizer state" if choice == "own" else "is not newer"
             self._warn(
                 "trainer_checkpoint_ignored",
                 f"resuming from baftd's step {step} because {requested} {reason}. To start from that checkpoint, "
