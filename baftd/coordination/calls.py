@@ -65,7 +65,7 @@ class ReplicateNow:
 
 @dataclass(frozen=True)
 class ManifestWritten:
-    """Report that a `WriteManifest` command has completed."""
+    """Report that a `WriteManifest` command has completed, or that the epoch's parent was written in place."""
 
     checkpoint: CheckpointId
 

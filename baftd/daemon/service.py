@@ -133,6 +133,7 @@ from baftd.wire.messages.nodes import (
     Relay,
     RunProbe,
 )
+from baftd.wire.messages.operator import RestoreQuery
 from baftd.wire.server import Incoming, Peer, Server
 
 if TYPE_CHECKING:
@@ -144,7 +145,7 @@ STATE_LOAD_TIMEOUT = 20.0
 SIGNAL_ITERATIONS = 3
 """Event loop iterations within which the handler of a delivered signal has run."""
 _QUERIES = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
-_LONG_COMMANDS = ListRequest | VerifyRequest | RestoreRequest | GcRequest
+_LONG_COMMANDS = ListRequest | VerifyRequest | GcRequest
 _LONG_CALLS = Declare | FetchChunks | LeaseChunks | Save | Finish | PinRequest
 
 
@@ -614,7 +615,8 @@ class Service:
             incoming = await self.context.server.recv()
             peer, message = incoming.peer, incoming.message
             if isinstance(
-                message, _QUERIES | SupervisorRequest | RosterSync | RosterRequest | RunsRequest | StopRequest
+                message,
+                _QUERIES | SupervisorRequest | RosterSync | RosterRequest | RunsRequest | RestoreQuery | StopRequest,
             ):
                 await self._dispatch(incoming)
             elif not isinstance(message, Begin | Seal | Skip | Timings | TerminationNotice | SaveSignalNotice):
@@ -651,6 +653,8 @@ class Service:
             return lambda: self.queries.handle(peer, message)
         if isinstance(message, RestoreRequest):
             return lambda: self.manual_restore.restore(peer, message)
+        if isinstance(message, RestoreQuery):
+            return lambda: self.manual_restore.answer_query(peer, message)
         if isinstance(message, ManagementRequest):
             return lambda: self.manager.handle(peer, message, self.clients.of_peer(peer))
         if isinstance(message, GcRequest):

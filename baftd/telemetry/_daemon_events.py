@@ -127,6 +127,7 @@ LEADS = {
     "request_failed": "handling a request from node {node} failed",
     "restarting": "the daemon is restarting",
     "restore_failed": "the restore failed",
+    "restore_canceled": "`baftd restore` has ended before it fenced the job",
     "restore_fixed": "`baftd restore` has chosen this step",
     "restore_plan": "fencing epoch {epoch} starts from this step",
     "restore_waits": "the restore is waiting",

@@ -263,7 +263,7 @@ class Run:
         """Verify the sources of the shards that several nodes have, and let the other nodes evict theirs."""
         if self.fetching or not self.launcher.all_joined():
             return
-        holders = assign_shards(self.plan, {rank: node.name for rank, node in self.where.items()}, "")
+        holders = assign_shards(self.plan, {rank: node.name for rank, node in self.where.items()})
         redundant = redundant_slots(self.plan, holders, self.launcher.inventories())
         if not all(self._read_in_place(rank) for ranks in redundant.values() for rank in ranks):
             redundant = {}
@@ -302,7 +302,7 @@ class Run:
         if self.cluster.capacity is not None and self.plan.world != self.world:
             if rank not in self.plan.sources:
                 return  # The plan has just changed.
-            if rank not in assign_shards(self.plan, {own: one.name for own, one in self.where.items()}, ""):
+            if rank not in assign_shards(self.plan, {own: one.name for own, one in self.where.items()}):
                 if content := self._read_in_place(rank):
                     self.cluster.oracle.loaded(self.plan.sources[rank].shard.token, parent.step, rank, content)
                     self.loaded[rank] = content[0]

@@ -878,9 +878,16 @@ class JobCoordinator:
         return Effects((), (PublishView(self.view),)) if self._select_for_persist(now) else Effects()
 
     def manifest_written(self, checkpoint: CheckpointId, now: float) -> Effects[CoordinatorEvent]:
-        """Mark the checkpoint durable now that its manifest is stored. The call is idempotent."""
-        pending = self._durable.pending
-        if pending is None or pending.checkpoint != checkpoint or not pending.complete:
+        """Mark the checkpoint durable now that its manifest is stored. The call is idempotent.
+
+        It is the pending checkpoint, or else the epoch's parent, which was written in place before any rank loaded it.
+        """
+        pending, head = self._durable.pending, self.history.head
+        is_pending = pending is not None and pending.checkpoint == checkpoint and pending.complete
+        is_unloaded_parent = head is not None and head.parent == checkpoint and self._committed is None
+        if is_unloaded_parent and checkpoint != self._durable.latest:
+            self._durable.requested_step = None
+        elif not is_pending:
             return Effects()
         self._durable.latest, self._durable.pending = checkpoint, None
         self._invalidate_view()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import heapq
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 
 from baftd.checkpoint.model.history import History
@@ -10,26 +11,66 @@ from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, Stored
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 
-__all__ = ["assign_shards", "chunk_sources", "count_placed", "redundant_slots", "split_plan"]
+__all__ = ["assign_readers", "assign_shards", "chunk_sources", "count_placed", "redundant_slots", "split_plan"]
 
 _NEAREST_FIRST = ("memory", "peer", "durable")
 
 
-def assign_shards(plan: RestorePlan, rank_nodes: Mapping[int, str] | None, local_node: str) -> dict[int, str]:
+def assign_shards(plan: RestorePlan, rank_nodes: Mapping[int, str]) -> dict[int, str]:
     """Map saved ranks to the node that must hold their full shard in a slot.
 
     With an unchanged world size, that is each rank's node. Otherwise shards stay where they are, except that a lost one
-    is rebuilt from parity on one node. If `rank_nodes` is None, no rank has started and `local_node` loads the durable
-    shards.
+    is rebuilt from parity on one node.
     """
     sources = {rank: stored.source for rank, stored in plan.sources.items()}
-    if rank_nodes is None:
-        return {rank: local_node if source.tier == "durable" else source.node for rank, source in sources.items()}
     return {
         rank: rank_nodes[rank % len(rank_nodes)]
         for rank, source in sources.items()
         if len(rank_nodes) == plan.world or ParityRebuild.from_source(source) is not None
     }
+
+
+def assign_readers(
+    plan: RestorePlan,
+    stores: Mapping[str, str],
+    leader: str,
+    *,
+    outdated: Container[str] = (),
+    avoided: Container[str] = (),
+) -> dict[int, str]:
+    """Map saved ranks to the node that reads their shard without keeping it.
+
+    A shard in memory is read where it is. Durable shards are spread by size over all nodes that share their store.
+
+    Args:
+        stores: Each live node -> the ID of its durable tier.
+        outdated: The nodes that can only send their shards. The leader and the other nodes with shards stand in.
+        avoided: The nodes that get no shard that another node could read.
+    """
+    by_store: dict[str, list[tuple[int, str]]] = {}
+    for node in sorted(stores):
+        if node not in outdated and node not in avoided:
+            by_store.setdefault(stores[node], []).append((0, node))
+    holders = {stored.source.node for stored in plan.sources.values() if stored.source.tier != "durable"}
+    stand_ins = [(0, node) for node in sorted({leader, *holders}) if node not in outdated]
+    readers = {}
+    for rank, stored in sorted(plan.sources.items(), key=lambda item: -item[1].shard.image_length):
+        holder = stored.source.node or leader
+        is_shared = stored.source.tier == "durable" and stores.get(holder) in by_store
+        if is_shared:
+            readers[rank] = _take_least_loaded(by_store[stores[holder]], stored.shard.image_length)
+        elif holder in outdated:
+            readers[rank] = _take_least_loaded(stand_ins, stored.shard.image_length)
+        else:
+            readers[rank] = holder
+    return readers
+
+
+def _take_least_loaded(loads: list[tuple[int, str]], nbytes: int) -> str:
+    """Add `nbytes` to the first node in a heap of (bytes, node), and return that node."""
+    load, node = loads[0]
+    heapq.heapreplace(loads, (load + nbytes, node))
+    return node
 
 
 def count_placed(plan: RestorePlan, rank_nodes: Mapping[int, str]) -> int:

@@ -11,7 +11,7 @@ lose the newer one. The restore fails instead, unless `reshard` is set.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TypedDict
 
 from baftd.checkpoint.model._rollback import Rollback
@@ -176,6 +176,22 @@ def plan_restore(
         _nothing_restorable_message(highest, step, at_most, list(reasons.values())),
         hint=_nothing_restorable_hint(step, at_most),
     )
+
+
+def plan_from_memory(
+    history: History, inventories: Sequence[ShardInventory], checkpoint: CheckpointId
+) -> RestorePlan | None:
+    """Return a plan for exactly this checkpoint from slots, replicas and parity, or None if they lack a shard."""
+    in_memory = [
+        replace(inventory, shards=tuple(stored for stored in inventory.shards if stored.source.tier != "durable"))
+        for inventory in resolve_parity(inventories)
+    ]
+    candidate = _collect(history, in_memory).get(checkpoint, _RestoreCandidate({}, []))
+    chosen = _select_sources(history, checkpoint, candidate, {}, explicit=True)
+    if isinstance(chosen, str):
+        return None
+    first = chosen[0].shard
+    return RestorePlan(checkpoint, first.token, first.updates, first.world, chosen, (), history.highest_step)
 
 
 def _select_step(

@@ -1,11 +1,11 @@
 """Select the checkpoint that a job resumes from.
 
     baftd restore --job J --dry-run   print the plan and change nothing
-    baftd restore --job J --step N    fence the old run, then fetch, verify and hold the checkpoint
+    baftd restore --job J --step N    verify the checkpoint, then fence the old run and select it
                                       for the next resume()
 
 A normal restart does not need this command: resume() finds the newest step. Use it to preview a
-restore, to select an older step, or to fetch and verify the shards before the trainers start.
+restore, to select an older step, or to verify the shards before the trainers start.
 Pass --force while the job trains. The last lines say whether `baftd run` restarts it, or you must.
 It needs a daemon in the cluster. With --to DIR, it is the same as `baftd export`.
 """
@@ -13,9 +13,11 @@ It needs a daemon in the cluster. With --to DIR, it is the same as `baftd export
 from __future__ import annotations
 
 import argparse
+import secrets
 from typing import TYPE_CHECKING
 
 from baftd.cli.commands import export
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common._route import Route
 from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.labels import resolve_label
@@ -24,13 +26,15 @@ from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_age, format_bytes, pluralize
-from baftd.errors import Unreachable, UsageError
+from baftd.errors import BaftError, Unreachable, UsageError
 
 if TYPE_CHECKING:
-    from baftd.wire.messages import RestoreReply
+    from baftd.wire.messages import RestoreReply, RestoreRequest
 
 _ASSUMED_RATE = {"memory": 2e9, "peer": 1e9, "durable": 1e9}
 """Bytes per second that the time estimate assumes. The actual rates are known only after the restore."""
+_CANCEL_TIMEOUT = 10.0
+_FENCED_ADVICE = "Fenced ranks save nothing: restart the job, unless `baftd run` does."
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -61,16 +65,19 @@ def run(arguments: argparse.Namespace) -> int:
     route = Route(source.settings, arguments.job)
     before = None
     try:
-        if arguments.force:
-            before = Supervision.read(route, arguments.job).check(route, "restore")
-        reply = _request_restore(arguments, source, route)
+        with on_interrupt("Nothing was changed."):
+            if arguments.force:
+                before = Supervision.read(route, arguments.job).check(route, "restore")
+            reply = _request_restore(arguments, source, route)
     except Unreachable as error:
         error.message += " Selecting or previewing the step to resume from needs the daemon and its coordinator."
         error.hint += " `baftd list`, `show`, `verify` and `export` can read the durable tier without them."
         raise
     outlook = RestoreOutlook(restarts=False, warning="")
     if not reply.dry_run:
-        outlook = RestoreOutlook.of(before, Supervision.read(route, reply.job), has_fenced=bool(reply.fenced))
+        selected = f"Job {reply.job} is already fenced, and resumes from step {reply.step}. {_FENCED_ADVICE}"
+        with on_interrupt(" ".join([selected, *(f"Skipped: {line}." for line in reply.passed_over)])):
+            outlook = RestoreOutlook.of(before, Supervision.read(route, reply.job), has_fenced=bool(reply.fenced))
     if arguments.json:
         more = {"estimate_seconds": _estimate_seconds(reply), "restarts": outlook.restarts}
         print_json("restore_plan", reply_fields(reply) | more)
@@ -97,8 +104,43 @@ def _request_restore(arguments: argparse.Namespace, source: CheckpointSource, ro
         dry_run=arguments.dry_run,
         force=arguments.force,
         epoch=arguments.epoch,
+        command=secrets.token_hex(8),
     )
-    return route.ask(request, RestoreReply, timeout=120, progress=ProgressLine(silent=arguments.json))
+    progress = ProgressLine(silent=arguments.json)
+    if request.dry_run:
+        return route.ask(request, RestoreReply, timeout=120, progress=progress)
+    # The outer text is for a second interrupt, which ends the wait for the daemon's answer.
+    with on_interrupt(_format_unknown_outcome(request.job)), on_interrupt(lambda: _cancel(route, request)):
+        try:
+            return route.ask(request, RestoreReply, timeout=120, progress=progress)
+        except Unreachable as error:
+            if route.has_sent_restore and (outcome := _cancel(route, request)) not in error.hint:
+                error.hint = f"{error.hint} {outcome}".lstrip()
+            raise
+
+
+def _cancel(route: Route, request: RestoreRequest) -> str:
+    """Stop the restore if that is still possible, and describe what it has changed."""
+    from baftd.wire.messages.operator import RestoreQuery, RestoreState
+
+    if not route.has_sent_restore:
+        return "Nothing was changed."
+    try:
+        state = route.ask(RestoreQuery(request.command, cancel=True), RestoreState, timeout=_CANCEL_TIMEOUT)
+    except BaftError:
+        return _format_unknown_outcome(request.job)
+    if not state.is_known:  # The daemon may have restarted since.
+        return _format_unknown_outcome(request.job)
+    if state.is_applied:
+        return f"It is too late to cancel the restore, which runs to its end. {state.changes} {_FENCED_ADVICE}"
+    return f"The job was neither fenced nor rolled back. {state.changes}".rstrip()
+
+
+def _format_unknown_outcome(job: str) -> str:
+    return (
+        f"The daemon has not confirmed that the restore has stopped, so it may take effect. `baftd list --job {job}` "
+        "shows any abandoned steps, and `baftd restore` with their --step and --epoch returns to one."
+    )
 
 
 def _estimate_seconds(reply: RestoreReply) -> float:
@@ -128,7 +170,7 @@ def _print(reply: RestoreReply, *, restarts: bool | None) -> None:
             "the state into the ranks; nothing was changed."
         )
         return
-    print_line(f"fetched and verified in {reply.seconds:.1f} s; the checkpoint is held for the job's next resume().")
+    print_line(f"verified in {reply.seconds:.1f} s; the checkpoint is held for the job's next resume().")
     if restarts:
         print_line(f"next: `baftd run` restarts the job from this step; see `baftd status --job {reply.job}`.")
         print_line("Once it trains, undoing this with another `baftd restore` needs --force.")

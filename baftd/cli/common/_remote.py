@@ -14,6 +14,7 @@ from baftd.cli.common.options import NoDaemon
 from baftd.cli.common.progress import ProgressLine
 from baftd.coordination._roster import MIN_LEASE
 from baftd.coordination._roster_access import UPGRADE_HINT, RosterAccess, is_outdated
+from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
 from baftd.errors import ProtocolError, Unreachable, UsageError
@@ -24,11 +25,14 @@ from baftd.wire.links import Links
 from baftd.wire.messages import Message, Ping, RestoreRequest, StatusReply
 from baftd.wire.messages._roster import RosterRequest
 from baftd.wire.messages.nodes import Relay, RelayReply
+from baftd.wire.messages.operator import RestoreQuery, RestoreState
 
 MAX_CANDIDATES = 4
 PROBE_TIMEOUT = 3.0
-RESTORE_TIMEOUT = 3600.0
-"""A relayed request has no progress reports to extend its timeout. Heartbeats still reveal a lost daemon."""
+QUERY_INTERVAL = 0.25
+"""Seconds between the queries that follow a relayed restore."""
+MAX_RESTORE_SECONDS = 7 * 86400.0
+"""The daemon ends a restore that stalls, and heartbeats reveal a lost daemon."""
 
 R = TypeVar("R")
 
@@ -39,11 +43,13 @@ class RemoteCluster:
     Attributes:
         nodes: The registered nodes, as of the last request.
         via: The node whose daemon has answered the last relayed request, or "".
+        has_sent_restore: Whether that daemon may have received a `RestoreRequest`.
     """
 
     def __init__(self, settings: Settings, job: str | None) -> None:
         self.nodes: dict[str, NodeLease] = {}
         self.via = ""
+        self.has_sent_restore = False
         self._settings, self._job = settings, job
 
     def ask(self, message: Message, kind: type[R], timeout: float, progress: ProgressLine) -> R:
@@ -60,17 +66,37 @@ class RemoteCluster:
                 raise Unreachable(error.message, hint=error.hint) from error
             if isinstance(message, RosterRequest):
                 return await (access.read(message.job) if message.action == "list" else access.apply(message))
+            if isinstance(message, RestoreQuery):  # Only the daemon that got the restore knows it.
+                return await _relay(links, self.via, message, timeout)
             rosters = (await access.read(self._job)).rosters.values()
             members = [node for one in rosters if one.phase != "over" for node in one.members]
             await self._choose_daemon(links, members)
             if isinstance(message, RestoreRequest):
-                progress.show(f"waiting for the daemon of {self.via}", 0, 0)
-                timeout = RESTORE_TIMEOUT
+                return await self._follow_restore(links, message, timeout, progress)
             reply = await _relay(links, self.via, message, timeout)
             if isinstance(reply, StatusReply) and not reply.jobs and reply.elsewhere:  # only its nodes know the details
                 await self._choose_daemon(links, next(iter(reply.elsewhere.values())))
                 reply = await _relay(links, self.via, message, timeout)
             return reply
+
+    async def _follow_restore(
+        self, links: Links, message: RestoreRequest, timeout: float, progress: ProgressLine
+    ) -> Message:
+        """Relay a restore and show its progress. The queries also tell the daemon that this command still waits."""
+        self.has_sent_restore = True
+        restoring = asyncio.ensure_future(_relay(links, self.via, message, MAX_RESTORE_SECONDS))
+        try:
+            while not (await asyncio.wait([restoring], timeout=QUERY_INTERVAL))[0]:
+                try:
+                    state = await _relay(links, self.via, RestoreQuery(message.command), timeout)
+                except ProtocolError:  # A daemon before 0.6.0 reports no progress.
+                    progress.show(f"waiting for the daemon of {self.via}", 0, 0)
+                    break
+                if isinstance(state, RestoreState) and state.progress is not None:
+                    progress(state.progress)
+            return await restoring
+        finally:
+            await cancel_and_wait(restoring)
 
     async def _open(self, stack: AsyncExitStack) -> tuple[RosterAccess, Links]:
         settings = self._settings

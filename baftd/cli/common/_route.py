@@ -30,6 +30,7 @@ class Route:
         self.absent: Unreachable | None = None
         self._settings, self._job = settings, job
         self._remote: RemoteCluster | None = None
+        self._was_connected = False
 
     def ask(self, message: Any, kind: type[R], *, timeout: float = 30.0, progress: ProgressLine | None = None) -> R:
         """Return the reply to `message`, as `ask_daemon` does. Without a daemon here, ask the cluster instead."""
@@ -42,6 +43,8 @@ class Route:
                 if not (self._settings.redis and connection.daemon_absent) or connection.was_connected:
                     raise
                 self.absent = error
+            finally:
+                self._was_connected = connection.was_connected
         from baftd.cli.common._remote import RemoteCluster
 
         self._remote = self._remote or RemoteCluster(self._settings, self._job)
@@ -53,6 +56,11 @@ class Route:
             except Unreachable as error:
                 text = f"{self.absent.message} Asking the cluster failed too: {error.message}"
                 raise Unreachable(text, hint=f"{error.hint} On a training node, run `baftd start`.".strip()) from error
+
+    @property
+    def has_sent_restore(self) -> bool:
+        """Whether a daemon may have received the last request, if that was a `RestoreRequest`."""
+        return self._was_connected or (self._remote is not None and self._remote.has_sent_restore)
 
     @property
     def is_node(self) -> bool:

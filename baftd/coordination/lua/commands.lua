@@ -160,11 +160,19 @@ function command.written()
 end
 
 function command.manifest_written()
-  if state.pending ~= args.checkpoint or not state.complete then
+  local is_pending = state.pending == args.checkpoint and state.complete
+  local is_unloaded_parent = state.parent == args.checkpoint and not state.committed
+  if is_pending then
+    put('durable', args.checkpoint)
+    drop_pending()
+  elseif is_unloaded_parent and state.durable ~= args.checkpoint then
+    put('durable', args.checkpoint)
+    put('wanted', nil)
+    touch()
+    publish()
+  else
     return
   end
-  put('durable', args.checkpoint)
-  drop_pending()
   emit('committed', args.checkpoint, 'durable')
   choose_durable()
   emit('retain')

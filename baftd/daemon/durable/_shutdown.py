@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from baftd.daemon.durable.persist import newest_persistable, report_parent
+from baftd.daemon.durable.persist import newest_persistable, persist_unloaded_parent
 from baftd.daemon.job._attempt_end import ACTIONS
 from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
@@ -79,7 +79,7 @@ async def _request_last_step(job: LocalJob) -> None:
             return
         await context.coordinator.require(job.name)
         await job.flush(salvage=False)
-        await report_parent(context, job)
+        await persist_unloaded_parent(context, job, ACTIONS["shutdown"].deadline)
         if job.token is not None and (newest := newest_persistable(job)) is not None:
             await job.durable.request_last(job.token, newest.step)
         if _newest_sealed(job) > committed_step(job):

@@ -58,7 +58,7 @@ class CrashFlusher:
             await asyncio.sleep(STATUS_GRACE)
 
     async def flush_before_save(self, job: LocalJob) -> None:
-        """Persist a crashed job at once if it has lost a node, because a save can write only what is in slots."""
+        """Persist a crashed job at once if it has lost a node."""
         roster = self._context.roster(job.name)
         has_lost_node = job.end.has_lost_node or (roster is not None and bool(roster.lost))
         if has_lost_node and self._has_crashed(job) and job.name not in self._tasks:
@@ -86,7 +86,7 @@ class CrashFlusher:
             and view is not None
             and not (view.finished or job.orphans or job.rendezvous.active_attempts)
             and not any(client.is_present for client in job.clients.of_job(job.name))
-            and job.machine.participates_in(token)
+            and (job.machine.participates_in(token) or (token.is_provisional and view.restored != view.durable))
         )
 
     def _start_flush(self, job: LocalJob, *, only_replicas: bool = False) -> None:
@@ -121,7 +121,7 @@ class CrashFlusher:
         token, view, newest = job.token, job.view, newest_persistable(job)
         if token is None or view is None or (newest is not None and newest == view.durable):
             return
-        if newest is None and not coordinator.is_multi_node:
+        if newest is None and (not coordinator.is_multi_node or job.durable.writing_operations):
             return
         first = job.name not in self._requested_at
         self._requested_at[job.name] = self._context.clock()

@@ -6,6 +6,9 @@ import asyncio
 from typing import Any
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.recovery.planner import plan_from_memory
+from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import (
@@ -22,7 +25,7 @@ from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import Degraded, UsageError
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 
-__all__ = ["newest_persistable", "persist_newest", "persist_parent", "report_parent"]
+__all__ = ["newest_persistable", "persist_newest", "persist_parent", "persist_unloaded_parent"]
 
 
 def newest_persistable(job: LocalJob) -> CheckpointId | None:
@@ -38,14 +41,11 @@ def newest_persistable(job: LocalJob) -> CheckpointId | None:
     return view.committed if origin is not None and origin.world == view.lineage[0].world else None
 
 
-async def persist_newest(
-    context: DaemonContext, job: LocalJob, *, timeout: float | None = None, hold: bool = False
-) -> CheckpointId | None:
+async def persist_newest(context: DaemonContext, job: LocalJob, *, timeout: float | None = None) -> CheckpointId | None:
     """Make the newest checkpoint committed in memory durable, and wait for the write.
 
     Args:
         timeout: Seconds without progress on any node after which the wait ends. Defaults to `durable_timeout`.
-        hold: Keep renewing the hold that a restore in progress has placed on other nodes' slots.
 
     Returns:
         The newest durable checkpoint, which can be a later step if the job is training. None if there is no durable
@@ -60,18 +60,19 @@ async def persist_newest(
         return None
     await context.coordinator.require(job.name)
     await job.flush()
-    await report_parent(context, job)
+    timeout = context.settings.durable_timeout if timeout is None else timeout
+    if (parent := await persist_unloaded_parent(context, job, timeout)) is not None:
+        return parent
     token, newest = job.token, newest_persistable(job)
     if token is None or newest is None:
         return None
     await job.durable.refresh_view()
     pending = await job.durable.begin_wait(Request(Reason.PERSIST, token, newest.step))
-    timeout = context.settings.durable_timeout if timeout is None else timeout
     cause = f"the write made no progress for {timeout:g} s"
     expiry: asyncio.Future[Any] = asyncio.ensure_future(until_stalled(context, job.name, timeout, WRITES))
     try:
         while not pending.done() and not expiry.done():  # The effect on other nodes expires unless renewed.
-            answers = await expedite_writes(context, [context.node, *await live_peers(context)], job.name, hold=hold)
+            answers = await expedite_writes(context, [context.node, *await live_peers(context)], job.name)
             answers.log_errors(context, job.name)
             await asyncio.wait([pending, expiry], timeout=RECHECK_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -110,14 +111,16 @@ async def persist_parent(context: DaemonContext, job: LocalJob, parent: Checkpoi
     return stored.path
 
 
-async def report_parent(context: DaemonContext, job: LocalJob) -> None:
-    """Commit the checkpoint that the epoch starts from if no process is going to load it.
+async def persist_unloaded_parent(context: DaemonContext, job: LocalJob, timeout: float) -> CheckpointId | None:
+    """Prepare or make the durable write of the epoch's parent, if no process is going to load it.
 
-    That is the state after `baftd restore` or a failed load. Only a committed checkpoint can be made durable.
+    That is the state after `baftd restore`, a crash flush or a failed load. A parent that is complete in slots is
+    committed, so that the coordinator can select it. One that needs replicas or parity is written in place, and only
+    then returned.
     """
     view = job.view
     if view is None or view.committed is not None or view.restored is None:
-        return
+        return None
     head = view.lineage[0]
     shards, answers = await memory_shards(context, sorted([context.node, *await live_peers(context)]), job.name)
     answers.raise_first_error()
@@ -126,11 +129,32 @@ async def report_parent(context: DaemonContext, job: LocalJob) -> None:
         for held in shards
         if held.source.tier == "memory" and held.shard.checkpoint == view.restored and held.shard.world == head.world
     }
-    if len(holders) < head.world or any(reply.living for reply in answers.replies.values()):
-        return
+    if any(reply.living for reply in answers.replies.values()):
+        return None
+    if len(holders) < head.world:
+        inventory = ShardInventory(context.node, context.instance_id, tuple(shards))
+        return await _write_in_place(job, view.restored, inventory, timeout)
     for node in sorted(set(holders.values())):
         ranks = [rank for rank, holder in holders.items() if holder == node]
         parent = (wire_token(head.token), ranks)
         request = InventoryRequest(node=context.node, job=job.name, rescue=True, report_parent=parent)
         await ask_node(context, node, request, InventoryReply)
     job.apply(job.machine.apply_view(await context.coordinator.view(job.name)))
+    return None
+
+
+async def _write_in_place(
+    job: LocalJob, checkpoint: CheckpointId, inventory: ShardInventory, timeout: float
+) -> CheckpointId | None:
+    """Write a checkpoint and return it. Return None if the inventory cannot supply it, or it already has a manifest."""
+    context = job.context
+    assert context.tier is not None
+    if plan_from_memory(await context.coordinator.history(job.name), [inventory], checkpoint) is None:
+        return None
+    stored = await context.workers.query_storage(context.tier.describe, job.name, checkpoint)
+    if stored is not None and stored.state == "complete":
+        return None
+    operation = ShardOperation(job)
+    async with operation.running():
+        await operation.write(checkpoint, [inventory], timeout)
+    return checkpoint

@@ -16,6 +16,7 @@ from baftd.wire import codec
 from baftd.wire.messages import ListRequest, Message, Ping, Pong, RestoreRequest, StatusRequest
 from baftd.wire.messages._operating import RunsReply, RunsRequest
 from baftd.wire.messages.nodes import NodeRunRequest, Relay, RelayReply
+from baftd.wire.messages.operator import RestoreQuery
 from baftd.wire.server import Peer
 
 if TYPE_CHECKING:
@@ -52,6 +53,8 @@ class OperatorHandler:
                 raise TryAgain(f"the daemon of node {self._context.node} is shutting down.", hint="Try again.")
             case RestoreRequest():
                 reply = await self._restores.select(message, f"request {relay.nonce:x} from {relay.node}")
+            case RestoreQuery():
+                reply = await self._restores.query(message)
             case _:
                 raise ProtocolError(f"{type(message).__name__} is not accepted from another host.", field="data")
         return RelayReply(codec.encode(reply))

@@ -15,6 +15,7 @@ from baftd.daemon.interim.coordinator import ClusterCoordinator
 from baftd.daemon.job._liveness import is_alive_here
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.manager import CheckpointManager
+from baftd.daemon.recovery._shard_worker import ShardWorker
 from baftd.daemon.recovery.leader import RendezvousLeader
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.replication.parity_decoder import ParityDecoder
@@ -46,6 +47,8 @@ from baftd.wire.messages.nodes import (
     ManagementStep,
     NodeReply,
     NodeRequest,
+    OperationReply,
+    OperationRequest,
     RankDied,
     RebuildRequest,
     Relay,
@@ -53,6 +56,7 @@ from baftd.wire.messages.nodes import (
     ReplicaProbeReply,
     ReplicaProbeRequest,
     ReplicateRequest,
+    ShardWorkRequest,
     SlotNeed,
 )
 from baftd.wire.records import inventory_record
@@ -89,6 +93,7 @@ class PeerHandler:
         self._receiver = ReplicaReceiver(context)
         self._encoder = ParityEncoder(context)
         self._decoder = ParityDecoder(context)
+        self._worker = ShardWorker(context)
         self._holds: dict[str, asyncio.Task[None]] = {}
 
     async def handle(self, node: str, message: NodeRequest) -> NodeReply:
@@ -97,10 +102,12 @@ class PeerHandler:
             return CapacityReply(free=await self._context.workers.urgent(available_memory, self._context))
         assert not isinstance(message, Relay)  # the service answers it
         check_job_name(message.job)
-        if isinstance(message, DropMemory) and message.release and message.job in self._holds:
-            job = await self._open_job(message.job)
-            job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))  # retains the fallback
-            self._release_hold(job)
+        if isinstance(message, DropMemory) and message.release:
+            await self._end_hold(message.job)
+        if isinstance(message, OperationRequest):
+            return await self._update_operation(message)
+        if isinstance(message, ShardWorkRequest):
+            return await self._worker.work(await self._find_job(message.job), message)
         if isinstance(message, ManagementStep | ForwardedPin):
             return await self._manager.handle_node(message)
         if isinstance(message, InterimRequest) and isinstance(self._context.coordinator, ClusterCoordinator):
@@ -139,6 +146,20 @@ class PeerHandler:
         if isinstance(message, FinalizeRequest) and self._context.tier is not None:
             return await (await self._job_in_any_tier(message.job)).durable.finalize_for_peer(message)
         raise ProtocolError(f"this daemon does not handle {type(message).__name__}.", field="type")
+
+    async def _find_job(self, name: str) -> LocalJob | None:
+        return await self._open_job(name) if self._is_open(name) else None
+
+    async def _update_operation(self, message: OperationRequest) -> OperationReply:
+        job = await self._find_job(message.job)
+        if job is not None and message.has_ended and message.pauses_retention:
+            await self._learn_selection(job)
+        reply = self._worker.update(job, message)
+        if job is not None and message.slots == "hold":
+            self._hold(job)
+        elif message.slots == "release":
+            await self._end_hold(message.job)
+        return reply
 
     async def _job_in_memory(self, name: str) -> LocalJob:
         """Return a job that is in this node's memory, or raise `Degraded`.
@@ -259,6 +280,15 @@ class PeerHandler:
         finally:
             stalled.cancel()
         self._release_hold(job)
+
+    async def _learn_selection(self, job: LocalJob) -> None:
+        """Apply the newest view. If an epoch was opened, that retains its parent from now on."""
+        job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))
+
+    async def _end_hold(self, name: str) -> None:
+        if name in self._holds and (job := await self._find_job(name)) is not None:
+            await self._learn_selection(job)
+            self._release_hold(job)
 
     def _release_hold(self, job: LocalJob) -> None:
         timer = self._holds.pop(job.name, None)

@@ -116,7 +116,7 @@ class ResumeShards:
             images.update(opened)
         if not bad:
             self._loaded[job.name] = LoadResult(token, plan, images, message.reshard)
-        return LoadShardsReply(bad=bad)
+        return LoadShardsReply(bad=bad, streamed=streamed)
 
     async def _find_streamed(self, job: LocalJob, token: FencingToken, plan: RestorePlan) -> list[int]:
         """Return the ranks whose shards were assigned to this node's slots, but must be opened as partial shards."""

@@ -10,6 +10,9 @@
 
 `baftd.checkpoint.commit.durable` selects the step, and `baftd.checkpoint.node.durable` starts and cancels its writes.
 All of this is best effort: a full or read-only directory costs a warning and a counter, never a training step.
+
+The coordinator selects only a step that is complete in slots. `write_in_place` serves the write of any other step,
+which `baftd.daemon.durable._operation` leads.
 """
 
 from __future__ import annotations
@@ -18,14 +21,16 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 from typing import Protocol
+from weakref import WeakValueDictionary
 
 from baftd.checkpoint.commit.events import ApplyRetention, JobFinished, TierAborted, WriteManifest
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import CancelPersist, SendPersistFailed, StartPersist
 from baftd.coordination.calls import Finish, ManifestWritten, Submission
@@ -46,12 +51,21 @@ from baftd.daemon.scheduling.progress import StepProgress
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable, VerificationFailed
 from baftd.memory.arena import JobArena
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.storage.base.interface import HasherFactory, IncrementalOptions, ShardRecord, ShardWrite, Tier, plain_hasher
+from baftd.storage.base.interface import (
+    ChunkTable,
+    HasherFactory,
+    IncrementalOptions,
+    ShardRecord,
+    ShardWrite,
+    Tier,
+    plain_hasher,
+)
 from baftd.telemetry.spans import Spans
 from baftd.wire.codec import error_reply
 from baftd.wire.messages import Ack, ErrorReply, Saved
 from baftd.wire.messages.nodes import FinalizeRequest
 
+NO_FILE = -1
 STALL_TIMEOUT = 20.0
 """Seconds without progress after which a write is reported as stalled."""
 RETRY_DELAY = 1.0
@@ -108,6 +122,34 @@ async def required_view(context: DaemonContext, job: str) -> JobView:
     return await context.coordinator.view(job)
 
 
+def describe_write(job: WritingJob, shard: ShardMetadata, chunks: ChunkTable, digests: bytes) -> ShardWrite:
+    """Return the request to write a shard, to which the caller adds a file or a stream."""
+    epoch = job.machine.history.find(shard.token.epoch)
+    return ShardWrite(
+        job=job.name,
+        checkpoint=shard.checkpoint,
+        rank=shard.rank,
+        world=shard.world,
+        fd=NO_FILE,
+        offset=0,
+        length=shard.image_length,
+        chunks=chunks,
+        digests=digests,
+        token=shard.token,
+        tree_digest=shard.tree_digest,
+        updates=shard.updates,
+        plan=shard.plan,
+        parent=epoch.parent if epoch is not None else None,
+    )
+
+
+def describe_slot_write(job: WritingJob, shard: ShardMetadata, slot: int) -> ShardWrite:
+    """Return the request to write the shard in a slot. Blocks."""
+    file = job.files.get(shard.rank, slot)
+    chunks = job.files.layout_of(shard.rank, slot, shard.tree_digest).chunks(shard.small_length)
+    return replace(describe_write(job, shard, chunks, shard.digests), fd=file.fd, offset=IMAGE_OFFSET)
+
+
 class DurableWriter:
     """Makes one job's steps durable. Use only on the event loop."""
 
@@ -121,6 +163,15 @@ class DurableWriter:
         self._timer: asyncio.TimerHandle | None = None
         self.writes: dict[tuple[CheckpointId, int], _ActiveWrite] = {}
         """(checkpoint, rank) -> its running write."""
+        self._shard_locks: WeakValueDictionary[tuple[CheckpointId, int], asyncio.Lock] = WeakValueDictionary()
+        self._in_place: dict[threading.Event, FencingToken] = {}
+        """The events that stop writes in place -> their tokens."""
+        self.writing_operations: set[str] = set()
+        """The operations that write a checkpoint in place, and need this node until they end."""
+        self.retention_pauses: set[str] = set()
+        """The operations during which nothing is deleted."""
+        self._without_retention: Collection[CheckpointId] = ()
+        """The writes that outlived such an operation. An interrupted rollback must not cost the step it selected."""
         self._aborted: CheckpointId | None = None
         """The last checkpoint whose write failed, on any node."""
         self._finalized: CheckpointId | None = None
@@ -143,7 +194,7 @@ class DurableWriter:
     @property
     def is_busy(self) -> bool:
         """Return True while this node writes a shard or finalizes a checkpoint."""
-        return bool(self.writes or self._active_finalizations)
+        return bool(self.writes or self._active_finalizations or self.writing_operations)
 
     @property
     def _idle_seconds(self) -> float:
@@ -232,6 +283,10 @@ class DurableWriter:
         """Pass the job's state to `requests` and execute its commands. Call this after each change of either."""
         job, context, now = self._job, self._context, self._context.clock()
         self._remember(job.machine.last_view.durable if job.machine.last_view else None)
+        for stop, token in list(self._in_place.items()):
+            if stop.is_set() or token != job.machine.token or job.closed:  # A restart must not wait for these slots.
+                stop.set()
+                del self._in_place[stop]
         joined = job.machine.is_joined and not job.closed
         for command in self.requests.advance(job.machine.token, job.machine.last_view, now, joined=joined):
             if isinstance(command, Repeat):
@@ -334,7 +389,7 @@ class DurableWriter:
         key = (shard.checkpoint, command.rank)
         try:
             with write.work, self._context.workers.write_progress.track(job.name, shard.image_length) as progress:
-                async with job.divergence.scanning(command.slot, shard) as hasher:
+                async with self._shard_lock(shard), job.divergence.scanning(command.slot, shard) as hasher:
                     observed = replace(write, progress=progress, hasher=hasher)
                     record = await self._write_with_retry(command, observed)
             job.counters.add("late_work", write.work.late)
@@ -367,17 +422,17 @@ class DurableWriter:
         """Write the shard. If the disk is full, retry once after retention has run."""
         durable = self._context.workers.durable
         if command.rank == 0 and self.requests.failure:  # One node is enough, unless the disk is full.
-            await self._free_space(command, full=False)
+            await self._free_space(command.token, command.shard.checkpoint, full=False)
         try:
             return await durable(self._write_shard, command, write, throttle=write.work)
         except NoRoom:
-            await self._free_space(command, full=True)
+            await self._free_space(command.token, command.shard.checkpoint, full=True)
         return await durable(self._write_shard, command, write, throttle=write.work)
 
-    async def _free_space(self, command: StartPersist, *, full: bool) -> None:
+    async def _free_space(self, token: FencingToken, writing: CheckpointId, *, full: bool) -> None:
         """Apply retention ahead of a write. The last pass may not have run, and a failed write triggers none."""
-        view, writing = self._job.machine.last_view, command.shard.checkpoint
-        if view is None or view.token != command.token or writing not in view.persisting:
+        view = self._job.machine.last_view
+        if view is None or view.token != token or writing not in (*view.persisting, view.restored):
             return
         try:
             pinned = [pin for pin in (view.restored, view.durable) if pin]
@@ -389,35 +444,69 @@ class DurableWriter:
 
     def _write_shard(self, command: StartPersist, write: _ActiveWrite) -> ShardRecord:
         job, shard = self._job, command.shard
-        file = job.files.get(command.rank, command.slot)
-        layout = job.files.layout_of(command.rank, command.slot, shard.tree_digest)
-        epoch = job.machine.history.find(shard.token.epoch)
         incremental = None
         if self._context.settings.durable_incremental:
             warn = partial(self._context.call_in_loop, self._warn_full_write)
             incremental = IncrementalOptions(avoid=write.quarantined, pace=write.work.pace, warn=warn)
-        request = ShardWrite(
-            job=job.name,
-            checkpoint=shard.checkpoint,
-            rank=command.rank,
-            world=shard.world,
-            fd=file.fd,
-            offset=IMAGE_OFFSET,
-            length=shard.image_length,
-            chunks=layout.chunks(shard.small_length),
-            digests=shard.digests,
-            token=shard.token,
-            tree_digest=shard.tree_digest,
-            updates=shard.updates,
-            plan=shard.plan,
-            parent=epoch.parent if epoch is not None else None,
-            incremental=incremental,
-            hasher=write.hasher,
-        )
+        request = replace(describe_slot_write(job, shard, command.slot), incremental=incremental, hasher=write.hasher)
         with job.spans.span("durable", rank=command.rank, step=shard.step, bytes=shard.image_length):
             return self._tier.write_shard(
                 request, by=command.token, limiter=write.work, cancel=write.cancel, progress=write.progress
             )
+
+    def _shard_lock(self, shard: ShardMetadata) -> asyncio.Lock:
+        """Return the lock that keeps two writes of one shard apart. The second then finds it stored."""
+        return self._shard_locks.setdefault((shard.checkpoint, shard.rank), asyncio.Lock())
+
+    async def write_in_place(
+        self,
+        shard: ShardMetadata,
+        source: Callable[[], contextlib.AbstractContextManager[ShardWrite]],
+        token: FencingToken,
+        stop: threading.Event,
+        progress: Callable[[int], None],
+    ) -> ShardRecord:
+        """Write a shard that the coordinator has not selected, at full speed. Raises as `Tier.write_shard`.
+
+        Args:
+            source: Opens the shard for one try, in a worker thread.
+            stop: Cancels the write. It is set when another epoch opens.
+        """
+        job, workers = self._job, self._context.workers
+        self._in_place[stop] = token
+        self.advance()
+        self.expedite(0.0)
+
+        def on_progress(done: int) -> None:
+            track(done)
+            progress(done)
+
+        def write() -> ShardRecord:
+            with source() as request, job.spans.span("durable", rank=shard.rank, step=shard.step, bytes=request.length):
+                return self._tier.write_shard(request, by=token, limiter=work, cancel=stop, progress=on_progress)
+
+        async with self._shard_lock(shard):
+            with (
+                workers.create_work("durable", shard.image_length) as work,
+                workers.write_progress.track(job.name, shard.image_length) as track,
+            ):
+                work.expedite()
+                try:
+                    record = await workers.durable(write, throttle=work)
+                except NoRoom:
+                    await self._free_space(token, shard.checkpoint, full=True)
+                    record = await workers.durable(write, throttle=work)
+        job.counters.add("durable_bytes", record.nbytes)
+        return record
+
+    def end_operation(self, name: str) -> None:
+        """Remove an operation from `writing_operations` and `retention_pauses`."""
+        view = self._job.machine.last_view
+        if name in self.retention_pauses and view is not None:
+            self._without_retention = view.persisting
+        self.retention_pauses.discard(name)
+        self.writing_operations.discard(name)
+        self._job.changed.set()
 
     def _warn_full_write(self, reason: str) -> None:
         """Log why an incremental write stored a whole shard, unless the reason is the same as the last time."""
@@ -462,7 +551,10 @@ class DurableWriter:
         checkpoint = CheckpointId(message.origin.epoch, message.step)
         with self._job.spans.span("manifest", step=message.step):
             await CheckpointFinalizer(self._context, self._tier).write(message, self._job.machine.history)
-        self._finalized = self._partially_finalized = checkpoint
+        self._finalized = checkpoint
+        if message.is_in_place:
+            return Ack()
+        self._partially_finalized = checkpoint
         if self._aborted == checkpoint:  # it was aborted meanwhile
             await self._delete_partial(checkpoint)
         return Ack()
@@ -500,6 +592,8 @@ class DurableWriter:
 
     def retain(self, event: ApplyRetention) -> None:
         """Delete expired checkpoints. If nodes share the directory, only the one that has finalized does."""
+        if self._finalized in self._without_retention:
+            return
         if self._finalized is not None or not self._context.coordinator.is_multi_node:
             self._context.tasks.start(self._retain(event.pinned), f"retention of {self._job.name}")
 
@@ -519,7 +613,7 @@ class DurableWriter:
             for checkpoint in await expired_checkpoints(
                 context, tier, job.name, job.machine.history, found, in_use=in_use, writing=writing, full=full
             ):
-                if job.machine.is_planning_restore or job.machine.token != token:
+                if self.retention_pauses or job.machine.is_planning_restore or job.machine.token != token:
                     return  # A restore may select it; the next pass decides again.
                 try:
                     freed = await run(partial(tier.delete, job.name, checkpoint, token=token))

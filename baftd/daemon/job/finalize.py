@@ -45,6 +45,18 @@ class CheckpointFinalizer:
 
     async def finalize(self, job: str, command: WriteManifest, history: History) -> None:
         """Write the manifest to all directories that hold a shard. Raises `BaftError`, `OSError`."""
+        message, groups = self._prepare(job, command)
+        await self.write(message, history)
+        await self._write_through([group for group in groups if self._context.node not in group], message)
+
+    async def finalize_on_writers(self, job: str, command: WriteManifest) -> None:
+        """Do the same for shards that were written in place, none of which need be in this node's directory."""
+        message, groups = self._prepare(job, command)
+        message.is_in_place = True
+        await self._write_through(groups, message)
+
+    def _prepare(self, job: str, command: WriteManifest) -> tuple[FinalizeRequest, list[list[str]]]:
+        """Return the request for the manifest, and for each directory the nodes that have written to it."""
         records = [ShardRecord.from_fields(part.place or {}) for part in command.parts]
         nodes: dict[str, list[str]] = {}
         for part, record in zip(command.parts, records, strict=True):
@@ -61,10 +73,11 @@ class CheckpointFinalizer:
             digest=command.plan_digest,
             parts=msgpack.packb([record.to_fields() for record in records]),
         )
-        others = [sorted(set(group)) for group in nodes.values() if self._context.node not in group]
-        await self.write(message, history)
+        return message, [sorted(set(group)) for group in nodes.values()]
+
+    async def _write_through(self, groups: list[list[str]], message: FinalizeRequest) -> None:
         limit = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
-        await asyncio.gather(*(self._write_remote(group, message, limit) for group in others))
+        await asyncio.gather(*(self._write_remote(group, message, limit) for group in groups))
 
     async def write(self, message: FinalizeRequest, history: History) -> None:
         """Write the manifest to this node's directory, after a tag if `history` marks the checkpoint as diverged."""

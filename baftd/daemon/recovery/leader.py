@@ -17,6 +17,7 @@ from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime._fanout import idle_seconds
+from baftd.daemon.runtime._progress import ALL_WORK
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, RankError, TryAgain, Unreachable
 from baftd.wire.codec import error_reply, reply_error
@@ -155,7 +156,8 @@ class RendezvousLeader:
         context = self._context
         # The holder identifies the attempt, not this daemon, so that a new leader of it need not wait for the lease.
         holder, lease = f"a start of the job ({spec.attempt_id[:8]}...)", context.settings.node_lease
-        until = context.clock() + context.settings.rendezvous_timeout
+        timeout = context.settings.rendezvous_timeout
+        until = context.clock() + timeout
         while job.rendezvous.phase(spec.attempt_id, context.clock()).kind != "failed":
             has_lease = False
             try:
@@ -164,6 +166,10 @@ class RendezvousLeader:
                     await self._restore_once(job, spec)
                 break
             except (TryAgain, Unreachable) as error:
+                is_lease_taken = not has_lease and isinstance(error, TryAgain)
+                if is_lease_taken and context.clock() >= until:  # Its holder may be reading or writing a large job.
+                    idle = await idle_seconds(context, job.name, ALL_WORK, timeout / 2)
+                    until = context.clock() + timeout - idle
                 if (has_lease and isinstance(error, TryAgain)) or context.clock() >= until:
                     raise
                 job.log.warning("restore_waits", why=str(error))
@@ -173,7 +179,6 @@ class RendezvousLeader:
         started, started_ns = self._context.clock(), time.monotonic_ns()
         restore = Restore(job, spec)
         token, plan = await restore.run(), restore.plan
-        assert token is not None
         self._predecessor_cache.pop(job.name, None)
         seconds = self._context.clock() - started
         job.spans.add("restore", started_ns, step=plan.step, bytes=plan.nbytes)

@@ -1,8 +1,9 @@
 """Persisting a crashed job's newest restorable step after a node was lost with some of its shards.
 
-Only shards in slots can be written to the durable tier, so the step is first restored from replicas or parity, as by
-`baftd restore`. Its epoch is provisional and abandons nothing, so a restart still resumes from a newer step if the node
-returns with its memory. The restore lease is released before the write, so a restart never waits for storage.
+Each node writes its slots and replicas from where they are, and rebuilds what its parity covers. A new epoch first
+fences the lost node, which may still be writing. It is provisional and abandons nothing, so a restart still resumes
+from a newer step if the node returns with its memory. The restore lease is released before the write, so a restart
+never waits for storage.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable
 
 from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.durable.persist import newest_persistable, persist_newest
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
@@ -33,7 +35,7 @@ class ReplicaFlusher:
         self._restorer = restorer
 
     async def flush(self, job: LocalJob, has_crashed: Callable[[LocalJob], bool]) -> None:
-        """Restore and persist the job's newest restorable step if shards were lost.
+        """Persist the job's newest restorable step if shards were lost.
 
         Args:
             job: A job that has crashed.
@@ -45,7 +47,7 @@ class ReplicaFlusher:
         """
         token, newest = job.token, newest_persistable(job)
         survey = await self._survey(job)
-        if newest is not None and any(_is_complete(survey, newest, tier) for tier in ("memory", "durable")):
+        if newest is not None and any(survey.is_complete(newest, tier) for tier in ("memory", "durable")):
             return
         if token is None or job.token != token or not has_crashed(job):
             return
@@ -57,9 +59,13 @@ class ReplicaFlusher:
             return
         try:
             await self._check_can_restore(job, survey, plan, newest)
-            restored = await self._restore(job, token, has_crashed)
-            if restored is not None:
-                await self._persist(job, restored)
+            is_retry = token.is_provisional and job.view is not None and job.view.restored == plan.checkpoint
+            if not is_retry:
+                token = await self._open_epoch(job, token, has_crashed)
+            elif plan.sources[0].source.node != self._context.node and not self._context.is_shutting_down:
+                return  # One node is enough to repeat a write that has failed.
+            if token is not None:
+                await self._persist(job, token)
         except BaftError as error:
             raise Degraded(
                 f"step {plan.step} is complete only with replicas and was not persisted: {error.message}",
@@ -83,7 +89,7 @@ class ReplicaFlusher:
             plan = await self._restorer.plan(job, survey, RestoreSpec())
         except NothingRestorable:
             return None
-        if plan.checkpoint is None or any(_is_complete(survey, plan.checkpoint, one) for one in ("memory", "durable")):
+        if plan.checkpoint is None or any(survey.is_complete(plan.checkpoint, tier) for tier in ("memory", "durable")):
             return None
         return plan
 
@@ -101,10 +107,10 @@ class ReplicaFlusher:
         if last is not None and last.stopped and newest is not None and newest != plan.checkpoint:
             raise TryAgain(f"node {last.info.name} was stopped and may still hold its part of step {newest.step}.")
 
-    async def _restore(
+    async def _open_epoch(
         self, job: LocalJob, token: FencingToken, has_crashed: Callable[[LocalJob], bool]
     ) -> FencingToken | None:
-        """Load the step into slots under a new epoch and return its token, or None if the job has moved on."""
+        """Open a provisional epoch that starts from the step. Return its token, or None if the job has moved on."""
         context, restorer = self._context, self._restorer
         holder = f"the crash flush of node {context.node}"
         deadline = context.clock() + context.settings.node_lease
@@ -114,7 +120,7 @@ class ReplicaFlusher:
                 async with restorer.exclusive(job, holder, lease=context.settings.node_lease):
                     has_lease = job.manual_restore_active = True
                     try:
-                        return await self._restore_with_lease(job, token, has_crashed)
+                        return await self._open_with_lease(job, token, has_crashed)
                     finally:
                         job.manual_restore_active = False
             except TryAgain:  # another survivor or a restart holds the lease, and will open an epoch
@@ -123,13 +129,13 @@ class ReplicaFlusher:
             await asyncio.sleep(RETRY_DELAY)
         return None
 
-    async def _restore_with_lease(
+    async def _open_with_lease(
         self, job: LocalJob, token: FencingToken, has_crashed: Callable[[LocalJob], bool]
     ) -> FencingToken | None:
         restorer = self._restorer
         if (await self._context.coordinator.view(job.name)).token != token:
             return None
-        with job.hold_slots():
+        async with ShardOperation(job, slots="hold").running():
             survey = await restorer.survey(job.name)
             plan = await self._plan(job, survey)
             if plan is None or not has_crashed(job):
@@ -137,12 +143,12 @@ class ReplicaFlusher:
             await self._check_can_restore(job, survey, plan, newest_persistable(job))
             job.log.warning("crashed", step=plan.step, note="shards were lost; persisting the step from replicas")
             restore = Restore(job, RestoreSpec(secrets.token_hex(8) + PROVISIONAL_SUFFIX), (survey, plan))
-            restored = await restore.open_epoch((await self._context.coordinator.history(job.name)).epoch)
-        await restore.load(restored)
-        return restored
+            provisional = await restore.open_epoch((await self._context.coordinator.history(job.name)).epoch)
+        await restore.fence_durable(provisional)
+        return provisional
 
     async def _persist(self, job: LocalJob, token: FencingToken) -> None:
-        """Persist the step that the epoch of `token` has restored, unless the job is restarted first."""
+        """Persist the step that the epoch of `token` starts from, unless the job is restarted first."""
         context = self._context
 
         async def is_current() -> bool:
@@ -151,18 +157,7 @@ class ReplicaFlusher:
 
         try:
             if await is_current() and not await persist_newest(context, job):
-                raise Degraded("its shards could not all be loaded into slots.")
+                raise Degraded("the live nodes cannot write all of its shards.")
         except BaftError:
             if await is_current():
                 raise
-
-
-def _is_complete(survey: JobSurvey, checkpoint: CheckpointId, tier: str) -> bool:
-    """Return True if `tier` alone has every shard of `checkpoint`."""
-    shards = [
-        held.shard
-        for inventory in survey.inventories
-        for held in inventory.shards
-        if held.source.tier == tier and held.shard.checkpoint == checkpoint
-    ]
-    return bool(shards) and len({shard.rank for shard in shards}) == shards[0].world

@@ -1,12 +1,12 @@
 """One restore of a job across its nodes, in order. `Restore.run` has steps 2 to 5.
 
-1. All ranks of an attempt arrive at the rendezvous (`leader`), or an operator runs `baftd restore` (`manual_restore`).
-   Either takes the job's restore lease. So does a crash flush (`replica_flush`), which has its own plan and skips 2.
+1. All ranks of an attempt arrive at the rendezvous (`leader`), which takes the job's restore lease. `baftd restore`
+   uses these steps in another order (`_selection`), and a crash flush only fences (`replica_flush`).
 2. `_choose` surveys the nodes and the durable tier, and plans the checkpoint and the source of each shard.
 3. `open_epoch` fences all older attempts, before any shard is fetched.
-4. `_load_with_fallback` has each node verify or fetch its shards (`shard_loader`, `sources`). If a shard is damaged, it
+4. `_read_with_fallback` has each node verify or fetch its shards (`shard_loader`, `sources`). If a shard is damaged, it
    is quarantined, the restore is planned again, and the epoch may get an older parent.
-5. Concurrently, `_fence_durable` fences the older attempts in the durable tier too.
+5. Concurrently, `fence_durable` fences the older attempts in the durable tier too.
 6. Each node gives its ranks their slots (`baftd.daemon.handlers.resume_shards`). They train once all have loaded.
 
 Opening an epoch, or giving it an older parent, abandons all newer steps. Neither happens while a newer step is merely
@@ -30,7 +30,7 @@ from msgspec import structs
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, StoredShard
-from baftd.checkpoint.recovery.availability import RestoreRefused, restore_command
+from baftd.checkpoint.recovery.availability import RestoreRefused
 from baftd.checkpoint.recovery.distribution import (
     assign_shards,
     chunk_sources,
@@ -40,10 +40,11 @@ from baftd.checkpoint.recovery.distribution import (
 )
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, restorable
-from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery._preserve import find_abandoned, preserve
 from baftd.daemon.recovery._rollback import store_rollback, with_rollback
 from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey
@@ -53,7 +54,6 @@ from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.display import join_limited
 from baftd.errors import (
     BaftError,
-    Degraded,
     Fenced,
     NoRoom,
     NothingRestorable,
@@ -89,19 +89,17 @@ class Restore:
     """The current plan. After `run`, it is the one that was executed."""
 
     def __init__(self, job: LocalJob, spec: RestoreSpec, chosen: tuple[JobSurvey, RestorePlan] | None = None) -> None:
-        """With a plan that is already `chosen`, call `open_epoch` and `load` instead of `run`."""
+        """With a plan that is already `chosen`, call `open_epoch` and `fence_durable` instead of `run`."""
         if chosen is not None:
             self.survey, self.plan = chosen
-        self.planned = asyncio.Event()
-        """Set when there is a `plan` that will be executed."""
-        self.loaded_bytes = 0
-        """The bytes of the nodes that have finished loading."""
         self.highest_step = job.highest_step
         """The highest step that the job had reached. The job's own record is reset by the new epoch."""
         self._context = job.context
         self._job = job
         self._spec = spec
         self._planner = Restorer(job.context)
+        self._streamed: set[int] = set()
+        """The saved ranks whose shards are too large for their node's slots."""
         self._unavailable: dict[tuple[int, str, str], str] = {}
         """(rank, tier, node) -> why that source of the planned checkpoint could not be read."""
 
@@ -110,8 +108,8 @@ class Restore:
         """Return the number of steps that have to be trained again."""
         return max(0, self.highest_step - self.plan.step)
 
-    async def run(self) -> FencingToken | None:
-        """Restore the job and return the attempt's token. A dry run only chooses the plan, and returns None.
+    async def run(self) -> FencingToken:
+        """Restore the job and return the attempt's token.
 
         Raises:
             NothingRestorable: No checkpoint can be restored.
@@ -119,29 +117,21 @@ class Restore:
             EpochConflict: Another attempt opened an epoch meanwhile.
             Fenced: The durable tier has a newer token.
             NoRoom: The shards do not fit in a node's memory.
-            TryAgain: A node with ranks is lost or not registered, or a manual restore found the job training.
+            TryAgain: A node with ranks is lost or not registered.
             UsageError: The attempt has already trained, or has another world size and may not reshard.
         """
-        if self._must_be_idle:  # check first: holding all nodes' slots costs a running job snapshots
-            _check_not_training(self._job.name, await self._planner.survey(self._job.name, shards=False))
         # Hold local slots until the epoch retains the chosen checkpoint. Other nodes hold theirs for a few seconds.
         with self._job.hold_slots():
             epoch, own = await self._choose()
-            if self._spec.dry_run:
-                return None
-            self.planned.set()
+            if own is None and self._spec.fresh:
+                await self._preserve_for_fresh_start()
             token = own.token if own is not None else await self.open_epoch(epoch)
             if own is not None and self.plan.checkpoint != own.parent:
                 await self._reparent(token, own.parent)
-        await self.load(token)
+        await self._load(token)
         return token
 
     # ------------------------------------------------------------------ choosing
-
-    @property
-    def _must_be_idle(self) -> bool:
-        """Return whether a job that is training refuses this restore. For ranks, the rendezvous has decided that."""
-        return self._spec.is_manual and not self._spec.takeover and not self._spec.dry_run
 
     async def _choose(self) -> tuple[int, EpochMetadata | None]:
         """Set `survey` and `plan`, retrying for a while if something is unavailable.
@@ -150,22 +140,18 @@ class Restore:
         """
         name, spec, retry = self._job.name, self._spec, RetryWindow(self._context)
         while True:
-            self.survey = await (
-                self._planner.survey(name, hold=not spec.dry_run) if spec.is_manual else self._survey()
-            )
+            self.survey = await self._survey()
             # Without the shards of these nodes, the epoch could abandon a step that they have.
             if unasked := {*spec.rank_nodes.values()}.difference(self.survey.holdings, self.survey.unreachable):
                 if await retry.wait():
                     continue
                 raise _no_lease_error(name, self._context.node, unasked)
             self.highest_step = max(self.highest_step, self.survey.highest_step)
-            if self._must_be_idle:
-                _check_not_training(name, self.survey)
             history = await self._context.coordinator.history(name)
             epoch, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt
             own = head if head is not None and head.token.incarnation == spec.attempt_id else None
             try:
-                self.plan = await (self._plan_new_epoch() if own is None else self._plan_own_epoch(own))
+                self.plan = await (self._plan_new_epoch(self.survey) if own is None else self._plan_own_epoch(own))
                 return epoch, own
             except (NothingRestorable, RestoreRefused):
                 if spec.dry_run or not self.survey.is_partial or not await retry.wait(self.survey.unreachable):
@@ -182,17 +168,12 @@ class Restore:
 
         return await self._planner.survey(name, is_sufficient=is_sufficient)
 
-    async def _plan_new_epoch(self) -> RestorePlan:
+    async def _plan_new_epoch(self, survey: JobSurvey) -> RestorePlan:
         job, spec = self._job, self._spec
-        candidates = self.survey if spec.epoch is None else self.survey.of_epoch(spec.epoch)
+        candidates = survey if spec.epoch is None else survey.of_epoch(spec.epoch)
         plan = await self._planner.plan(job, candidates, spec)
         if not spec.fresh and spec.step is None:
             await self._planner.check_nothing_skipped(job, candidates, plan, at_most=spec.at_most)
-        if spec.is_manual and plan.checkpoint is None:
-            raise NothingRestorable(
-                f"no step of job {job.name} is committed yet: there is nothing to restore.",
-                hint="Start the job as usual; it begins at step 0.",
-            )
         return plan
 
     async def _plan_own_epoch(self, own: EpochMetadata) -> RestorePlan:
@@ -225,7 +206,6 @@ class Restore:
         """Open the attempt's epoch, provided that `expected` is still the newest. The caller holds the slots."""
         job, spec = self._job, self._spec
         if spec.fresh or spec.is_manual:
-            self._add_notes(*await self._preserve_newest())
             await self._planner.check_same_store(job.name, self.survey)
         self.plan = await with_rollback(job, spec, self.plan, self.highest_step)
         view = await self._context.coordinator.open_epoch(
@@ -237,33 +217,14 @@ class Restore:
             await job.annotate(replace(view.lineage[0], has_committed=False))
         return view.token
 
-    async def _preserve_newest(self) -> list[str]:
-        """Make the newest checkpoint durable if the plan abandons it. Return a note on how to undo that, if it does."""
-        job, survey, plan = self._job, self.survey, self.plan
-        history = await self._context.coordinator.history(job.name)
-        newest = max((c for c in restorable(history, survey.inventories) if not history.is_abandoned(c)), default=None)
-        if newest is None or history.descends_from(plan.checkpoint, newest):
-            return []
-        shards = [held for one in survey.inventories for held in one.shards]
-        durable = any(held.shard.checkpoint == newest and held.source.tier == "durable" for held in shards)
-        if not durable and not survey.durable_problems:
-            try:
-                timeout = self._context.settings.rendezvous_timeout
-                persisted = await persist_newest(self._context, job, timeout=timeout, hold=True)
-            except (Degraded, Unreachable) as error:
-                job.log.warning("abandoned_not_saved", step=newest.step, why=error.message)
-            else:
-                if persisted is not None and persisted >= newest:
-                    newest, durable = persisted, True
-        kept = (
-            f"is kept for {self._context.settings.shown('abandoned_retention')}"
-            if durable
-            else "is only in memory, where the next snapshots replace it"
-        )
-        return [
-            f"step {newest.step} (fencing epoch {newest.epoch}) {kept}; "
-            f"to return to it: `{restore_command(job.name, newest)}`"
-        ]
+    async def _preserve_for_fresh_start(self) -> None:
+        job = self._job
+        newest = find_abandoned(await self._context.coordinator.history(job.name), self.survey, self.plan)
+        if newest is not None:
+            operation = ShardOperation(job, slots="hold", pauses_retention=True)
+            async with operation.running():
+                abandoned = await preserve(job, self.survey, newest, operation)
+            self._add_notes(abandoned.describe(job))
 
     async def _reparent(self, token: FencingToken, before: CheckpointId | None) -> None:
         """Make the planned checkpoint the epoch's parent. Raises `TryAgain` if ranks already loaded a different one."""
@@ -276,25 +237,20 @@ class Restore:
 
     # ------------------------------------------------------------------ loading
 
-    async def load(self, token: FencingToken) -> None:
+    async def _load(self, token: FencingToken) -> None:
         """Execute `plan` in the epoch of `token`, and fence older tokens in the durable tier if it is readable."""
         # Fence concurrently, so that a directory that is slow to sync does not delay the load.
-        fencing = asyncio.ensure_future(self._fence_durable(token))
+        fencing = asyncio.ensure_future(self.fence_durable(token))
         try:
-            await self._load_with_fallback(token)
+            await self._read_with_fallback(token)
         finally:
-            problem = await fencing
-        if self._spec.is_manual and problem:
-            self._add_notes(
-                "recording this selection in the durable tier, so it is lost if the job's history is; repeat the "
-                f"command when the tier is writable: {problem}"
-            )
+            await fencing
 
-    async def _load_with_fallback(self, token: FencingToken) -> None:
-        """Load the plan from any of its sources, or else the newest older checkpoint if it is damaged or lost."""
+    async def _read_with_fallback(self, token: FencingToken) -> None:
+        """Read the plan from any of its sources, or else the newest older checkpoint if it is damaged or lost."""
         notes, retry = list(self.plan.passed_over), None
         self._latest = self._usable = self.survey
-        while bad := await self._load_until_it_fits(token):
+        while bad := await self._read_plan(token):
             before = self.plan.checkpoint
             assert before is not None
             await self._record_failures(token, bad)
@@ -309,7 +265,7 @@ class Restore:
             await self._reparent(token, before)
         self.plan = replace(self.plan, passed_over=tuple(dict.fromkeys(notes)))
 
-    async def _load_until_it_fits(self, token: FencingToken) -> list[tuple[str, BadShard]]:
+    async def _read_plan(self, token: FencingToken) -> list[tuple[str, BadShard]]:
         """Repeat `_load_plan` while a node is full and the others fetch shards, which may make its own redundant.
 
         The last try evicts the replicated step, if that is an older one. Every restart would otherwise fail alike.
@@ -319,7 +275,7 @@ class Restore:
             try:
                 return await self._load_plan(token, self._usable)
             except NoRoom:
-                if before is None or self._spec.is_manual:
+                if before is None:
                     raise
                 placed, self._latest = count_placed(self.plan, rank_nodes), await self._survey()
                 await self._plan_again(before)
@@ -339,15 +295,15 @@ class Restore:
         request = LoadShardsRequest(
             node=context.node, job=job.name, token=wire_token(token), plan=b"", reshard=spec.reshard
         )
-        holders, nodes = assign_shards(plan, spec.rank_nodes or None, context.node), set(spec.rank_nodes.values())
+        holders, nodes = assign_shards(plan, spec.rank_nodes), set(spec.rank_nodes.values())
         current = {rank: held.source.node for rank, held in plan.sources.items() if held.source.tier == "memory"}
-        redundant = {} if spec.is_manual else redundant_slots(plan, holders, survey.inventories)
+        redundant = redundant_slots(plan, holders, survey.inventories)
         # Verify the slots that stay before anything that could replace them is evicted.
         kept = current if evict_replicated else {rank: current[rank] for ranks in redundant.values() for rank in ranks}
         if kept and (bad := await self._load_parts(request, split_plan(plan, kept))):
             return bad
         request.redundant, request.evict_replicated = redundant, evict_replicated
-        if spec.is_manual or not (spec.reshard or plan.is_deduplicated):
+        if not (spec.reshard or plan.is_deduplicated):
             return await self._load_parts(request, split_plan(plan, holders, nodes))
         if context.coordinator.is_multi_node:
             # Shards that change nodes are loaded first, so that the other nodes can fetch their chunks from there.
@@ -355,6 +311,7 @@ class Restore:
             if moving and (bad := await self._load_parts(request, split_plan(plan, moving))):
                 return bad
             history = await context.coordinator.history(job.name)
+            holders = {rank: node for rank, node in holders.items() if rank not in self._streamed}
             sources = chunk_sources(plan, holders, survey.inventories, history)
             request.chunk_sources = msgpack.packb(
                 inventory_record(ShardInventory(context.node, NO_INSTANCE_ID, sources))
@@ -387,7 +344,7 @@ class Restore:
     async def _load_on_node(self, node: str, request: LoadShardsRequest, part: RestorePlan) -> LoadShardsReply:
         message = structs.replace(request, plan=msgpack.packb(plan_record(part)))
         reply = await ask_node(self._context, node, message, LoadShardsReply, LOAD_TIMEOUT, follow=LOADS)
-        self.loaded_bytes += part.nbytes
+        self._streamed.update(reply.streamed)
         return reply
 
     async def _record_failures(self, token: FencingToken, bad: Iterable[tuple[str, BadShard]]) -> None:
@@ -443,7 +400,7 @@ class Restore:
 
     # ------------------------------------------------------------------ fencing the durable tier
 
-    async def _fence_durable(self, token: FencingToken) -> str:
+    async def fence_durable(self, token: FencingToken) -> str:
         """Fence older tokens in the durable tier, record the lineage there, and remove the leftovers of killed writers.
 
         Return why that failed, or "".
@@ -497,10 +454,3 @@ def _no_lease_error(job: str, leader: str, nodes: Iterable[str]) -> TryAgain:
         f"{join_limited(sorted(nodes))}.",
         hint="Check that their daemons are running, and that `redis` leads to the same server and database everywhere.",
     )
-
-
-def _check_not_training(job: str, survey: JobSurvey) -> None:
-    """Raise `TryAgain` if an attempt of the job is alive."""
-    if trainers := list(survey.live_attempt):
-        names = ", ".join(trainers[:8])
-        raise TryAgain(f"job {job} is training: {names}.", hint="Stop it first, or fence it with --force.")

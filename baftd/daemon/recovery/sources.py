@@ -6,16 +6,16 @@ import threading
 from collections.abc import Callable
 from contextlib import closing
 
-from baftd.checkpoint.model.metadata import StoredShard
+from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.serialization.shard import aux_capacity_for, root_digest
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.parity_decoder import fetch_from_parity
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import FetchedChunks, fetch_from_node
-from baftd.errors import VerificationFailed
+from baftd.errors import Degraded, VerificationFailed
 from baftd.peers.file_range import FileRange
-from baftd.storage.base.interface import ChunkSelector, FileSink
+from baftd.storage.base.interface import ChunkSelector, FileSink, Sink
 
 __all__ = ["fetch_into", "slot_capacity"]
 
@@ -48,26 +48,42 @@ async def fetch_into(
     progress = context.workers.progress.recording(job.name, "transfer", progress)
     if (rebuild := ParityRebuild.from_source(held.source)) is not None:
         return await fetch_from_parity(job, shard, rebuild, target, progress, stop or threading.Event())
-    if held.source.tier != "durable" or not await _is_locally_readable(context, held):
+    if held.source.tier != "durable" or not await is_locally_readable(context, held):
         return await fetch_from_node(
             context, job.name, held, target, progress, select=select, stop=stop, replicas=job.replicas
         )
-    tier, cancel = context.tier, stop or context.workers.cancel
-    assert tier is not None
+    with closing(FileSink(target.fd, target.offset, target.length)) as sink:
+        return await read_durable_shard(context, job.name, shard, sink, progress, select=select, stop=stop)
+
+
+async def read_durable_shard(
+    context: DaemonContext,
+    job: str,
+    shard: ShardMetadata,
+    sink: Sink,
+    progress: Callable[[int], None],
+    *,
+    select: ChunkSelector | None = None,
+    stop: threading.Event | None = None,
+) -> FetchedChunks:
+    """Read a shard from this node's durable tier, as `fetch_into` does. A hung thread may still write to `sink`."""
+    tier = context.tier
+    cancel = stop or context.workers.cancel
+    if tier is None:
+        raise Degraded(f"node {context.node} has no durable tier.")
 
     def read(on_progress: Callable[[int], None]) -> FetchedChunks:
         fetched = tier.fetch(
-            job.name, shard.checkpoint, shard.rank, sink, select=select, cancel=cancel, progress=on_progress
+            job, shard.checkpoint, shard.rank, sink, select=select, cancel=cancel, progress=on_progress
         )
         if root_digest(fetched.digests, fetched.record.nbytes) != shard.root_digest:
             raise VerificationFailed(f"{fetched.record.path} is not the shard that the restore was planned with.")
         return FetchedChunks(fetched.chunks, fetched.digests)
 
-    with closing(FileSink(target.fd, target.offset, target.length)) as sink:
-        return await context.workers.storage_reads.run((job.name, shard.checkpoint), read, progress)
+    return await context.workers.storage_reads.run((job, shard.checkpoint), read, progress)
 
 
-async def _is_locally_readable(context: DaemonContext, held: StoredShard) -> bool:
+async def is_locally_readable(context: DaemonContext, held: StoredShard) -> bool:
     """Return True if a durable shard is in a directory that this node can read."""
     tier, source = context.tier, held.source
     if source.node in ("", context.node):

@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 
 from msgspec import structs
 
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.membership import NodeLease
-from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
+from baftd.checkpoint.model.metadata import ShardInventory, StoredShard, TierName
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job._liveness import judge_attempt
@@ -86,6 +87,16 @@ class JobSurvey:
     def is_partial(self) -> bool:
         """Return True if a node, the durable tier or a checkpoint was unavailable."""
         return bool(self.unreachable or self.durable_problems or any(one.unavailable for one in self.inventories))
+
+    def is_complete(self, checkpoint: CheckpointId, tier: TierName) -> bool:
+        """Return True if `tier` alone has every shard of `checkpoint`."""
+        shards = [
+            held.shard
+            for inventory in self.inventories
+            for held in inventory.shards
+            if held.source.tier == tier and held.shard.checkpoint == checkpoint
+        ]
+        return bool(shards) and len({shard.rank for shard in shards}) == shards[0].world
 
     def filter_sources(self, keep: Callable[[StoredShard], bool]) -> JobSurvey:
         """Return a copy with only the sources that `keep` accepts. A rebuild from parity counts as one source."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeAlias
@@ -27,10 +27,17 @@ from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT
 from baftd.daemon.replication.replicator import poll_until_done
 from baftd.daemon.runtime._fanout import gather_all
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
-from baftd.daemon.slots.fetch import FetchedChunks, ShardTransfer, client_tls_context, run_until_stopped
+from baftd.daemon.slots.fetch import (
+    ChunkCollector,
+    FetchedChunks,
+    ShardTransfer,
+    client_tls_context,
+    run_until_stopped,
+    wait_for_loop,
+)
 from baftd.daemon.slots.parity_store import ScratchBuffer
 from baftd.errors import BaftError, Degraded, Unreachable, VerificationFailed
-from baftd.peers.fetch import Peer, fetch
+from baftd.peers.fetch import ChunkSink, Peer, fetch
 from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
 from baftd.wire.messages.nodes import RebuildOffer, RebuildRequest, ReplicateReply
@@ -206,22 +213,14 @@ async def fetch_from_parity(
     portions: dict[int, RebuildOffer] = {}
 
     def fetch_portion(node: str, portion: RebuildOffer) -> None:
-        description = f"rank {shard.rank}, step {shard.step}, of {job.name}, rebuilt from parity"
         before = done.get(node, 0)
 
         def on_progress(count: int) -> None:
             done[node] = before + count
             progress(sum(list(done.values())))
 
-        tls = client_tls_context(context, node, portion.certificate)
-        fetch(
-            Peer(node, portion.address, portion.ticket, description, tls),
-            MissingChunks(portion.lengths, portion.digests),
-            FileRange(target.fd, target.offset + portion.start, target.length - portion.start),
-            streams=context.streams,
-            cancel=lambda: stop.is_set() or context.workers.cancel.is_set(),
-            progress=on_progress,
-        )
+        part = FileRange(target.fd, target.offset + portion.start, target.length - portion.start)
+        _fetch_portion(job, shard, node, portion, part, stop, on_progress)
 
     async def fetch_part(node: str) -> None:
         next_portion = start_optional_task(_request_portion(context, job, shard, decode_plan, node, 0))
@@ -260,6 +259,59 @@ async def fetch_from_parity(
             f"the parity on {', '.join(decode_plan.holders)} decodes to a different shard: {error}"
         ) from error
     return chunks
+
+
+def stream_from_parity(
+    job: LocalJob, shard: ShardMetadata, decode_plan: ParityRebuild, stop: threading.Event
+) -> Generator[bytes, None, None]:
+    """Have a lost shard reconstructed one batch at a time, and yield its chunks in order. Blocks.
+
+    The caller must check that they add up to the shard. Raises `BaftError`.
+    """
+    context = job.context
+
+    def check_stopped() -> None:
+        if stop.is_set():
+            raise Degraded(f"rebuilding rank {shard.rank} of step {shard.step} was canceled.")
+
+    chunk = 0
+    for node in decode_plan.holders:  # They cover the shard in this order.
+        has_more = True
+        while has_more:
+            try:
+                request = _request_portion(context, job, shard, decode_plan, node, chunk)
+                portion = wait_for_loop(context, request, check_stopped)
+            except PartUnavailable as failed:
+                raise failed.error from failed
+            received = ChunkCollector()
+            if portion.lengths:
+                _fetch_portion(job, shard, node, portion, received, stop)
+            yield from received.in_order()
+            chunk += len(portion.lengths)
+            has_more = portion.more
+
+
+def _fetch_portion(
+    job: LocalJob,
+    shard: ShardMetadata,
+    node: str,
+    portion: RebuildOffer,
+    target: FileRange | ChunkSink,
+    stop: threading.Event,
+    progress: Callable[[int], None] = lambda done: None,
+) -> None:
+    """Fetch and verify a batch that `node` has reconstructed. Blocks."""
+    context = job.context
+    description = f"rank {shard.rank}, step {shard.step}, of {job.name}, rebuilt from parity"
+    tls = client_tls_context(context, node, portion.certificate)
+    fetch(
+        Peer(node, portion.address, portion.ticket, description, tls),
+        MissingChunks(portion.lengths, portion.digests),
+        target,
+        streams=context.streams,
+        cancel=lambda: stop.is_set() or context.workers.cancel.is_set(),
+        progress=progress,
+    )
 
 
 def _join_chunks(portions: Sequence[RebuildOffer]) -> FetchedChunks:

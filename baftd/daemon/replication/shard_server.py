@@ -17,6 +17,7 @@ from baftd.daemon.replication._bulk_address import resolve_bulk_address
 from baftd.daemon.replication.patches import held_slot, offer_patches
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import TransferThrottle
+from baftd.daemon.slots.replica_store import LocalShard
 from baftd.errors import Degraded, UsageError
 from baftd.memory.copy_files import StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
@@ -102,12 +103,19 @@ async def _offer_slot(
     return send([part], [chunk.length for chunk in layout.chunks(shard.small_length)], shard.digests, pace)
 
 
+def hold_replica(job: LocalJob, replica: StoredReplica, holds: contextlib.ExitStack) -> list[LocalShard]:
+    """Add a replica and the slots that it may depend on to `holds`, and return the shards in those slots."""
+    own = job.replicas.local_shards(replica.shard.checkpoint)
+    for local in own:
+        holds.enter_context(held_slot(job, local.shard.rank, local.shard.checkpoint, preemptible=False))
+    holds.enter_context(job.replicas.reading(replica))
+    return own
+
+
 async def _offer_replica(job: LocalJob, replica: StoredReplica, holds: contextlib.ExitStack, send: _Send) -> FetchOffer:
-    """Offer a replica as if it were a slot, and add it and the slots that it depends on to `holds`."""
-    replicas, own = job.replicas, job.replicas.local_shards(replica.shard.checkpoint)
-    for one in own:
-        holds.enter_context(held_slot(job, one.shard.rank, one.shard.checkpoint, preemptible=False))
-    holds.enter_context(replicas.reading(replica))
+    """Offer a replica as if it were a slot."""
+    replicas = job.replicas
+    own = hold_replica(job, replica, holds)
 
     def offer() -> FetchOffer:
         with replicas.files.open(replica) as fd:

@@ -172,11 +172,9 @@ async def memory_shards(
     return shards, answers
 
 
-async def expedite_writes(
-    context: DaemonContext, nodes: Iterable[str], job: str, *, hold: bool = False
-) -> Answers[InventoryReply]:
-    """Have `nodes` finish a job's snapshots and stop throttling its durable writes. `hold` also holds its slots."""
-    request = InventoryRequest(node=context.node, job=job, shards=hold, hold=hold, rescue=True, ends=True)
+async def expedite_writes(context: DaemonContext, nodes: Iterable[str], job: str) -> Answers[InventoryReply]:
+    """Have `nodes` finish a job's snapshots and stop throttling its durable writes."""
+    request = InventoryRequest(node=context.node, job=job, shards=False, rescue=True, ends=True)
     return await ask_nodes(context, nodes, request, InventoryReply)
 
 

@@ -7,10 +7,10 @@ import contextlib
 import copy
 import ssl
 import threading
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import wait
 from itertools import accumulate
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard, TierName
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
@@ -54,6 +54,32 @@ class FetchedChunks(NamedTuple):
     def from_lengths(cls, lengths: Sequence[int], digests: bytes) -> FetchedChunks:
         """Describe consecutive chunks of the given lengths."""
         return cls(list(zip(accumulate(lengths, initial=0), lengths, strict=False)), digests)
+
+
+class ChunkCollector:
+    """A `ChunkSink` that keeps a copy of each chunk."""
+
+    def __init__(self) -> None:
+        self._chunks: dict[int, bytes] = {}
+
+    def __call__(self, chunk: memoryview, offset: int) -> None:
+        self._chunks[offset] = bytes(chunk)
+
+    def in_order(self) -> Iterator[bytes]:
+        """Yield and release the chunks by offset."""
+        for offset in sorted(self._chunks):
+            yield self._chunks.pop(offset)
+
+
+def wait_for_loop(context: DaemonContext, work: Coroutine[Any, Any, T], check_stopped: Callable[[], None]) -> T:
+    """Run `work` on the event loop from a worker thread. Cancel it if `check_stopped` raises."""
+    future = asyncio.run_coroutine_threadsafe(work, context.loop)
+    try:
+        while not wait({future}, timeout=CANCEL_POLL_INTERVAL).done:
+            check_stopped()  # the event loop may be waiting for this thread
+        return future.result()
+    finally:
+        future.cancel()
 
 
 async def fetch_from_node(
@@ -225,12 +251,7 @@ class ShardTransfer:
             patches=self._patches,
             tier=self._tier,
         )
-        future = asyncio.run_coroutine_threadsafe(context.ask(node, request, timeout=REQUEST_TIMEOUT), context.loop)
-        while not wait({future}, timeout=CANCEL_POLL_INTERVAL).done:
-            if self.is_stopped():  # the event loop may be waiting for this thread
-                future.cancel()
-                self.check_stopped()
-        offer = future.result()
+        offer = wait_for_loop(context, context.ask(node, request, timeout=REQUEST_TIMEOUT), self.check_stopped)
         if not isinstance(offer, FetchOffer):
             raise ProtocolError(
                 f"unexpected reply to a FetchRequest from node {node}: {type(offer).__name__}.", field="type"

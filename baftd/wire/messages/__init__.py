@@ -80,9 +80,11 @@ from baftd.wire.messages.operator import (
     PrefetchRequest,
     Progress,
     RankLayout,
+    RestoreQuery,
     RestoreReply,
     RestoreRequest,
     RestoreSource,
+    RestoreState,
     ShardLocations,
     StatusReply,
     StatusRequest,
@@ -251,7 +253,7 @@ Request: TypeAlias = (
     Hello | Resume | FetchChunks | Restored | Declare | ReserveBuffers | Begin | Seal | Skip | Save | Finish
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
-    | RestoreRequest | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest
+    | RestoreRequest | RestoreQuery | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest
     | RosterSync | RosterRequest | WarmImports | RunsRequest | IdleRequest | LeaseChunks
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""
@@ -261,7 +263,7 @@ Reply: TypeAlias = (
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
     | SnapshotRequest | SaveReply | FailuresReply | HeadReply | RosterSyncReply | RosterReply | WarmImports
-    | RunsReply | PartialForkReply
+    | RunsReply | RestoreState | PartialForkReply
     | Comparison | PerRankState | IncidentSyncReply | IdleReply | ChunksLeased
 )  # fmt: skip
 """Messages that a daemon sends to clients."""

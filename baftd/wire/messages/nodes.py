@@ -265,6 +265,8 @@ class LoadShardsReply(Message, tag="bring_reply"):
     """Reply to `LoadShardsRequest`. All shards were loaded if `bad` is empty."""
 
     bad: list[BadShard] = []
+    streamed: list[Rank] = []
+    """The shards that were too large for slots, and were opened as partial shards. The node cannot serve them."""
 
 
 class OperationRequest(NodeMessage, tag="operation"):

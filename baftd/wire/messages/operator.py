@@ -80,7 +80,7 @@ class VerifyRequest(Message, tag="verify_request"):
 
 
 class RestoreRequest(Message, tag="restore_request"):
-    """Select the checkpoint for the job's next run: fence the job, then fetch, verify and hold the shards.
+    """Select the checkpoint for the job's next run: verify its shards, then fence the job.
 
     Reply: `Progress`, then `RestoreReply`.
     """
@@ -93,6 +93,16 @@ class RestoreRequest(Message, tag="restore_request"):
     """Also fence processes of the job that are still alive."""
     epoch: Epoch | None = None
     """The epoch that saved `step`, if there are several."""
+    command: Text = ""
+    """A random ID for `RestoreQuery`. If it is set on a relayed request, the restore is canceled once queries stop."""
+
+
+class RestoreQuery(Message, tag="restore_query"):
+    """Ask about the `RestoreRequest` with this `command`. Reply: `RestoreState`."""
+
+    command: Text
+    cancel: bool = False
+    """Stop the restore, unless it has already fenced the job."""
 
 
 class GcRequest(Message, tag="gc_request"):
@@ -462,6 +472,18 @@ class RestoreSource(Struct):
     tier: Tier
     where: Text
     bytes: Count
+
+
+class RestoreState(Message, tag="restore_state"):
+    """Reply to `RestoreQuery`."""
+
+    is_known: bool = False
+    """This daemon has received the request."""
+    progress: Progress | None = None
+    is_applied: bool = False
+    """The job is fenced, so the restore runs to its end."""
+    changes: Text = ""
+    """Sentences on what has changed so far, and on how to undo that."""
 
 
 class RestoreReply(Message, tag="restore_reply"):
