@@ -18,6 +18,7 @@ from tests.support.supervised import SupervisedRun
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 CURRENT = "current"
+FAILING_SCRIPT = SCRIPT.replace("ckpt.step()", "assert ckpt.step().code != 'fenced'")
 
 
 @pytest.fixture(scope="module")
@@ -40,14 +41,15 @@ def select_release(tmp_path_factory):
 def launch(node_zygote, select_release):
     """Return a function that starts job j with one release on each node. Nodes beyond `nnodes` are spares."""
 
-    def start(releases, nnodes=0, *, strict=False):
+    def start(releases, nnodes=0, *, fails_when_fenced=False):
         cluster = stack.enter_context(Cluster(len(releases), zygote=node_zygote, node_lease="10s", durable_every="1h"))
-        (script := cluster.base / "train.py").write_text(SCRIPT)
+        script = cluster.base / "train.py"
+        script.write_text(FAILING_SCRIPT if fails_when_fenced else SCRIPT)
         flags = ["--job=j", "--max-restarts=0", *([f"--nnodes={nnodes}"] if nnodes else [])]
         world = nnodes or len(releases)
         runs = []
         for rank, (node, release) in enumerate(zip(cluster.nodes.values(), releases, strict=True)):
-            env = select_release(release) | {"BAFTD_STRICT": str(strict).lower()}
+            env = dict(select_release(release))
             if not nnodes:
                 env |= {"RANK": str(rank), "WORLD_SIZE": str(world), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
             runs.append(SupervisedRun(node.dirs, [sys.executable, str(script)], *flags, env=env))
@@ -69,7 +71,7 @@ def starts(supervised):
 
 
 @pytest.mark.parametrize(
-    ("releases", "nnodes", "strict"),
+    ("releases", "nnodes", "fails_when_fenced"),
     [
         pytest.param(["0.4.0"], 1, False, id="0.4.0"),
         pytest.param(["0.4.0", "0.4.0"], 2, True, id="fenced ranks raise", marks=pytest.mark.full),
@@ -78,8 +80,8 @@ def starts(supervised):
         pytest.param(["0.5.0", CURRENT], 0, False, id="0.5.0 without roster", marks=pytest.mark.full),
     ],
 )
-def test_roll_back_restart_and_cancel(launch, releases, nnodes, strict):
-    cluster, runs = launch(releases, nnodes, strict=strict)
+def test_roll_back_restart_and_cancel(launch, releases, nnodes, fails_when_fenced):
+    cluster, runs = launch(releases, nnodes, fails_when_fenced=fails_when_fenced)
     host = cluster["node-a"]
     pinned = json.loads(run(host, "save --job=j --pin=good --json"))["step"]
     wait_past(cluster, runs, pinned + 1)
