@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import itertools
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from typing import Literal, TypeVar
 
 from baft_client.connection.io_thread import IoThread
@@ -54,6 +56,8 @@ class Handshake:
         """Initialize the handshake. `prefer` selects the engine that copies out of the slot."""
         self.plan: ResumePlan | None = None
         self.own_checkpoint = OwnCheckpoint()
+        self.waiting: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Keeps the start timeout of `baftd run` from running during a block."""
         self._settings = settings
         self._state = state
         self._link = link
@@ -89,7 +93,9 @@ class Handshake:
         message = Resume(
             job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard, partial_shards=True
         )
-        plan = request_reply(self._link, message, self._rendezvous_timeout(wait), ResumePlan, log=self._log)
+        with closing(_RestoreWait(self._log, self.waiting)) as progress:
+            limit = self._rendezvous_timeout(wait)
+            plan = request_reply(self._link, message, limit, ResumePlan, log=self._log, progress=progress)
         self._state.set_token(plan.token)
         self.plan = plan
         # A caller that ignores the rollback reports the step that it keeps, and the daemon refuses that.
@@ -196,7 +202,8 @@ class Handshake:
                 planned=None if planned is None else to_runs(planned),
                 finished=to_runs(finished),
             )
-            return request_reply(self._link, message, timeout, ChunksLeased, log=self._log).count
+            with self.waiting():
+                return request_reply(self._link, message, timeout, ChunksLeased, log=self._log).count
 
         return SavedShards(plan.shards, engine, job=identity.job, world=plan.world, step=plan.step, lease=lease)
 
@@ -269,7 +276,14 @@ def _format_age(saved_at: int | None, now: float) -> str:
 
 
 def request_reply(
-    link: IoThread, message: Message, timeout: float, kind: type[_ReplyT], *, log: Logger, fixed: bool = False
+    link: IoThread,
+    message: Message,
+    timeout: float,
+    kind: type[_ReplyT],
+    *,
+    log: Logger,
+    fixed: bool = False,
+    progress: ProgressLogger | None = None,
 ) -> _ReplyT:
     """Send a request, log its progress and return the reply, which must be of type `kind`.
 
@@ -277,7 +291,7 @@ def request_reply(
         ProtocolError: The reply has another type.
         BaftError: See `IoThread.request`.
     """
-    reply = link.request(message, timeout, on_progress=ProgressLogger(log), fixed=fixed)
+    reply = link.request(message, timeout, on_progress=progress or ProgressLogger(log), fixed=fixed)
     if not isinstance(reply, kind):
         raise ProtocolError(
             f"unexpected reply to {type(message).__name__} from the daemon: expected {kind.__name__}, got "
@@ -315,3 +329,31 @@ class ProgressLogger:
             waited=round(progress.waited, 1),
             deadline=round(progress.deadline, 1),
         )
+
+
+class _RestoreWait(ProgressLogger):
+    """Also stays inside `waiting` while the daemons restore the job, or wait for an operator's restore.
+
+    That takes as long as the data needs, and the daemons end it if it stalls. Their other phases have a deadline.
+    """
+
+    def __init__(self, log: Logger, waiting: Callable[[], AbstractContextManager[None]]) -> None:
+        super().__init__(log)
+        self._waiting = waiting
+        self._wait = ExitStack()
+        self._lock = threading.Lock()
+        self._is_closed = False
+
+    def __call__(self, progress: Progress | ResumeProgress) -> None:
+        """Handle one report, in the I/O thread."""
+        super().__call__(progress)
+        is_restoring = isinstance(progress, ResumeProgress) and not progress.deadline
+        with self._lock, self._wait.pop_all():  # The previous wait ends after the next one has begun.
+            if is_restoring and not self._is_closed:
+                self._wait.enter_context(self._waiting())
+
+    def close(self) -> None:
+        """End the wait, whatever is reported later."""
+        with self._lock:
+            self._is_closed = True
+            self._wait.close()
