@@ -43,7 +43,8 @@ class Selection(Restore):
         super().__init__(job, spec)
         self.is_applied = False
         self._check_command = check_command
-        self._operation = ShardOperation(job, slots="hold", pauses_retention=True)
+        # A hold costs a running job snapshots. A named step is usually durable, and then needs none.
+        self._operation = ShardOperation(job, slots="hold" if spec.step is None else "release", pauses_retention=True)
         self._phase = ""
         self._has_begun_write = False
         self._abandoned: Abandoned | None = None
@@ -95,8 +96,8 @@ class Selection(Restore):
 
     async def _survey(self) -> JobSurvey:
         spec = self._spec
-        self._operation.slots = "hold"
-        survey = await self._planner.survey(self._job.name, hold=not spec.dry_run)
+        hold = self._operation.slots == "hold" and not spec.dry_run
+        survey = await self._planner.survey(self._job.name, hold=hold)
         self._operation.include(survey.leases)
         self.highest_step = max(self.highest_step, survey.highest_step)
         # Ranks that have started meanwhile only wait for this restore.
@@ -120,16 +121,13 @@ class Selection(Restore):
     async def _reparent(self, token: FencingToken, before: CheckpointId | None) -> None:
         """Do nothing, because the epoch is not open yet."""
 
-    def _hold_only_if_needed(self) -> None:
-        """Let a running job take snapshots again if the plan needs nothing from memory."""
-        is_durable = all(held.source.tier == "durable" for held in self.plan.sources.values())
-        self._operation.slots = "release" if is_durable else "hold"
-
     # ------------------------------------------------------------------ 2 to 4. checking
 
     async def _read_plan(self, token: FencingToken) -> list[tuple[str, BadShard]]:
         self._phase = f"verifying step {self.plan.step}"
-        self._hold_only_if_needed()
+        is_durable = all(held.source.tier == "durable" for held in self.plan.sources.values())
+        self._operation.slots = "release" if is_durable else "hold"
+        await self._operation.renew()
         return await self._operation.verify(self.plan)
 
     async def _preserve_newest(self) -> None:
@@ -137,11 +135,12 @@ class Selection(Restore):
         is_selected = self._spec.step is not None or self._spec.at_most is not None
         # A running job has moved on during the verification, and a node may have been lost.
         survey = await self._survey() if is_selected else self._latest
-        newest = find_abandoned(await self._context.coordinator.history(job.name), survey, self.plan)
-        if newest is None:
+        history = await self._context.coordinator.history(job.name)
+        newest = find_abandoned(history, survey, self.plan)
+        if newest is None and is_selected and survey.live_attempt:  # Each node may have shown other steps.
+            newest = (await self._context.coordinator.view(job.name)).committed
+        if newest is None or history.descends_from(self.plan.checkpoint, newest):
             return
-        if survey.is_complete(newest, "memory"):
-            self._hold_only_if_needed()
         self._phase = "saving the newest step, so that this can be undone"
         self._has_begun_write = self._context.tier is not None
         self._abandoned = await preserve(job, survey, newest, self._operation)
