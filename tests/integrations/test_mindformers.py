@@ -210,7 +210,7 @@ def test_a_rollback_holds_against_the_files_of_a_finished_run(
     launcher: Launcher, daemon: Daemon, reference: Any
 ) -> None:
     launcher.kill(commit=5, kill=5)
-    launcher.finish(job=None)
+    launcher.finish(job="files", mode=PYNATIVE)
     roll_back(daemon, "tiny", 5)
     resumed = launcher.finish(set=RESUME_TRAINING)
     assert ABANDONED in resumed["output"]
