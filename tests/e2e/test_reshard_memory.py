@@ -21,7 +21,7 @@ from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.convert.importer import ForeignShard, import_checkpoint
-from baftd.errors import TryAgain
+from baftd.errors import Degraded, TryAgain
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.wire.messages import PrefetchRequest, ResumePlan
 from baftd.wire.messages._chunk_lease import LeaseChunks
@@ -43,12 +43,12 @@ def values(box: Box, step: int) -> npt.NDArray[np.int32]:
     return rows[:, np.newaxis] * COLUMNS + columns + step
 
 
-def import_matrix(cluster: Cluster, shards: int) -> None:
-    """Import the matrix as step 1, split by rows."""
+def import_matrix(cluster: Cluster, shards: int, step: int = 1) -> None:
+    """Import the matrix of a step, split by rows."""
 
     def make_shard(rank: int) -> ForeignShard:
         box = ((ROWS * rank // shards, ROWS * (rank + 1) // shards), (0, COLUMNS))
-        array = values(box, 1)
+        array = values(box, step)
 
         def fill(index: int, offset: int, buffer: memoryview) -> None:
             buffer[:] = array.data.cast("B")[offset : offset + len(buffer)]
@@ -62,7 +62,7 @@ def import_matrix(cluster: Cluster, shards: int) -> None:
     tier.open_epoch("job", token)
     parts = [make_shard(rank) for rank in range(shards)]
     import_checkpoint(
-        tier, tier.root, "job", CheckpointId(1, 1), parts, token=token, parent=None, progress=lambda _: None
+        tier, tier.root, "job", CheckpointId(1, step), parts, token=token, parent=None, progress=lambda _: None
     )
 
 
@@ -206,3 +206,17 @@ def test_shard_that_would_fill_the_node_is_not_prefetched(node_zygote: Zygote) -
         wait_until(lambda: "prefetched" in daemon.log, "the end of the prefetch")
         assert "too large for this node" in daemon.log
         assert not look_for(daemon.dirs.shm, "*.partial")
+
+
+@pytest.mark.full
+def test_damage_in_a_streamed_shard_costs_one_start(node_zygote: Zygote) -> None:
+    with Cluster(1, zygote=node_zygote, redis="", memory_limit=TIGHT) as cluster:
+        import_matrix(cluster, 1)
+        import_matrix(cluster, 1, step=2)
+        with max(look_for(cluster.base, "*.safetensors")).open("r+b") as file:
+            file.seek(TOTAL // 2)
+            file.write(b"corrupt!")
+        with launch(cluster, [A]) as (rank,), pytest.raises(Degraded, match="no source can supply"):
+            rank.resume()
+        with launch(cluster, [A]) as (rank,):
+            assert rank.resume() == 1
