@@ -100,6 +100,11 @@ class ShardOperation:
         self._stores.update({lease.info.name: lease.info.store for lease in leases if lease.alive})
 
     @property
+    def has_outdated_nodes(self) -> bool:
+        """Whether any daemon is from before 0.6.0."""
+        return bool(self._outdated)
+
+    @property
     def _current_nodes(self) -> list[str]:
         return sorted(self._stores.keys() - self._outdated)
 

@@ -14,10 +14,10 @@ because it is unknown where the ranks will run.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 
 from baftd.checkpoint.model.history import EpochConflict
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.recovery.distribution import split_plan
 from baftd.checkpoint.recovery.planner import RestorePlan, restorable
 from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._restore_spec import RestoreSpec
@@ -186,24 +186,27 @@ class Selection(Restore):
         return token
 
     async def _hand_over(self, token: FencingToken) -> None:
-        """Notify the job's nodes. A single daemon also loads the durable shards, if they fit.
-
-        The next `resume()` does not depend on either.
-        """
+        """Notify the job's nodes, and have them load what they should hold. The next `resume()` needs neither."""
         context, job = self._context, self._job
-        durable = {rank: held for rank, held in self.plan.sources.items() if held.source.tier == "durable"}
-        part = replace(self.plan, sources={} if context.coordinator.is_multi_node else durable)
-        in_memory = (held for inventory in self.survey.inventories for held in inventory.shards)
-        nodes = {context.node, *(held.source.node for held in in_memory if held.source.tier != "durable")}
+        holders = {}
+        for rank, held in self.plan.sources.items():
+            if held.source.tier == "durable" and not context.coordinator.is_multi_node:  # All ranks will run here.
+                holders[rank] = context.node
+            elif held.source.tier == "peer" and self._operation.has_outdated_nodes:  # They save only from slots.
+                holders[rank] = held.source.node
+        stored = (held for inventory in self.survey.inventories for held in inventory.shards)
+        nodes = {context.node, *(held.source.node for held in stored if held.source.tier != "durable")}
         request = LoadShardsRequest(node=context.node, job=job.name, token=wire_token(token), plan=b"")
-        if part.sources:
-            self._phase = f"loading step {part.step}"
+        if holders:
+            self._phase = f"loading step {self.plan.step}"
         try:
-            problems = [shard.reason for _, shard in await self._load_parts(request, dict.fromkeys(nodes, part))]
+            problems = [
+                shard.reason for _, shard in await self._load_parts(request, split_plan(self.plan, holders, nodes))
+            ]
         except BaftError as error:
             problems = [error.message]
         if problems:
-            job.log.info("not_prefetched", step=part.step, why=problems[0])
+            job.log.info("not_prefetched", step=self.plan.step, why=problems[0])
 
 
 def _check_not_training(job: str, survey: JobSurvey) -> None:
