@@ -28,6 +28,7 @@ from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, Shard
 from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, ShardReport, SkipReport, Verdict
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
+from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.coordination.calls import Finish, ManifestWritten, Propose, ReplicateNow, WantDurable
 from baftd.coordination.interface import Coordinator
 from baftd.errors import Fenced, NothingRestorable, TryAgain, UsageError
@@ -291,6 +292,25 @@ def test_replicas_that_differ_are_not_committed(stage: Stage) -> None:
         (bad,) = stage.events_of(CheckpointQuarantined)
         assert {rank for rank, _ in bad.ranks} == {0, 1}
         assert stage.events_of(CheckpointCommitted) == []
+        await coordinator.close()
+
+    run(scenario())
+
+
+def test_parent_that_is_written_in_place_becomes_durable(stage: Stage) -> None:
+    stage.policy = CommitPolicy(durable=True)
+
+    async def scenario() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 1)
+        parent = CheckpointId(1, 3)
+        await coordinator.open_epoch("gpt", "b" * 32, RestorePlan(parent, token, 3, 1, {}, (), 3), world=1, expected=1)
+        await coordinator.submit("gpt", ManifestWritten(CheckpointId(1, 2)))
+        assert stage.view.durable is None
+        for _ in range(2):
+            await coordinator.submit("gpt", ManifestWritten(parent))
+        assert stage.view.durable == parent
+        assert len(stage.events_of(CheckpointCommitted)) == len(stage.events_of(ApplyRetention)) == 1
         await coordinator.close()
 
     run(scenario())

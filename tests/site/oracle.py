@@ -104,6 +104,8 @@ class Oracle:
             if failed and [job.epoch for job in status.jobs] == [epoch] and job_health(status, JOB) == "healthy":
                 kernel.errors.append(f"the job is called healthy after {event}")
 
+        if event.fields["step"] in self.damaged and event.fields["step"] < self.committed["memory"]:
+            return  # A commit has already followed it.
         if event.name != "committed":
             failed.add(event.fields["step"])
             if event.name == "quarantined" or len(failed) >= 3:

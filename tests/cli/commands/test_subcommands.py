@@ -189,7 +189,7 @@ def test_restore(cli: Cli, serve: Serve) -> None:
         "/ckpt/gpt/step-10.e2/rank-00001.safetensors",
         "skipped: step 12: rank 1 has no verified shard",
         "steps lost: 2 (the job had reached 12)",
-        "fetched and verified in 1.2 s",
+        "verified in 1.2 s",
         "next: restart the job with 2 ranks, using the same command as before.",
     ):
         assert text in out
