@@ -16,6 +16,7 @@ from msgspec import structs
 
 from baft_client import Part, attach_arrays
 from baft_client.connection import handshake
+from baft_client.explicit import ExplicitSession
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
@@ -220,3 +221,16 @@ def test_damage_in_a_streamed_shard_costs_one_start(node_zygote: Zygote) -> None
             rank.resume()
         with launch(cluster, [A]) as (rank,):
             assert rank.resume() == 1
+
+
+@pytest.mark.full
+def test_checkpoint_that_was_kept_open_is_freed_when_the_job_finishes(node_zygote: Zygote) -> None:
+    with Cluster(1, zygote=node_zygote, redis="", memory_limit=TIGHT) as cluster:
+        import_matrix(cluster, 1)
+        dirs = cluster[A].dirs
+        with contextlib.closing(ExplicitSession.attach("job", settings=dirs.settings())) as session:
+            assert isinstance(session, ExplicitSession)
+            session.open(reshard=True)
+            assert look_for(dirs.shm, "*.partial")
+            session.finish()
+        assert not look_for(dirs.shm, "*.partial")

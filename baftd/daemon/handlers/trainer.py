@@ -116,6 +116,7 @@ class TrainerHandler:
         elif isinstance(message, Save):
             await self._snapshots.save(job, client, message)
         elif isinstance(message, Finish):
+            self.shards.stop_reading(job, client)
             await self._snapshots.finish(job, client, message)
         elif isinstance(message, TerminationNotice):
             self.terminations.on_notice(client, message)
