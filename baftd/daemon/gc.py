@@ -14,6 +14,8 @@ from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
 from baftd.memory.arena import JobLiveness, SweptJob, sweep
+from baftd.storage.base._temporary_pins import describe_temporary_pins
+from baftd.storage.base.tags import PIN
 from baftd.wire.messages import GcReply, GcRequest
 from baftd.wire.server import Peer
 
@@ -163,6 +165,8 @@ class GarbageCollector:
                 swept = await workers.query_storage(lambda name=name: tier.sweep(name, dry_run=message.dry_run))
                 lines += [*swept.lines, *swept.problems]
                 total += swept.nbytes
+                tags = await workers.query_storage(tier.tags, name)
+                lines += describe_temporary_pins(name, (tag.name for tag in tags if tag.kind == PIN))
         except (BaftError, OSError) as error:
             return lines, total, str(error)
         return lines, total, ""

@@ -10,9 +10,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.options import add_json, add_settings, job_name, print_json, resolve_settings
 from baftd.cli.common.render import print_line, print_stderr
-from baftd.errors import TryAgain, UsageError
+from baftd.errors import TryAgain, Unreachable, UsageError
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -43,11 +44,22 @@ def run(arguments: argparse.Namespace) -> int:
         ) from None
     from baftd.daemon.migrate import MigrationResult, migrate_jobs
 
-    async def migrate_all() -> list[MigrationResult]:
-        return [one async for one in migrate_jobs(settings, arguments.job)]
+    results: list[MigrationResult] = []
+
+    async def migrate_all() -> None:
+        async for result in migrate_jobs(settings, arguments.job):
+            results.append(result)
+
+    def describe_progress() -> str:
+        migrated = ", ".join(result.job for result in results if result.error is None) or "none"
+        return f"Jobs known to be migrated: {migrated}. Run `baftd adopt` again before you start the daemon."
 
     try:
-        results = asyncio.run(migrate_all())
+        with on_interrupt(describe_progress):
+            asyncio.run(migrate_all())
+    except Unreachable as error:
+        error.hint = f"{error.hint} {describe_progress()}".strip()
+        raise
     finally:
         lock.release()
     if arguments.json:

@@ -11,6 +11,7 @@ import time
 from contextlib import closing
 
 from baftd.cli.commands import readmit
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common._route import Route
 from baftd.cli.common.options import duration_argument, print_json, resolve_settings
 from baftd.cli.common.progress import ProgressLine
@@ -32,6 +33,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Drain the node, and wait until no job needs its memory."""
+    node = arguments.name
+    job_flag = f" --job {arguments.job}" if arguments.job else ""
+    with on_interrupt(
+        f"The drain continues if `baftd nodes` shows it. Keep {node} running, and repeat this command to wait for it. "
+        f"`baftd readmit {node}{job_flag}` lets the node return."
+    ):
+        return _drain(arguments)
+
+
+def _drain(arguments: argparse.Namespace) -> int:
     from baftd.wire.messages._roster import RosterReply, RosterRequest
 
     node, route, began = arguments.name, Route(resolve_settings(arguments), arguments.job), time.monotonic()

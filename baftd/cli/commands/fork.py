@@ -10,6 +10,7 @@ the job starts again, because that discards the survivors' step.
 from __future__ import annotations
 
 import argparse
+from typing import TYPE_CHECKING, TypeVar
 
 from baftd.cli.common.labels import list_from_daemon, resolve_label
 from baftd.cli.common.management import add_common_arguments, send
@@ -17,6 +18,11 @@ from baftd.cli.common.options import job_name, print_json, reply_fields, resolve
 from baftd.cli.common.render import print_line
 from baftd.display import format_bytes, pluralize
 from baftd.errors import UsageError
+
+if TYPE_CHECKING:
+    from baftd.wire.messages import ManagementRequest
+
+R = TypeVar("R")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -39,7 +45,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.dry_run:
         raise UsageError("--dry-run requires --partial.")
     resolve_label(arguments, lambda: list_from_daemon(resolve_settings(arguments), arguments.job))
-    reply = send(arguments, ForkRequest(arguments.job, arguments.step, arguments.new_job, arguments.epoch), ForkReply)
+    reply = _send(arguments, ForkRequest(arguments.job, arguments.step, arguments.new_job, arguments.epoch), ForkReply)
     if arguments.json:
         print_json("fork", reply_fields(reply))
         return 0
@@ -56,13 +62,20 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _send(arguments: argparse.Namespace, request: ManagementRequest, reply_type: type[R]) -> R:
+    new_job = arguments.new_job
+    change = "" if arguments.dry_run else f"forking job {arguments.job} as {new_job}"
+    advice = f"`baftd list --job {new_job}` shows the result. If that job is new, `baftd rm --job {new_job}` undoes it."
+    return send(arguments, request, reply_type, change=change, advice=advice)
+
+
 def _fork_partial(arguments: argparse.Namespace) -> int:
     from baftd.checkpoint.recovery.planner import format_ranks
     from baftd.wire.messages import PartialForkReply, PartialForkRequest
 
     if arguments.epoch is not None:
         raise UsageError("--epoch does not apply to --partial, which selects its steps itself.")
-    reply = send(arguments, PartialForkRequest(arguments.job, arguments.new_job, arguments.dry_run), PartialForkReply)
+    reply = _send(arguments, PartialForkRequest(arguments.job, arguments.new_job, arguments.dry_run), PartialForkReply)
     if arguments.json:
         print_json("partial_fork", reply_fields(reply))
         return 0

@@ -10,16 +10,14 @@ from __future__ import annotations
 
 import argparse
 
+from baftd.cli.common.management import send
 from baftd.cli.common.options import (
     add_json,
     add_settings,
-    ask_daemon,
     job_name,
     print_json,
     reply_fields,
-    resolve_settings,
 )
-from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.display import format_bytes
 from baftd.errors import Degraded
@@ -38,9 +36,10 @@ def run(arguments: argparse.Namespace) -> int:
     """Run garbage collection in the daemon and print one line for each item."""
     from baftd.wire.messages import GcReply, GcRequest
 
-    settings = resolve_settings(arguments)
     request = GcRequest(dry_run=arguments.dry_run, job=arguments.job, force=arguments.force)
-    reply = ask_daemon(settings, request, GcReply, timeout=120, progress=ProgressLine(silent=arguments.json))
+    change = "" if arguments.dry_run else "freeing memory and removing leftovers"
+    advice = "This cannot be undone. `baftd gc --dry-run` shows what remains."
+    reply = send(arguments, request, GcReply, change=change, advice=advice, timeout=120)
     code = Degraded.exit_code if reply.durable_problem else 0
     if arguments.json:
         print_json("gc", {**reply_fields(reply), "dry_run": arguments.dry_run})

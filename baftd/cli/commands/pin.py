@@ -25,7 +25,18 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.wire.messages import PinReply, PinRequest
 
     label = "" if arguments.label is None else check_pin_label(arguments.label)
-    reply = send(arguments, PinRequest(arguments.job, arguments.step, arguments.epoch, label), PinReply)
+    job, step = arguments.job, arguments.step
+    if label:
+        undo = f"pin the label's previous step again, or run `baftd unpin --job {job} --label {label}`"
+    else:
+        undo = f"run `baftd unpin {step} --job {job}`"
+    reply = send(
+        arguments,
+        PinRequest(job, step, arguments.epoch, label),
+        PinReply,
+        change=f"pinning step {step} of job {job}",
+        advice=f"`baftd list --job {job}` shows the result. To undo it, {undo}.",
+    )
     if arguments.json:
         print_json("pin", reply_fields(reply))
         return 0

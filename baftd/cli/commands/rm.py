@@ -6,6 +6,7 @@ import argparse
 import sys
 from typing import TYPE_CHECKING
 
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.management import add_common_arguments, send
 from baftd.cli.common.options import print_json, reply_fields, step_number
 from baftd.cli.common.render import print_line, print_stderr, print_table
@@ -49,9 +50,12 @@ def _remove(arguments: argparse.Namespace, *, dry_run: bool) -> RemoveReply:
         force=arguments.force,
         ignore_offline=arguments.ignore_offline,
     )
-    return send(arguments, request, RemoveReply)
+    subject = f"job {request.job}" if request.step is None else f"step {request.step} of job {request.job}"
+    advice = f"This cannot be undone. If `baftd list --job {request.job}` keeps showing it, repeat the command."
+    return send(arguments, request, RemoveReply, change="" if dry_run else f"removing {subject}", advice=advice)
 
 
+@on_interrupt("Nothing was removed.")
 def _confirm(arguments: argparse.Namespace) -> None:
     preview = _remove(arguments, dry_run=True)
     if arguments.json or sys.stdin is None or not sys.stdin.isatty():

@@ -11,6 +11,7 @@ import contextlib
 import time
 from typing import TYPE_CHECKING
 
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.options import (
     FixedTimeout,
     add_settings,
@@ -69,12 +70,11 @@ def run(arguments: argparse.Namespace) -> int:
         progress = ProgressLine()
         stack.callback(progress.close)
         statuses = [status]
-        try:
+        with on_interrupt(
+            f"The daemon (pid {status.pid}) is still stopping; `baftd stop --force` stops it immediately. "
+            "Once it has exited, `baftd start` starts it again."
+        ):
             is_blocked = _stop_and_wait(arguments, settings.socket, connection, process, statuses, progress)
-        except KeyboardInterrupt:
-            progress.close()
-            print_stderr(f"the daemon (pid {status.pid}) is still stopping; `baftd stop --force` stops it immediately.")
-            raise
     for job in statuses[-1].jobs:
         if job.durable_failure:
             durable = job.committed.get("durable", 0)

@@ -29,7 +29,9 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.label == "":
         raise UsageError("--label is empty.", hint="Name the pin to remove.")
     request = UnpinRequest(arguments.job, arguments.step, arguments.epoch, arguments.label or "")
-    reply = send(arguments, request, UnpinReply)
+    job = arguments.job
+    advice = f"`baftd list --job {job}` shows the result. `baftd pin` undoes it, until retention deletes the step."
+    reply = send(arguments, request, UnpinReply, change=f"unpinning a step of job {job}", advice=advice)
     if arguments.json:
         print_json("unpin", reply_fields(reply))
         return 0

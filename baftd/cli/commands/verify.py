@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from baftd.cli.commands.list_ import warn_unreachable_nodes
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.options import add_json, add_settings, ask_daemon, job_name, print_json, reply_fields, step_number
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
@@ -72,6 +73,7 @@ def run(arguments: argparse.Namespace) -> int:
     return code
 
 
+@on_interrupt("The daemon continues verifying, and quarantines any damaged shard. `baftd list` shows the result.")
 def _verify_in_daemon(arguments: argparse.Namespace, source: CheckpointSource) -> VerifyReply:
     from baftd.wire.messages import VerifyReply, VerifyRequest
 

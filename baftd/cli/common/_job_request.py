@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from baftd.checkpoint.model._account import Entry
 from baftd.checkpoint.model._incident import Request
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common._route import NoDaemon, Route
 from baftd.cli.common._supervision import Supervision
 from baftd.cli.common.options import resolve_settings
@@ -53,9 +54,23 @@ class JobRequest:
 
     def run(self, judge: Callable[[list[list[Entry]]], T | None]) -> T:
         """Submit the request, and wait until `judge` makes a result of the new entries of each account."""
+        with on_interrupt(self._describe_interruption):
+            return self._submit_and_wait(judge)
+
+    def _describe_interruption(self) -> str:
+        if not self._known:
+            return "The request was not sent."
+        undo = " Launch the job again to continue it." if self._request.kind == "cancel" else ""
+        return (
+            f"If the request has arrived, it stays in effect. `baftd status --job {self._job}` shows the result.{undo}"
+        )
+
+    def _submit_and_wait(self, judge: Callable[[list[list[Entry]]], T | None]) -> T:
         try:
             self._submit()
         except Unreachable as error:
+            if self._known:
+                error.hint += f" {self._describe_interruption()}"
             if self._request.kind == "cancel":
                 error.hint += " SIGTERM to each `baftd run` also saves the last step and ends the job."
             raise
@@ -63,24 +78,20 @@ class JobRequest:
         hint = f"The request stays in effect. `baftd status --job {job}` shows the result."
         read = self._read_roster if "" in self._known else self._read_nodes
         began = heard_at = time.monotonic()
-        try:
-            with closing(ProgressLine(silent=self._arguments.json)) as progress:
-                while True:
-                    try:
-                        if (result := judge(read())) is not None:
-                            return result
-                        heard_at, state = time.monotonic(), self._state
-                    except Unreachable as error:
-                        state = error.message.rstrip(".")
-                        if time.monotonic() - heard_at >= SILENCE_TIMEOUT:
-                            raise Unreachable(f"the result for job {job} is unknown: {state}.", hint=hint) from error
-                    if time.monotonic() - began >= timeout:
-                        raise TryAgain(f"no result for job {job} after {format_age(timeout)}: {state}.", hint=hint)
-                    progress.show(f"job {job}: {state}", 0, 0)
-                    time.sleep(POLL_INTERVAL)
-        except KeyboardInterrupt:
-            print_stderr(hint)
-            raise
+        with closing(ProgressLine(silent=self._arguments.json)) as progress:
+            while True:
+                try:
+                    if (result := judge(read())) is not None:
+                        return result
+                    heard_at, state = time.monotonic(), self._state
+                except Unreachable as error:
+                    state = error.message.rstrip(".")
+                    if time.monotonic() - heard_at >= SILENCE_TIMEOUT:
+                        raise Unreachable(f"the result for job {job} is unknown: {state}.", hint=hint) from error
+                if time.monotonic() - began >= timeout:
+                    raise TryAgain(f"no result for job {job} after {format_age(timeout)}: {state}.", hint=hint)
+                progress.show(f"job {job}: {state}", 0, 0)
+                time.sleep(POLL_INTERVAL)
 
     def _submit(self) -> None:
         job, ask = self._job, self._route.ask

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.render import printable
@@ -74,7 +75,8 @@ class ProgressLine:
 
     def _stop(self) -> None:
         if self._bar is not None:
-            self._bar.stop()
+            with suppress(OSError):  # After a hangup, the terminal is gone.
+                self._bar.stop()
             self._bar = None
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import CheckpointId
@@ -14,7 +15,7 @@ from baftd.storage.base.tags import PIN
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import CatalogEntry, CatalogRequest, NodeCatalog, NodeRequest, WireTag
 
-__all__ = ["Catalog", "broadcast", "read_catalog", "select_checkpoint"]
+__all__ = ["Catalog", "broadcast", "noting_on_error", "read_catalog", "select_checkpoint"]
 
 
 METADATA_TIMEOUT = 60.0
@@ -31,6 +32,16 @@ async def broadcast(
 ) -> None:
     """Send a request to several daemons and wait until all have acknowledged it."""
     (await ask_nodes(context, nodes, request, Ack, timeout, follow=follow)).raise_first_error()
+
+
+@contextmanager
+def noting_on_error(change: str) -> Iterator[None]:
+    """Add a sentence about what has already changed to an error of the block."""
+    try:
+        yield
+    except BaftError as error:
+        error.message += f" {change}"
+        raise
 
 
 @dataclass(frozen=True)

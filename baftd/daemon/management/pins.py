@@ -10,19 +10,22 @@ import secrets
 from collections.abc import AsyncIterator
 
 from baftd.checkpoint.model.ids import CheckpointId, check_pin_label
-from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog, select_checkpoint
+from baftd.daemon.management.catalog import Catalog, broadcast, noting_on_error, read_catalog, select_checkpoint
 from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, UsageError
+from baftd.storage.base._temporary_pins import TEMPORARY_PREFIX
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import PinReply, PinRequest, RemovedPin, UnpinReply, UnpinRequest
 from baftd.wire.messages.nodes import PersistCheckpoint, UpdateTags, WireTag
 
 __all__ = ["hold_durable", "persist", "pin", "unpin"]
 
+_MAY_HAVE_CHANGED = "The pin may have changed all the same. `baftd list` shows it, and it is safe to try again."
+
 
 async def pin(context: DaemonContext, request: PinRequest, *, from_trainer: bool) -> PinReply:
-    """Pin a checkpoint. If this fails, a label stays where it was."""
+    """Pin a checkpoint. A label moves only once the checkpoint is durable."""
     job, label = request.job, request.label and check_pin_label(request.label)
     catalog = await read_catalog(context, job)
     history = await context.coordinator.history(job)
@@ -37,7 +40,8 @@ async def pin(context: DaemonContext, request: PinRequest, *, from_trainer: bool
     kept = [WireTag(PIN, str(c), (c.epoch, c.step)) for c in previous if from_trainer and history.is_abandoned(c)]
     if not (catalog.is_durable(checkpoint) and all(tag in catalog.nodes[node].tags for node in catalog.stores)):
         async with hold_durable(context, catalog, checkpoint) as catalog:
-            await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, put=[*kept, tag]))
+            with noting_on_error(_MAY_HAVE_CHANGED):
+                await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, put=[*kept, tag]))
         context.log.info("pinned", job=job, step=checkpoint.step, epoch=checkpoint.epoch, label=label)
     return PinReply(job, checkpoint.step, checkpoint.epoch, label, previous[0].step if len(previous) == 1 else None)
 
@@ -64,7 +68,8 @@ async def unpin(context: DaemonContext, request: UnpinRequest) -> UnpinReply:
                     hint=f"Set it again first: `baftd pin STEP --job {job} --label {name}`.",
                 )
     names = sorted({name for _, name in pins})
-    await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, unpin=names))
+    with noting_on_error(_MAY_HAVE_CHANGED):
+        await broadcast(context, catalog.stores, UpdateTags(node=context.node, job=job, unpin=names))
     context.log.info("unpinned", job=job, pins=names)
     return UnpinReply(job, [RemovedPin(one.step, one.epoch, name) for one, name in pins], catalog.offline)
 
@@ -81,8 +86,7 @@ async def hold_durable(context: DaemonContext, catalog: Catalog, checkpoint: Che
             f"step {checkpoint.step} of job {job} cannot be pinned or forked without a durable tier.",
             hint="Set durable_dir or durable_url and restart the daemon; checkpoints in memory survive that.",
         )
-    # No label contains "=".
-    tag = WireTag(PIN, f"temporary={secrets.token_hex(4)}", (checkpoint.epoch, checkpoint.step))
+    tag = WireTag(PIN, f"{TEMPORARY_PREFIX}{secrets.token_hex(4)}", (checkpoint.epoch, checkpoint.step))
     try:
         await broadcast(context, stores, UpdateTags(node=context.node, job=job, put=[tag]))
         if not catalog.is_durable(checkpoint):

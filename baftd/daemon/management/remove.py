@@ -10,7 +10,7 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
+from baftd.daemon.management.catalog import Catalog, broadcast, noting_on_error, read_catalog
 from baftd.daemon.management.pins import persist
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.survey import JobSurvey
@@ -21,6 +21,8 @@ from baftd.wire.messages import RemovedCheckpoint, RemoveReply, RemoveRequest, T
 from baftd.wire.messages.nodes import DeleteDurable, DropMemory
 
 __all__ = ["Remover"]
+
+_INCOMPLETE = "The removal has begun, and cannot be undone. Repeat the command to finish it."
 
 
 class Remover:
@@ -74,7 +76,8 @@ class Remover:
         if not self._request.dry_run:
             await self._delete(catalog, None)
             # The history goes last, so that an interrupted removal can be repeated.
-            await broadcast(context, catalog.nodes, DropMemory(node=context.node, job=job, forget=True))
+            with noting_on_error(_INCOMPLETE):
+                await broadcast(context, catalog.nodes, DropMemory(node=context.node, job=job, forget=True))
 
     async def _remove_checkpoint(self, catalog: Catalog, checkpoint: CheckpointId) -> int | None:
         """Remove one of several checkpoints. Return the step that the job now resumes from, if that has changed."""
@@ -91,7 +94,8 @@ class Remover:
             with self._job.hold_slots():
                 fallback = await self._find_fallback(checkpoint, is_current)
                 if fallback is not None and not self._request.dry_run:
-                    await self._roll_back(catalog, checkpoint, fallback)
+                    with noting_on_error(_INCOMPLETE):
+                        await self._roll_back(catalog, checkpoint, fallback)
         if not self._request.dry_run:
             if fallback is None and checkpoint == view.durable and view.committed is not None and not is_current:
                 await persist(context, catalog, view.committed)  # Keep the job safe against a reboot.
@@ -143,9 +147,10 @@ class Remover:
     async def _delete(self, catalog: Catalog, checkpoint: CheckpointId | None) -> None:
         """Delete one checkpoint, or all. Memory goes first, so that nothing is persisted again afterwards."""
         context, drop = self._context, self._drop_request(checkpoint, release=True)
-        await broadcast(context, catalog.nodes, drop)
         delete = DeleteDurable(node=context.node, job=catalog.job, checkpoint=drop.checkpoint)
-        await broadcast(context, catalog.stores, delete, context.settings.durable_timeout)
+        with noting_on_error(_INCOMPLETE):
+            await broadcast(context, catalog.nodes, drop)
+            await broadcast(context, catalog.stores, delete, context.settings.durable_timeout)
 
 
 def _check_stopped(catalog: Catalog, consequence: str) -> None:
