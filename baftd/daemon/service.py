@@ -695,7 +695,7 @@ class Service:
     def _reporting_progress(self, peer: Peer, message: Request) -> contextlib.AbstractContextManager[None]:
         """Keep a request from timing out if its duration depends on the size of a job."""
         if isinstance(message, _LONG_COMMANDS):
-            return self._keepalive.reporting(message.job, peer, message.id)
+            return self._keepalive.reporting_to_command(message.job, peer, message.id)
         if isinstance(message, _LONG_CALLS) and (client := self.clients.of_peer(peer)) is not None:
             return self._keepalive.reporting(client.job, peer, message.id)
         return contextlib.nullcontext()

@@ -47,6 +47,24 @@ class Keepalive:
                 del self._pending[job]
                 self._tasks.pop(job).cancel()
 
+    @contextmanager
+    def reporting_to_command(self, job: str | None, peer: Peer, request_id: int) -> Iterator[None]:
+        """Like `reporting`, but also report while the durable tier is queried, which takes longer with every rank."""
+        task = self._context.tasks.start(self._report_queries(peer, request_id), "progress reports")
+        try:
+            with self.reporting(job, peer, request_id):
+                yield
+        finally:
+            task.cancel()
+
+    async def _report_queries(self, peer: Peer, request_id: int) -> None:
+        context, began = self._context, self._context.clock()
+        while True:
+            await asyncio.sleep(INTERVAL)
+            if context.workers.awaited_queries:  # A query fails by itself once the tier stops responding.
+                waited = context.clock() - began
+                context.server.send(peer, ResumeProgress(id=request_id, phase="reading manifests", waited=waited))
+
     async def _report(self, job: str | None) -> None:
         context, checked_at = self._context, self._context.clock()
         while job in self._pending:

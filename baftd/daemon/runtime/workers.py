@@ -81,6 +81,8 @@ class WorkerPools:
         self._shutdown_timeout = shutdown_timeout
         self._pending_queries: dict[object, float] = {}
         """Start time of each unanswered storage query."""
+        self.awaited_queries = 0
+        """The number of `query_storage` calls that have neither returned nor timed out."""
         self._last_storage_response = 0.0
         self._futures: set[futures.Future[Any]] = set()
         self._active_work: set[ThrottledWork] = set()
@@ -145,6 +147,13 @@ class WorkerPools:
         is already overdue. No signal can free a thread that is blocked on a file system, and some threads must be left
         when it recovers.
         """
+        self.awaited_queries += 1
+        try:
+            return await self._query_storage(work, *args)
+        finally:
+            self.awaited_queries -= 1
+
+    async def _query_storage(self, work: Callable[..., T], *args: Any) -> T:
         if self._storage_timeout is None:
             return await self.urgent(work, *args)
         now = self._clock()
