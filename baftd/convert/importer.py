@@ -1,34 +1,34 @@
 """Import state that another program saved as a durable checkpoint.
 
-Each rank's shard is serialized into an unnamed temporary file in the durable directory and then persisted like a slot:
-it is verified while it is written, synced and renamed, and followed by its manifest. The checkpoint manifest comes
-last.
+The source is read twice, and never staged. The first pass computes the digests, and so finds any damage before the
+durable tier changes. The second streams each shard into the tier, which checks it against those digests. The checkpoint
+manifest comes last.
 """
 
 from __future__ import annotations
 
-import os
-import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from baftd.checkpoint.commit.events import plan_digest
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
-from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntry, digest
+from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry, digest
+from baftd.convert.shard_files import ProgressCounter
 from baftd.errors import BaftError
+from baftd.storage.base._stream import BlockReader
 from baftd.storage.base.interface import (
     Cancel,
     CommitRequest,
     DurableCheckpoint,
-    FileSink,
     ShardRecord,
     ShardWrite,
     Tier,
 )
-from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.tags import inexact_tag
+from baftd.storage.io.writer import run_niced
 
 __all__ = ["ForeignShard", "ImportPlan", "import_checkpoint"]
 
@@ -39,6 +39,7 @@ class ForeignShard:
 
     Attributes:
         fill: `fill(index, offset, buffer)` fills `buffer` with the bytes of `entries[index]`, starting at `offset`.
+            Each pass reads a tensor in order, from its start.
         aux_state: The serialized auxiliary state.
         plan: With `held`, the deduplication of a shard that baftd saved. See `plan_shard`.
     """
@@ -62,9 +63,82 @@ class ImportPlan:
     """How the values differ from those that were trained, if they do."""
 
 
+@dataclass
+class ShardStream:
+    """Serializes a foreign shard, once for `digest` and once more for `write`."""
+
+    shard: ForeignShard
+    job: str
+    token: FencingToken
+    step: int
+    updates: int
+    rank: int
+    world: int
+    parent: CheckpointId | None = None
+    _saved_at: int = field(default_factory=lambda: int(time.time()))
+    _digests: bytes = b""
+
+    def digest(self, count: Callable[[int], None]) -> None:
+        """Read the whole shard. `count` is called with the size of each chunk."""
+        digests = bytearray()
+        for chunk in self._chunks(self._plan()):
+            digests += digest(chunk)
+            count(len(chunk))
+        self._digests = bytes(digests)
+
+    def write(self, tier: Tier, cancel: Cancel, progress: Callable[[int], None]) -> ShardRecord:
+        """Write the shard to the tier, after `digest`. The caller commits the checkpoint."""
+        layout = self._plan()
+        aux_length = len(self.shard.aux_state)
+        request = ShardWrite(
+            job=self.job,
+            checkpoint=CheckpointId(self.token.epoch, self.step),
+            rank=self.rank,
+            world=self.world,
+            stream=BlockReader(self._chunks(layout)).fill,
+            length=layout.total_length(aux_length),
+            chunks=layout.chunks(aux_length),
+            digests=self._digests,
+            token=self.token,
+            tree_digest=layout.tree_digest,
+            updates=self.updates,
+            plan=self.shard.plan,
+            parent=self.parent,
+        )
+        return tier.write_shard(request, cancel=cancel, progress=progress)
+
+    def _plan(self) -> ShardLayout:
+        """Plan the layout. It is not kept between the passes, because there is one for every rank."""
+        shard = self.shard
+        aux_length = len(shard.aux_state)
+        return plan_shard(
+            shard.entries, aux_length, job=self.job, rank=self.rank, world=self.world, plan=shard.plan, held=shard.held
+        )
+
+    def _chunks(self, layout: ShardLayout) -> Iterator[memoryview]:
+        aux_state = self.shard.aux_state
+        header = layout.render_header(
+            self.token, step=self.step, updates=self.updates, aux_length=len(aux_state), saved_at=self._saved_at
+        )
+        yield from _split(header)
+        buffer = memoryview(bytearray(min(CHUNK, layout.aux_offset)))
+        end = layout.data_offset
+        for placement in layout.placements:
+            yield from _split(bytes(placement.offset - end))  # padding
+            for start in range(0, placement.nbytes, CHUNK):
+                chunk = buffer[: min(CHUNK, placement.nbytes - start)]
+                self.shard.fill(placement.index, start, chunk)
+                yield chunk
+            end = placement.offset + placement.nbytes
+        yield from _split(aux_state)
+
+
+def _split(data: bytes) -> Iterator[memoryview]:
+    return (memoryview(data)[start : start + CHUNK] for start in range(0, len(data), CHUNK))
+
+
 def import_checkpoint(
     tier: Tier,
-    root: str | os.PathLike[str],
     job: str,
     checkpoint: CheckpointId,
     shards: Sequence[ForeignShard],
@@ -74,34 +148,47 @@ def import_checkpoint(
     progress: Callable[[int], None],
     updates: int | None = None,
     inexact: str = "",
+    read_progress: Callable[[int, int], None] | None = None,
+    before_write: Callable[[], None] = lambda: None,
 ) -> DurableCheckpoint:
     """Write one shard per rank as `checkpoint` of `job` and commit it. On error, delete what was written.
 
-    Errors from `fill`, `Tier.write_shard` and `Tier.commit` propagate.
+    Errors from `fill`, `Tier.write_shard` and `Tier.commit` propagate. If a change remains, the message of the error
+    or of the `KeyboardInterrupt` says so.
 
     Args:
-        root: Directory of the tier. It needs free space for a temporary copy of the largest shard.
         parent: The checkpoint to record as the predecessor.
         progress: Called with the number of bytes written so far.
         updates: Number of optimizer updates. Defaults to the step.
         inexact: The reason to mark the job as inexact, if there is one.
+        read_progress: Called with the bytes that the first pass has read, and the total.
+        before_write: Called between the passes. It may raise to refuse the import.
     """
-    directory = os.fspath(root)
     step, world = checkpoint.step, len(shards)
     updates = step if updates is None else updates
-    done = 0
+    streams = [ShardStream(shard, job, token, step, updates, rank, world, parent) for rank, shard in enumerate(shards)]
+    read = ProgressCounter(read_progress, sum(entry.nbytes for shard in shards for entry in shard.entries))
+    for stream in streams:
+        stream.digest(read.add)
+    before_write()
     records: list[ShardRecord] = []
-    mark = inexact_tag(inexact)
+
+    def report(before: int, written: int) -> None:
+        progress(before + written)
+
+    def write_shards(cancel: Cancel) -> None:
+        done = 0
+        for stream in streams:
+            records.append(stream.write(tier, cancel, partial(report, done)))
+            done += records[-1].nbytes
+
+    is_new_job = tier.newest_token(job) is None and not tier.list(job) and not tier.tags(job)
     try:
-        for rank, shard in enumerate(shards):
-            record = write_shard(
-                tier, directory, job, shard, token=token, step=step, updates=updates, rank=rank, world=world,
-                parent=parent, progress=lambda written, before=done: progress(before + written),  # type: ignore[misc]
-            )  # fmt: skip
-            records.append(record)
-            done += record.nbytes
+        run_niced(
+            1, write_shards
+        )  # A signal then cancels an upload between two parts, which lets it delete the others.
         if inexact:
-            tier.put_tag(job, mark)
+            tier.put_tag(job, inexact_tag(inexact))
         plan = plan_digest([record.tree_digest for record in records])
         return tier.commit(
             CommitRequest(
@@ -109,68 +196,37 @@ def import_checkpoint(
             )
         )
     except BaseException as error:
-        try:
-            tier.delete(job, checkpoint, token=token)
-            if inexact:
-                tier.delete_tag(job, mark.kind, mark.name)
-        except BaftError as cleanup_error:
-            if isinstance(error, BaftError):
-                error.message += f" The partial checkpoint could not be removed: {cleanup_error.message}"
+        remains = _undo(tier, job, checkpoint, token, inexact, is_new_job=is_new_job)
+        if remains and isinstance(error, BaftError):
+            error.message += f" {remains}"
+        elif remains and isinstance(error, KeyboardInterrupt):
+            error.args = (remains,)
         raise
 
 
-def write_shard(
-    tier: Tier, directory: str, job: str, shard: ForeignShard, *, token: FencingToken, step: int, updates: int,
-    rank: int, world: int, progress: Callable[[int], None], parent: CheckpointId | None = None,
-    cancel: Cancel | None = None,
-) -> ShardRecord:  # fmt: skip
-    """Serialize one shard in `directory` and write it to the tier. The caller commits the checkpoint."""
-    aux_length = len(shard.aux_state)
-    layout = plan_shard(shard.entries, aux_length, job=job, rank=rank, world=world, plan=shard.plan, held=shard.held)
-    with translating_os_errors(f"importing rank {rank}", directory):
-        os.makedirs(directory, exist_ok=True)
-        with tempfile.TemporaryFile(dir=directory) as file:
-            request = ShardWrite(
-                job=job,
-                checkpoint=CheckpointId(token.epoch, step),
-                rank=rank,
-                world=world,
-                fd=file.fileno(),
-                offset=0,
-                length=layout.total_length(aux_length),
-                chunks=layout.chunks(aux_length),
-                digests=_serialize_shard(file.fileno(), layout, shard, token, step, updates),
-                token=token,
-                tree_digest=layout.tree_digest,
-                updates=updates,
-                plan=shard.plan,
-                parent=parent,
-            )
-            return tier.write_shard(request, cancel=cancel, progress=progress)
-
-
-def _serialize_shard(
-    fd: int, image: ShardLayout, shard: ForeignShard, token: FencingToken, step: int, updates: int
-) -> bytes:
-    """Serialize a shard into an empty file and return its chunk digests."""
-    aux_length = len(shard.aux_state)
-    length = image.total_length(aux_length)
-    os.ftruncate(fd, length)  # padding stays zero
-    sink = FileSink(fd, 0, length)
-    digests = image.digest_table(aux_length)
-
-    def put(number: int, offset: int, chunk: memoryview) -> None:
-        digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)] = digest(chunk)
-        sink.write(offset, chunk)
-
-    buffer = memoryview(bytearray(CHUNK))
-    for placement in image.placements:
-        for number, start in enumerate(range(0, placement.nbytes, CHUNK), placement.first_chunk):
-            chunk = buffer[: min(CHUNK, placement.nbytes - start)]
-            shard.fill(placement.index, start, chunk)
-            put(number, placement.offset + start, chunk)
-    header = image.render_header(token, step=step, updates=updates, aux_length=aux_length, saved_at=int(time.time()))
-    for first, offset, data in ((0, 0, header), (image.aux_first_chunk, image.aux_offset, shard.aux_state)):
-        for number, start in enumerate(range(0, len(data), CHUNK), first):
-            put(number, offset + start, memoryview(data)[start : start + CHUNK])
-    return bytes(digests)
+def _undo(
+    tier: Tier, job: str, checkpoint: CheckpointId, token: FencingToken, inexact: str, *, is_new_job: bool
+) -> str:
+    """Remove what a failed import has written. Return a description of what remains, or ""."""
+    removal = f"`baftd rm --job {job} --step {checkpoint.step} --epoch {checkpoint.epoch}` removes it."
+    try:
+        newest = tier.newest_token(job)
+        has_fenced = newest is not None and (newest == token or newest.epoch > token.epoch)
+        if not has_fenced:
+            return ""
+        tier.delete(job, checkpoint, token=token)
+        if is_new_job and tier.newest_token(job) == token:
+            tier.delete_job(job)
+            return ""
+        if inexact:
+            mark = inexact_tag(inexact)
+            tier.delete_tag(job, mark.kind, mark.name)
+    except BaftError as error:
+        return f"The partial checkpoint could not be removed: {error.message} If `baftd list` shows it, {removal}"
+    except KeyboardInterrupt as interrupt:
+        interrupt.args = (f"A partial checkpoint may remain. {removal}",)
+        raise
+    return (
+        f"Nothing was imported, and job {job} keeps its checkpoints. Its earlier attempts can no longer write to the "
+        "durable tier, so restart the job if it is running, or if its newest step is only in memory."
+    )

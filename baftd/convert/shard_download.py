@@ -1,10 +1,14 @@
-"""Fetch shards that are not local safetensors files into temporary files for the duration of an export."""
+"""Give an export access to the shards that are not local safetensors files.
+
+An export makes many small reads, so it fetches such shards next to its output. If that would take memory, as on a
+tmpfs, it reads them in place instead.
+"""
 
 from __future__ import annotations
 
-import tempfile
+import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,8 +18,32 @@ from baftd.convert.shard_files import ShardLocation
 from baftd.storage.base.interface import FileSink, Tier
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import rank_of_manifest, shard_name
+from baftd.storage.io.atomic_dir import temporary_directory
+from baftd.storage.io.file_ops import OsFiles
+from baftd.system.mounts import mount_of
 
-__all__ = ["local_shards"]
+__all__ = ["local_shards", "readable_shards"]
+
+
+@contextmanager
+def readable_shards(
+    images: Sequence[ShardLocation],
+    tier: Callable[[], Tier],
+    job: str,
+    checkpoint: CheckpointId,
+    target: Path,
+    progress: Callable[[int, int], None],
+) -> Iterator[list[ShardLocation]]:
+    """Yield `images` in a form that an export can read. Takes the arguments of `local_shards`."""
+    if any(map(_needs_fetch, images)) and mount_of(target).fs_type in ("tmpfs", "ramfs"):
+        open_reader = partial(tier().open_reader, job, checkpoint)
+        yield [
+            replace(image, open_reader=partial(open_reader, image.rank)) if _needs_fetch(image) else image
+            for image in images
+        ]
+    else:
+        with local_shards(images, tier, job, checkpoint, target, progress) as shards:
+            yield shards
 
 
 @contextmanager
@@ -24,7 +52,7 @@ def local_shards(
     tier: Callable[[], Tier],
     job: str,
     checkpoint: CheckpointId,
-    near: Path,
+    target: Path,
     progress: Callable[[int, int], None],
 ) -> Iterator[list[ShardLocation]]:
     """Yield `images` with every remote or incremental shard replaced by a local copy, which is deleted on exit.
@@ -33,19 +61,18 @@ def local_shards(
 
     Args:
         tier: Opens the tier. Called only if a shard has to be downloaded.
-        near: A path on the export's file system, which needs extra space for the downloaded shards.
+        target: The export's directory. Its parent needs extra space for the downloaded shards.
         progress: Called with the bytes downloaded and the total.
     """
     remote = [image for image in images if _needs_fetch(image)]
     if not remote:
         yield list(images)
         return
-    while not near.is_dir():
-        near = near.parent
-    with translating_os_errors("fetching shards", str(near), export=True):
-        directory = tempfile.TemporaryDirectory(prefix=".baftd-export-", dir=near)
-    with directory:
-        downloaded = _fetch(remote, tier(), job, checkpoint, Path(directory.name), progress)
+    with (
+        translating_os_errors("fetching shards", str(target.parent), export=True),
+        temporary_directory(OsFiles(), str(target)) as directory,
+    ):
+        downloaded = _fetch(remote, tier(), job, checkpoint, Path(directory), progress)
         yield [downloaded.get(image.rank, image) for image in images]
 
 
@@ -69,9 +96,10 @@ def _fetch(
         on_progress = partial(_report_progress, progress, done, total)
         with (
             translating_os_errors(f"fetching the shard of rank {image.rank}", path, export=True),
-            open(path, "xb") as file,
+            open(path, "xb", opener=partial(os.open, mode=0o600)) as file,
+            closing(FileSink(file.fileno(), 0, image.length)) as sink,
         ):
-            tier.fetch(job, checkpoint, image.rank, FileSink(file.fileno(), 0, image.length), progress=on_progress)
+            tier.fetch(job, checkpoint, image.rank, sink, progress=on_progress)
         done += image.length
         downloaded[image.rank] = replace(image, path=path)
     return downloaded

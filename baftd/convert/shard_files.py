@@ -6,9 +6,11 @@ All shards are verified before the export. Shards in slots, which can change, ar
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +20,13 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorPlacement, root_digest
+from baftd.convert._open_files import MAX_OPEN, OpenFiles
 from baftd.convert.consolidate import Consolidator
-from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
-from baftd.storage.base.interface import Tier
+from baftd.errors import Degraded, FormatError, TryAgain, UsageError, VerificationFailed
+from baftd.storage.base.interface import ShardReader, Tier
 from baftd.storage.base.os_errors import translating_os_errors
+from baftd.storage.base.paths import WriterIdentity
+from baftd.storage.filesystem.leases import ReadLease
 from baftd.storage.io.atomic_dir import NewDirectory, new_directory, resolve_target
 from baftd.storage.io.file_ops import FileOps, OsFiles
 
@@ -33,10 +38,13 @@ __all__ = [
     "ShardLocation",
     "durable_shards",
     "open_export",
+    "read_at",
 ]
 
 Progress = Callable[[int, int], None]
 """Called with (bytes done, total bytes)."""
+_ReadInto = Callable[[memoryview, int], None]
+"""Fills a buffer from an offset of a shard."""
 
 
 @dataclass(frozen=True)
@@ -50,6 +58,8 @@ class ShardLocation:
     root_digest: bytes
     mutable: bool = True
     """Whether the file can be overwritten during the export, as a slot can. It is then verified again at the end."""
+    open_reader: Callable[[], AbstractContextManager[ShardReader]] | None = None
+    """Opens a shard that is not one local file."""
 
 
 def durable_shards(tier: Tier, job: str, checkpoint: CheckpointId) -> list[ShardLocation]:
@@ -76,17 +86,28 @@ def durable_shards(tier: Tier, job: str, checkpoint: CheckpointId) -> list[Shard
     ]
 
 
+def read_at(fd: int, where: ShardLocation, buffer: memoryview, offset: int) -> None:
+    """Fill `buffer` from `offset` of the shard in `fd`. Raise `VerificationFailed` if the file is truncated."""
+    done = 0
+    while done < len(buffer):
+        got = os.preadv(fd, [buffer[done:]], where.offset + offset + done)
+        if got == 0:
+            raise VerificationFailed(
+                f"rank {where.rank}: {where.path} is truncated: expected {where.length} bytes, got {offset + done}."
+            )
+        done += got
+
+
 class ShardFile:
     """An open serialized shard."""
 
-    def __init__(self, where: ShardLocation, fd: int) -> None:
+    def __init__(self, where: ShardLocation, read_into: _ReadInto) -> None:
         self.where = where
-        self._fd = fd
+        self.read_into = read_into
         first = self.read(0, 8)
         self.image: ShardHeader = parse_shard_header(self.read(0, header_length(bytes(first))))
         if self.image.length != where.length:
             raise FormatError(f"{self}: shard size mismatch: expected {where.length} bytes, got {self.image.length}.")
-        self._chunks = self.image.chunks(self.image.aux_length)
         self._digests = b""
 
     def __str__(self) -> str:
@@ -98,17 +119,6 @@ class ShardFile:
         self.read_into(memoryview(buffer), offset)
         return buffer
 
-    def read_into(self, buffer: memoryview, offset: int) -> None:
-        """Fill `buffer` from `offset`. Raise `VerificationFailed` if the file is truncated."""
-        done = 0
-        while done < len(buffer):
-            got = os.preadv(self._fd, [buffer[done:]], self.where.offset + offset + done)
-            if got == 0:
-                raise VerificationFailed(
-                    f"{self} is truncated: expected {self.where.length} bytes, got {offset + done}."
-                )
-            done += got
-
     def aux_state(self) -> Any:
         """Read and decode the auxiliary state."""
         return state_tree.decode(self.read(self.image.aux_offset, self.image.aux_length))
@@ -117,7 +127,7 @@ class ShardFile:
         """Hash all chunks and check the root digest."""
         buffer = memoryview(bytearray(min(CHUNK, self.where.length)))
         digests = bytearray()
-        for offset, length in self._chunks:
+        for offset, length in replace(self.image).all_chunks():  # The copy keeps the table from being cached.
             self.read_into(buffer[:length], offset)
             digests += xxhash.xxh3_128_digest(buffer[:length])
             count.add(length)
@@ -200,19 +210,73 @@ def open_export(
                         file.verify(count)
 
 
+class _ShardPool:
+    """Reads any number of shards with a bounded number of descriptors, which `stack` closes."""
+
+    def __init__(self, shards: Sequence[ShardLocation], stack: ExitStack) -> None:
+        self._modified_at: dict[str, int] = {}
+        local = [shard for shard in shards if "://" not in shard.path]
+        if not local:
+            limit = len(shards)  # Objects share their connections.
+        elif any(shard.open_reader for shard in local):
+            limit = 1  # An incremental shard has many files.
+        else:
+            limit = MAX_OPEN
+        self._files = stack.enter_context(closing(OpenFiles(self._open, limit)))
+        self._leases = []
+        if len(shards) > limit:  # An open file survives retention, but a closed one needs a lease.
+            writer = WriterIdentity.for_node(os.uname().nodename)
+            for directory in {os.path.dirname(shard.path) for shard in local if not shard.mutable}:
+                self._leases.append(stack.enter_context(ReadLease(OsFiles(), writer, directory, time.monotonic)))
+
+    def read_into(self, where: ShardLocation, buffer: memoryview, offset: int) -> None:
+        for lease in self._leases:
+            lease.renew()
+        self._files.get(where)(buffer, offset)
+
+    @contextmanager
+    def _open(self, where: ShardLocation) -> Iterator[_ReadInto]:
+        if where.open_reader is not None:
+            with where.open_reader() as reader:
+                if reader.record.root_digest != where.root_digest:
+                    raise _gone_error(where)
+                yield reader.read_into
+            return
+        try:
+            fd = os.open(where.path, os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError as error:
+            if where.path in self._modified_at:
+                raise _gone_error(where) from error
+            raise
+        try:
+            modified_at = os.fstat(fd).st_mtime_ns
+            if self._modified_at.setdefault(where.path, modified_at) != modified_at and not where.mutable:
+                raise _gone_error(where)
+            yield partial(read_at, fd, where)
+        finally:
+            os.close(fd)
+
+
+def _gone_error(where: ShardLocation) -> TryAgain:
+    return TryAgain(
+        f"{where.path} was deleted or replaced while it was being exported.",
+        hint="Export a newer step, or protect one from retention with `baftd pin`.",
+    )
+
+
 @contextmanager
 def _open_shards(images: Sequence[ShardLocation]) -> Iterator[list[ShardFile]]:
-    fds: list[int] = []
-    try:
+    with ExitStack() as stack:
+        pool = _ShardPool(images, stack)
         files = []
+        tables: dict[object, Any] = {}  # Replicas have equal tables of tensors, of which one is kept.
         for where in sorted(images, key=lambda image: image.rank):
-            fds.append(os.open(where.path, os.O_RDONLY | os.O_CLOEXEC))
-            files.append(ShardFile(where, fds[-1]))
+            file = ShardFile(where, partial(pool.read_into, where))
+            placements, held = (tables.setdefault(table, table) for table in (file.image.placements, file.image.held))
+            file.image = replace(file.image, placements=placements, held=held)
+            files.append(file)
         _check_same_checkpoint(files)
         yield files
-    finally:
-        for fd in fds:
-            os.close(fd)
 
 
 def _check_same_checkpoint(sources: Sequence[ShardFile]) -> None:

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from math import prod
-from typing import TYPE_CHECKING, Any
 
-from baftd.checkpoint.sharding.ranges import Box, contains, full_box, row_major_strides, split_row_major, volume
+from baftd.checkpoint.sharding.ranges import (
+    Box,
+    contains,
+    full_box,
+    intersection,
+    row_major_strides,
+    split_row_major,
+    volume,
+)
 from baftd.convert.consolidate import ConsolidatedTensor, TensorPiece
 from baftd.convert.shard_files import ShardFile
-
-if TYPE_CHECKING:
-    import numpy as np
-    import numpy.typing as npt
 
 __all__ = ["TensorReader"]
 
 _BLOCK = 16 << 20
-"""Maximum number of source bytes spanned by one gathered block."""
+"""Maximum size of one gathered block."""
 _READ_SIZE = 1 << 20
 """Read size for contiguous data, small enough to stay in the CPU cache."""
 
@@ -61,28 +63,19 @@ class TensorReader:
         # Only gathering needs numpy.
         import numpy as np
 
+        from baftd.convert._strided import StoredBox
+
         size = tensor.itemsize
         element = np.dtype(f"u{size}") if size in (1, 2, 4, 8) else np.dtype(f"V{size}")
-        strided = {
-            piece.box: _read_strided(piece, self._images[piece.rank], element)
+        sources = [
+            StoredBox(piece.box, self._images[piece.rank].read, piece.offset + piece.start * size, _strides(piece))
             for piece in tensor.pieces
-            if piece.entry.strides is not None
-        }
-        # A read spans from a block's first element to its last, so a narrow box needs smaller blocks.
-        inner = prod(stop - start for start, stop in box[1:])
-        max_elements = max(1, _BLOCK // size * inner // max(1, prod(tensor.shape[1:])))
-        for block_box in split_row_major(box, max_elements):
+            if intersection(piece.box, box) is not None
+        ]
+        for block_box in split_row_major(box, max(1, _BLOCK // size)):
             block = np.empty([stop - start for start, stop in block_box], dtype=element)
-            for piece in tensor.pieces:
-                overlap = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(block_box, piece.box, strict=True))
-                if any(start >= stop for start, stop in overlap):
-                    continue
-                inside = tuple(slice(a - c, b - c) for (a, b), (c, _) in zip(overlap, block_box, strict=True))
-                if piece.box in strided:
-                    part = tuple(slice(a - c, b - c) for (a, b), (c, _) in zip(overlap, piece.box, strict=True))
-                    block[inside] = strided[piece.box][part]
-                else:
-                    block[inside] = _read_box(piece, overlap, self._images[piece.rank], element)
+            for source in sources:
+                source.copy_to(block, block_box)
             yield block.reshape(-1).view(np.uint8).data
 
 
@@ -94,27 +87,9 @@ def _span(outer: Box, inner: Box) -> tuple[int, int]:
     return first, last + 1
 
 
-def _read_box(piece: TensorPiece, common: Box, image: ShardFile, element: np.dtype[Any]) -> npt.NDArray[Any]:
-    """Read a box from a row-major piece."""
-    import numpy as np
-
-    first, last = _span(piece.box, common)
-    size = element.itemsize
-    data = np.frombuffer(image.read(piece.offset + (piece.start + first) * size, (last - first) * size), dtype=element)
-    strides = [step * size for step in row_major_strides([stop - start for start, stop in piece.box])]
-    shape = [stop - start for start, stop in common]
-    return np.lib.stride_tricks.as_strided(data, shape=shape, strides=strides, writeable=False)
-
-
-def _read_strided(piece: TensorPiece, image: ShardFile, element: np.dtype[Any]) -> npt.NDArray[Any]:
-    """Read a piece that is not stored in row-major order. Its entire entry is loaded into memory."""
-    import numpy as np
-
-    entry = piece.entry
-    flat = np.frombuffer(image.read(piece.offset, entry.nbytes), dtype=element)
-    strides = [stride * element.itemsize for stride in entry.strides or ()]
-    found = np.lib.stride_tricks.as_strided(flat, shape=entry.shape, strides=strides, writeable=False)
+def _strides(piece: TensorPiece) -> Sequence[int]:
+    """Return the strides of a piece in elements. A box of a flattened range is always row-major."""
     extents = tuple(stop - start for start, stop in piece.box)
-    if extents == entry.shape:
-        return found
-    return found.reshape(-1)[piece.start : piece.start + volume(piece.box)].reshape(extents)
+    if piece.entry.strides is not None and extents == piece.entry.shape:
+        return piece.entry.strides
+    return row_major_strides(extents)

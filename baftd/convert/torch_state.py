@@ -10,6 +10,8 @@ from typing import Any
 
 from baftd.checkpoint.health._equality import is_optimizer_state
 from baftd.checkpoint.planning.tensor_index import element_size
+from baftd.checkpoint.serialization.shard import digest
+from baftd.checkpoint.serialization.state_tree import encode
 from baftd.convert._extra_values import value_tensors
 from baftd.convert.consolidate import ConsolidatedTensor, Consolidator, as_local_tensor
 from baftd.convert.shard_files import ExportContext
@@ -30,6 +32,19 @@ AUX_KIND = "baft.kind"
 
 _ENGINE_ATTRIBUTES = ("module.", "_forward_module.")
 """Attributes in which training engines, such as DeepSpeed's and Fabric's, hold the user's model."""
+_NEVER_EXPORTED = ("rng", "loader", "loader_workers", "other_loaders")
+
+
+def _read_aux_states(export: ExportContext) -> list[Any]:
+    distinct: dict[bytes, Any] = {}
+    states = []
+    for shard in export.shards:
+        state = shard.aux_state()
+        if isinstance(state, dict):
+            needed = (item for item in state.items() if item[0] not in _NEVER_EXPORTED)
+            state = {key: distinct.setdefault(digest(encode(value)), value) for key, value in needed}
+        states.append(state)
+    return states
 
 
 class TorchState:
@@ -49,8 +64,8 @@ class TorchState:
         self._export, self._consolidator = export, export.consolidator
         self._option = option
         self._model_key = model_key
-        self.aux_states: list[Any] = [shard.aux_state() for shard in export.shards]
-        """The auxiliary state of each rank."""
+        self.aux_states: list[Any] = _read_aux_states(export)
+        """The auxiliary state of each rank, without its RNGs and data position. Ranks share equal values."""
         self.state_dict: StoredStateDict | None = None
         """The saved state dict, if the job saved through DCP."""
         if all(map(is_stored_state_dict, self.aux_states)):

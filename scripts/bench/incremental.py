@@ -103,7 +103,7 @@ def train(service: Service, rows: int, fused: str, share: float) -> tuple[list[i
 def restore_times(root: Path, checkpoint: CheckpointId, rounds: int) -> dict[str, list[float]]:
     """Time verified reads of an incremental checkpoint and of its fork, which is one file."""
     tier, token = DirectoryTier(root, node="reader"), FencingToken(1, "0" * 32)
-    record = copy_shard(tier, JOB, checkpoint, 0, new_job=FULL_JOB, token=token, scratch_dir=root)
+    record = copy_shard(tier, JOB, checkpoint, 0, new_job=FULL_JOB, token=token)
     tier.commit(
         CommitRequest(
             FULL_JOB, checkpoint, [record], plan_digest=bytes(16), token=token, updates=checkpoint.step, world=1

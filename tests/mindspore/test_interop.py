@@ -117,7 +117,7 @@ def test_all_types_go_both_ways(tmp_path: Path, mindspore: MindSporeTools, monke
             shards, left_out = build_shards(opened, None)
             assert left_out == (["note", "epoch_num"] if file == "a.ckpt" else [])
             found = import_checkpoint(
-                tier, tier.root, "odd", CheckpointId(1, 7), shards, token=token(1), parent=None, progress=lambda _: None
+                tier, "odd", CheckpointId(1, 7), shards, token=token(1), parent=None, progress=lambda _: None
             )
         images = durable_shards(tier, "odd", found.checkpoint)
         for safetensors in (False, True):

@@ -13,15 +13,18 @@ The job is not changed. Without a daemon, pass --durable-dir or --durable-url.
 from __future__ import annotations
 
 import argparse
+import glob
+import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.labels import resolve_label
 from baftd.cli.common.options import (
@@ -34,7 +37,7 @@ from baftd.cli.common.options import (
     step_number,
 )
 from baftd.cli.common.progress import ProgressLine
-from baftd.cli.common.render import print_line
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_age, format_bytes
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError, VerificationFailed
@@ -44,7 +47,7 @@ if TYPE_CHECKING:
     from baftd.convert.to_safetensors import ExportResult
     from baftd.inspection.reader import DurableReader
     from baftd.settings import Settings
-    from baftd.storage.base.interface import Tier
+    from baftd.storage.base.interface import ShardRecord, Tier
     from baftd.wire.messages import RestoreReply, RestoreSource
 
 _MAX_LISTED_FILES = 20
@@ -207,13 +210,35 @@ def _export_shards(
     shards: list[ShardLocation], checkpoint: CheckpointId, tier: Callable[[], Tier], arguments: argparse.Namespace
 ) -> ExportResult:
     """Fetch the shards that are not local files, then verify and convert all of them."""
-    from baftd.convert.shard_download import local_shards
+    from baftd.convert.shard_download import readable_shards
 
-    download_dir = Path(arguments.to).absolute().parent
-    with closing(ProgressLine(silent=arguments.json)) as line:
+    target = _prepare_target(arguments.to)
+    with on_interrupt(partial(_describe_outcome, target)), closing(ProgressLine(silent=arguments.json)) as line:
         fetched = partial(line.show, "fetching", unit="bytes")
-        with local_shards(shards, tier, arguments.job, checkpoint, download_dir, fetched) as files:
+        with readable_shards(shards, tier, arguments.job, checkpoint, target, fetched) as files:
             return _write(files, checkpoint, arguments, line)
+
+
+def _prepare_target(name: str) -> Path:
+    """Check the output directory before any data moves, and remove or name what killed exports have left next to it."""
+    from baftd.storage.base.os_errors import translating_os_errors
+    from baftd.storage.io.atomic_dir import clear_leftovers, resolve_target
+    from baftd.storage.io.file_ops import OsFiles
+
+    path = os.path.abspath(name)
+    with translating_os_errors(f"exporting to {path}", path, export=True):
+        target = resolve_target(OsFiles(), path)
+        for leftover in clear_leftovers(OsFiles(), target):
+            print_stderr(f"{leftover} is from another export. Delete it, unless that export is still running.")
+    return Path(target)
+
+
+def _describe_outcome(target: Path) -> str:
+    """Describe an interrupted export, whose cleanup may have failed or been interrupted too."""
+    is_complete = any(target.glob("*"))
+    outcome = f"The export to {target} is complete." if is_complete else "Nothing was exported."
+    leftovers = ", ".join(map(str, target.parent.glob(f".tmp~*~{os.getpid()}~*~{glob.escape(target.name)}")))
+    return f"{outcome} Delete its temporary files in {leftovers}." if leftovers else outcome
 
 
 def _write(
@@ -291,8 +316,16 @@ def _planned_shards(plan: RestoreReply, job: str, settings: Settings) -> list[Sh
             f"step {plan.step} cannot be exported from this node: rank {remote.rank} is {remote.where}.",
             hint=f"Export a durable step instead: list them with `baftd list --job {job}` and select one with --step.",
         )
+
+    @cache
+    def records_in(root: str) -> dict[int, ShardRecord]:
+        stored = _open_tier(settings, root).describe(job, CheckpointId(plan.epoch, plan.step))
+        return {part.rank: part for part in stored.parts} if stored is not None else {}
+
     return [
-        _memory_shard(source, plan) if source.tier == "memory" else _durable_shard(source, plan, job, settings)
+        _memory_shard(source, plan)
+        if source.tier == "memory"
+        else _durable_shard(source, job, records_in(_tier_root(source.where)))
         for source in plan.sources
     ]
 
@@ -322,14 +355,12 @@ def _memory_shard(source: RestoreSource, plan: RestoreReply) -> ShardLocation:
     return ShardLocation(source.rank, source.where, IMAGE_OFFSET, header.image_length, header.root_digest)
 
 
-def _durable_shard(source: RestoreSource, plan: RestoreReply, job: str, settings: Settings) -> ShardLocation:
+def _durable_shard(source: RestoreSource, job: str, records: Mapping[int, ShardRecord]) -> ShardLocation:
     """Locate a shard in the durable tier."""
     from baftd.convert.shard_files import ShardLocation
 
-    found = _open_tier(settings, _tier_root(source.where)).describe(job, CheckpointId(plan.epoch, plan.step))
-    for part in found.parts if found is not None else ():
-        if part.rank == source.rank:
-            return ShardLocation(part.rank, part.path, 0, part.nbytes, part.root_digest, mutable=False)
+    if (part := records.get(source.rank)) is not None:
+        return ShardLocation(part.rank, part.path, 0, part.nbytes, part.root_digest, mutable=False)
     raise VerificationFailed(
         f"{source.where} no longer has a complete shard of rank {source.rank}.", hint=f"Run `baftd verify --job {job}`."
     )

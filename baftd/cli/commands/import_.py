@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import argparse
 import secrets
-import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -31,6 +30,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.options import (
     add_json,
@@ -42,7 +42,7 @@ from baftd.cli.common.options import (
     step_number,
 )
 from baftd.cli.common.progress import ProgressLine
-from baftd.cli.common.render import print_line
+from baftd.cli.common.render import print_line, print_stderr
 from baftd.cli.common.source import same_location
 from baftd.display import format_age, format_bytes, pluralize
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
@@ -95,6 +95,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_settings(parser, ["run_dir", "state_dir", "shm_dir", "durable_dir", "durable_url", "durable_endpoint", "node"])
 
 
+@on_interrupt("Nothing was imported.")
 @within_memory("import this checkpoint")
 def run(arguments: argparse.Namespace) -> int:
     """Validate the files, check the job's existing progress and write the step to the durable tier."""
@@ -117,13 +118,21 @@ def run(arguments: argparse.Namespace) -> int:
         open_source = _open_archive
         if job_progress.highest is not None:
             raise UsageError(f"job {arguments.job} already exists.", hint="Import the archive under a new job name.")
+    _report_incomplete(tier, arguments.job)
+
+    def check_job_unchanged() -> None:
+        if _JobProgress.of(arguments.job, settings, _query_status(settings, arguments.job), tier) != job_progress:
+            raise TryAgain(
+                f"nothing was imported, because job {arguments.job} has changed while the files were being read.",
+                hint="Stop the job, or import under a new job name.",
+            )
+
     with closing(line), open_source(arguments, lambda step: job_progress.check(arguments.job, step), line) as source:
         adapter = find_adapter(source.shards[0].aux_state)
         total = sum(entry.nbytes for shard in source.shards for entry in shard.entries)
         checkpoint = CheckpointId(job_progress.epoch + 1, source.step)
         imported = import_checkpoint(
             tier,
-            tempfile.gettempdir() if "://" in root else root,
             arguments.job,
             checkpoint,
             source.shards,
@@ -132,9 +141,27 @@ def run(arguments: argparse.Namespace) -> int:
             updates=source.updates,
             inexact=source.inexact,
             progress=lambda done: line.show("writing", min(done, total), total, unit="bytes"),
+            read_progress=lambda done, nbytes: line.show("reading", done, nbytes, unit="bytes"),
+            before_write=check_job_unchanged,
         )
-    _print_result(arguments, imported, adapter, total, source.notes, time.monotonic() - begin)
+        with on_interrupt(f"The step was imported. `{_removal_command(imported)}` removes it."):
+            line.close()
+            _print_result(arguments, imported, adapter, total, source.notes, time.monotonic() - begin)
     return 0
+
+
+def _report_incomplete(tier: Tier, job: str) -> None:
+    """Name what a killed import may have left. Its writer may also be alive on another host, so it is not removed."""
+    for found in tier.list(job):
+        if found.state == "incomplete":
+            print_stderr(
+                f"{found.path} ({format_bytes(found.nbytes)}) is from an import or a write that has not finished. "
+                f"Unless that is still running, remove it with `{_removal_command(found)}`."
+            )
+
+
+def _removal_command(found: DurableCheckpoint) -> str:
+    return f"baftd rm --job {found.job} --step {found.checkpoint.step} --epoch {found.checkpoint.epoch}"
 
 
 @contextmanager

@@ -11,7 +11,6 @@ import json
 import os
 import secrets
 import shutil
-import tempfile
 from dataclasses import asdict
 from pathlib import Path
 
@@ -83,9 +82,7 @@ def _round_trip(tier: Tier) -> str:
     token = FencingToken(_CHECKPOINT.epoch, secrets.token_hex(16))
     shard = ForeignShard([TensorEntry("data", "U8", (SHARD_BYTES,), SHARD_BYTES)], fill, b"")
     tier.open_epoch(_JOB, token)
-    saved = import_checkpoint(
-        tier, tempfile.gettempdir(), _JOB, _CHECKPOINT, [shard], token=token, parent=None, progress=lambda done: None
-    )
+    saved = import_checkpoint(tier, _JOB, _CHECKPOINT, [shard], token=token, parent=None, progress=lambda done: None)
     if [found.state for found in tier.list(_JOB)] != ["complete"]:
         raise VerificationFailed(f"{saved.path} was written, but is not listed as complete.")
     tier.fetch(_JOB, _CHECKPOINT, 0, BufferSink(memoryview(bytearray(saved.nbytes))))  # checks every digest

@@ -6,17 +6,18 @@ An archive is an uncompressed zip file with a pickle, `data.pkl`, and one record
 from __future__ import annotations
 
 import io
+import struct
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from math import prod
-from typing import IO, Any, cast
+from typing import IO, Any, NamedTuple, cast
 
 import numpy as np
-import numpy.typing as npt
 
 from baftd.checkpoint.serialization.state_tree import MAX_TREE_BYTES, TreeTensor
-from baftd.checkpoint.sharding.ranges import row_major_strides
+from baftd.checkpoint.sharding.ranges import full_box, row_major_strides
+from baftd.convert._strided import StoredBox
 from baftd.convert.dcp.dtypes import BY_STORAGE, BY_TORCH_NAME, UNTYPED_STORAGE, DType
 from baftd.convert.dcp.pickling import Call, Global, PersistentId, dumps, loads
 from baftd.errors import FormatError
@@ -34,6 +35,9 @@ __all__ = [
 
 _REBUILD_V2 = "torch._utils._rebuild_tensor_v2"
 _REBUILD_V3 = "torch._utils._rebuild_tensor_v3"
+_BLOCK_BYTES = 1 << 20
+_LOCAL_HEADER = struct.Struct("<26xHH")
+"""Precedes a record. It ends with the lengths of the name and the extra field, which follow it."""
 _MALFORMED = (
     zipfile.BadZipFile, ArithmeticError, AttributeError, EOFError, LookupError, RuntimeError, TypeError, ValueError,
 )  # fmt: skip
@@ -73,22 +77,32 @@ def sizes_of(value: Any) -> tuple[int, ...]:
     return sizes
 
 
+class StoredTensor(NamedTuple):
+    """A tensor in an archive. `offset` is that of its first byte in the archive, and `strides` count elements."""
+
+    dtype: DType
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    offset: int
+
+
 class Archive:
     """A parsed archive. All methods raise `FormatError` if it is malformed."""
 
-    def __init__(self, data: bytes, source: str) -> None:
+    def __init__(self, data: bytes | IO[bytes], source: str) -> None:
         """Parse `data`. `source` describes it in error messages."""
         self._source = source
         self._tensor_bytes = 0
+        self._file = io.BytesIO(data) if isinstance(data, bytes) else data
         with parsing(source):
-            self._zip = zipfile.ZipFile(io.BytesIO(data))
+            self._zip = zipfile.ZipFile(self._file)
             self._root = self._zip.namelist()[0].partition("/")[0]
             if f"{self._root}/byteorder" in self._zip.namelist() and self._record("byteorder") != b"little":
                 raise FormatError(f"{source} was saved on a big-endian machine, which is not supported.")
             self._value = loads(self._record("data.pkl"), source)
 
-    def tensor(self) -> tuple[DType, npt.NDArray[Any]]:
-        """Return the dtype and the elements of the tensor that the archive holds."""
+    def tensor(self) -> StoredTensor:
+        """Locate the tensor that the archive holds, and check its CRC without loading it."""
         with parsing(self._source):
             return self._tensor(self._value)
 
@@ -98,14 +112,28 @@ class Archive:
             return self._plain(self._value)
 
     def _record(self, name: str) -> bytes:
+        return self._zip.read(self._info(name))
+
+    def _locate(self, name: str) -> tuple[int, int]:
+        """Return the offset and length of a record's data. Reading it to its end makes `zipfile` check the CRC."""
+        info = self._info(name)
+        length = 0
+        with self._zip.open(info) as record:
+            while block := record.read(_BLOCK_BYTES):
+                length += len(block)
+        self._file.seek(info.header_offset)
+        skipped = sum(_LOCAL_HEADER.unpack(self._file.read(_LOCAL_HEADER.size)))
+        return info.header_offset + _LOCAL_HEADER.size + skipped, length
+
+    def _info(self, name: str) -> zipfile.ZipInfo:
         info = self._zip.getinfo(f"{self._root}/{name}")
         if info.compress_type != zipfile.ZIP_STORED:
             raise ValueError(f"record {name} is compressed")
-        if not info.CRC:  # torch.serialization.set_crc32_options(False)
+        if getattr(info, "CRC", None) == 0:  # torch.serialization.set_crc32_options(False)
             del info.CRC
-        return self._zip.read(info)
+        return info
 
-    def _tensor(self, value: Any) -> tuple[DType, npt.NDArray[Any]]:
+    def _tensor(self, value: Any) -> StoredTensor:
         if isinstance(value, Call) and value.name == "torch._utils._rebuild_parameter":
             value = value.args[0]
         if not isinstance(value, Call) or value.name not in (_REBUILD_V2, _REBUILD_V3):
@@ -117,13 +145,17 @@ class Archive:
             raise ValueError("tensors with a lazy conjugate or negative bit are not supported")
         (offset,), shape, strides = sizes_of([offset]), sizes_of(shape), sizes_of(strides)
         if not prod(shape):
-            return dtype, np.empty(shape, element_type(dtype))
-        byte_strides = [stride * dtype.itemsize for stride in strides]
-        data = self._record(f"data/{key}")
+            return StoredTensor(dtype, shape, strides, 0)
+        start, length = self._locate(f"data/{key}")
         last = offset + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
-        if (last + 1) * dtype.itemsize > len(data):
-            raise ValueError(f"the tensor needs {(last + 1) * dtype.itemsize} bytes, but its storage has {len(data)}")
-        return dtype, np.ndarray(shape, element_type(dtype), data, offset * dtype.itemsize, byte_strides)
+        if (last + 1) * dtype.itemsize > length:
+            raise ValueError(f"the tensor needs {(last + 1) * dtype.itemsize} bytes, but its storage has {length}")
+        strides = tuple(stride if size > 1 else 0 for size, stride in zip(shape, strides, strict=True))
+        return StoredTensor(dtype, shape, strides, start + offset * dtype.itemsize)
+
+    def _read(self, offset: int, length: int) -> bytes:
+        self._file.seek(offset)
+        return self._file.read(length)
 
     def _plain(self, value: Any) -> Any:
         if value is None or isinstance(value, str | int | float | bytes):
@@ -142,9 +174,11 @@ class Archive:
         if name == "torch.Size":
             return sizes_of(value)
         if name.startswith("torch._utils."):
-            dtype, array = self._tensor(value)
-            self._tensor_bytes += array.nbytes  # with a stride of 0, a tensor is larger than its storage
+            dtype, shape, strides, offset = self._tensor(value)
+            self._tensor_bytes += prod(shape) * dtype.itemsize  # with a stride of 0, that exceeds its storage
             check_value_size(self._tensor_bytes, self._source)
+            array = np.empty(shape, element_type(dtype))
+            StoredBox(full_box(shape), self._read, offset, strides).copy_to(array, full_box(shape))
             return TreeTensor(dtype.tag, array.shape, array.tobytes())
         raise FormatError(f"{self._source} contains {name}, which cannot be imported.")
 

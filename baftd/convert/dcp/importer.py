@@ -24,6 +24,7 @@ from baftd.convert.torch_state import AUX_KIND, MODEL_PREFIX
 from baftd.display import join_limited
 from baftd.errors import UsageError
 from baftd.formats.dcp_state import KeyPath, find_model_key, flat_key, store_aux_state
+from baftd.storage.base._stream import BlockReader
 
 __all__ = ["ImportOptions", "plan_import", "plan_verbatim_import"]
 
@@ -369,7 +370,7 @@ def _top_level(items: Iterable[Item]) -> str:
 
 
 def _make_shard(directory: DcpDirectory, tensors: Mapping[str, Item], aux_state: Mapping[str, Any]) -> ForeignShard:
-    """Return a shard that holds one full tensor in memory at a time."""
+    """Return a shard that streams its tensors from the directory."""
     items = list(tensors.values())
     entries = []
     for name, item in tensors.items():
@@ -378,12 +379,12 @@ def _make_shard(directory: DcpDirectory, tensors: Mapping[str, Item], aux_state:
         entries.append(
             TensorEntry(name, item.dtype.tag, item.shape, nbytes, global_shape=item.shape, ranges=full_box(item.shape))
         )
-    current: dict[int, memoryview] = {}
+    current: dict[int, BlockReader] = {}
 
     def fill(index: int, offset: int, buffer: memoryview) -> None:
-        if index not in current:
-            current[index] = directory.read_tensor(items[index])
-        buffer[:] = current[index][offset : offset + len(buffer)]
+        if offset == 0:
+            current[index] = BlockReader(directory.tensor_blocks(items[index]))
+        current[index].fill(buffer)
         if offset + len(buffer) == entries[index].nbytes:
             del current[index]
 

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import io
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import IO, Any, cast
 
 import numpy as np
 
 from baftd.checkpoint.serialization.state_tree import TreeTensor
 from baftd.checkpoint.sharding.overlap import tiling_problem
-from baftd.convert.dcp.archive import Archive, check_value_size, element_type
+from baftd.checkpoint.sharding.ranges import full_box, intersection, split_row_major
+from baftd.convert._strided import StoredBox
+from baftd.convert.dcp.archive import Archive, StoredTensor, check_value_size, element_type
 from baftd.convert.dcp.metadata import METADATA_FILE, Chunk, Item, decode_metadata
 from baftd.errors import FormatError, UsageError
 from baftd.input_files import read_input
@@ -20,6 +25,7 @@ from baftd.limits import DCP_METADATA_FILE
 
 __all__ = ["DcpDirectory", "is_dcp_directory"]
 
+_BLOCK_BYTES = 16 << 20
 _INCOMPLETE_HINT = "The save or a copy did not finish. If ranks saved to local disks, copy their files together."
 
 
@@ -44,6 +50,7 @@ class DcpDirectory:
             raise FormatError(f"{metadata} is missing.", hint=_INCOMPLETE_HINT)
         self.items = decode_metadata(read_input(metadata, DCP_METADATA_FILE), str(metadata))
         """The leaves of the state dict."""
+        self._located: dict[Chunk, StoredTensor] = {}
 
     def check(self, items: Iterable[Item]) -> None:
         """Check that the files are long enough for `items`, and that the chunks of each tensor cover it."""
@@ -70,48 +77,86 @@ class DcpDirectory:
             if (size := path.stat().st_size) < end:
                 raise FormatError(f"{path} is truncated: expected {end} bytes, got {size}.", hint=_INCOMPLETE_HINT)
 
-    def read_tensor(self, item: Item) -> memoryview:
-        """Assemble a checked tensor from its chunks and return its bytes in row-major order."""
+    def tensor_blocks(self, item: Item) -> Iterator[memoryview]:
+        """Assemble a checked tensor from its chunks, and yield its bytes block by block in row-major order."""
         assert item.dtype is not None
-        full = np.empty(item.shape, element_type(item.dtype))
-        for chunk in item.chunks:
-            dtype, array = self._open(item, chunk).tensor()
-            shape = tuple(stop - start for start, stop in chunk.box)
-            if (dtype, array.shape) != (item.dtype, shape):
-                raise FormatError(
-                    f"{self._describe(item, chunk)} does not match the metadata: expected {item.dtype.tag} "
-                    f"{list(shape)}, got {dtype.tag} {list(array.shape)}."
-                )
-            full[tuple(slice(*span) for span in chunk.box) or ...] = array
-        return full.reshape(-1).view(np.uint8).data
+        for box in split_row_major(full_box(item.shape), _BLOCK_BYTES // item.dtype.itemsize):
+            block = np.empty([stop - start for start, stop in box], element_type(item.dtype))
+            for chunk in item.chunks:
+                if intersection(chunk.box, box) is not None:
+                    with self._open(chunk) as file:
+                        stored = self._locate(item, chunk, file)
+                        StoredBox(chunk.box, file.read_at, stored.offset, stored.strides).copy_to(block, box)
+            yield block.reshape(-1).view(np.uint8).data
+
+    def _locate(self, item: Item, chunk: Chunk, file: _ChunkFile) -> StoredTensor:
+        assert item.dtype is not None
+        if chunk not in self._located:
+            self._located[chunk] = Archive(cast("IO[bytes]", file), self._describe(item, chunk)).tensor()
+        stored = self._located[chunk]
+        shape = tuple(stop - start for start, stop in chunk.box)
+        if (stored.dtype, stored.shape) != (item.dtype, shape):
+            raise FormatError(
+                f"{self._describe(item, chunk)} does not match the metadata: expected {item.dtype.tag} "
+                f"{list(shape)}, got {stored.dtype.tag} {list(stored.shape)}."
+            )
+        return stored
 
     def read_value(self, item: Item) -> Any:
         """Return a leaf as plain data, with `TreeTensor` for tensors."""
         self.check([item])
         check_value_size(sum(chunk.length for chunk in item.chunks), f"{item.key} in {self.path}")
         if item.dtype is None:
-            return self._open(item, item.chunks[0]).value()
-        return TreeTensor(item.dtype.tag, item.shape, bytes(self.read_tensor(item)))
+            return Archive(self.read_bytes(item), self._describe(item, item.chunks[0])).value()
+        return TreeTensor(item.dtype.tag, item.shape, b"".join(self.tensor_blocks(item)))
 
     def read_bytes(self, item: Item) -> bytes:
         """Return the stored bytes of a checked value that is not a tensor, without parsing them."""
         (chunk,) = item.chunks
         check_value_size(chunk.length, self._describe(item, chunk))
-        return _read(self.path / chunk.file, chunk.offset, chunk.length)
+        with self._open(chunk) as file:
+            return file.read_at(0, chunk.length)
 
-    def _open(self, item: Item, chunk: Chunk) -> Archive:
-        return Archive(_read(self.path / chunk.file, chunk.offset, chunk.length), self._describe(item, chunk))
+    @contextmanager
+    def _open(self, chunk: Chunk) -> Iterator[_ChunkFile]:
+        path = self.path / chunk.file
+        if not path.is_file():
+            raise FormatError(f"{path} is missing.", hint=_INCOMPLETE_HINT)
+        try:
+            with path.open("rb") as file:
+                yield _ChunkFile(file, chunk)
+        except OSError as error:
+            raise UsageError(f"cannot read {path}: {error.strerror}.") from error
 
     def _describe(self, item: Item, chunk: Chunk) -> str:
         return f"{item.key} in {self.path / chunk.file}"
 
 
-def _read(path: Path, offset: int, length: int) -> bytes:
-    if not path.is_file():
-        raise FormatError(f"{path} is missing.", hint=_INCOMPLETE_HINT)
-    try:
-        with path.open("rb") as file:
-            file.seek(offset)
-            return file.read(length)
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}.") from error
+class _ChunkFile(io.RawIOBase):
+    """Presents one chunk's archive in a .distcp file as a file of its own."""
+
+    def __init__(self, file: IO[bytes], chunk: Chunk) -> None:
+        self._file = file
+        self._chunk = chunk
+        self._position = 0
+
+    def read_at(self, offset: int, length: int) -> bytes:
+        self._file.seek(self._chunk.offset + offset)
+        data = self._file.read(length)
+        if len(data) < length:
+            raise FormatError(f"{self._file.name} was truncated while it was being read.", hint=_INCOMPLETE_HINT)
+        return data
+
+    def read(self, size: int = -1, /) -> bytes:
+        remaining = self._chunk.length - self._position
+        data = self.read_at(self._position, remaining if size < 0 else min(size, remaining))
+        self._position += len(data)
+        return data
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
+        origin = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._chunk.length}[whence]
+        self._position = min(max(0, origin + offset), self._chunk.length)
+        return self._position

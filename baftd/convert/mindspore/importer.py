@@ -7,13 +7,14 @@ import re
 import struct
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, format_box
+from baftd.convert._open_files import OpenFiles
 from baftd.convert.importer import ForeignShard
 from baftd.errors import FormatError, LayoutError, UsageError, VerificationFailed
 from baftd.formats.mindspore_checkpoint import CheckpointFile, Parameter, read_records
@@ -102,9 +103,9 @@ def _only_file(folder: Path, found: Sequence[Path], pattern: str) -> Path:
 class OpenCheckpoint:
     """An open checkpoint file. The constructor raises `FormatError` if the file is not a checkpoint."""
 
-    def __init__(self, path: Path, fd: int) -> None:
+    def __init__(self, path: Path, descriptors: OpenFiles[Path, int]) -> None:
         self.path = path
-        self._fd = fd
+        self._descriptors = descriptors
         self._state = self._stat()
         read = read_header if path.suffix == ".safetensors" else read_records
         self.file: CheckpointFile = read(self._read, self._state[0], str(path))
@@ -152,8 +153,13 @@ class OpenCheckpoint:
         (value,) = struct.unpack(layout, buffer)
         return int(value) if float(value).is_integer() else None
 
+    @property
+    def _fd(self) -> int:
+        return self._descriptors.get(self.path)
+
     def _stat(self) -> tuple[int, int]:
-        found = os.fstat(self._fd)
+        with _reading(self.path):
+            found = os.fstat(self._fd)
         return found.st_size, found.st_mtime_ns
 
     def _read(self, offset: int, length: int) -> bytes:
@@ -170,15 +176,20 @@ def _reading(path: Path) -> Iterator[None]:
 
 
 @contextmanager
+def _open_descriptor(path: Path) -> Iterator[int]:
+    with _reading(path):
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a pipe must not block
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+@contextmanager
 def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
     """Open the files of a checkpoint, in rank order. Raise `UsageError` or `FormatError` with the file's name."""
-    with ExitStack() as stack:
-        files = []
-        for path in paths:
-            with _reading(path):
-                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a pipe must not block
-                stack.callback(os.close, fd)
-                files.append(OpenCheckpoint(path, fd))
+    with closing(OpenFiles(_open_descriptor)) as descriptors:
+        files = [OpenCheckpoint(path, descriptors) for path in paths]
         without_crc = next((file for file in files if file.file.crc is None), None)
         with_crc = next((file for file in files if file.file.crc is not None), None)
         if without_crc is not None and with_crc is not None:

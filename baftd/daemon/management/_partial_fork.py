@@ -6,19 +6,21 @@ import os
 import secrets
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
+from itertools import accumulate
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.checkpoint.serialization.header import header_length
+from baftd.checkpoint.serialization.shard import CHUNK, TensorPlacement
 from baftd.convert._partial import PartialPlan, RebuiltRank, SavedRank, select_steps
-from baftd.convert.importer import ForeignShard, write_shard
-from baftd.convert.shard_files import ProgressCounter, ShardFile, ShardLocation
+from baftd.convert.importer import ForeignShard, ShardStream
+from baftd.convert.shard_files import ProgressCounter, ShardFile, ShardLocation, read_at
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.catalog import read_catalog
-from baftd.daemon.management.fork import commit_fork, removing_on_error, scratch_dir
+from baftd.daemon.management.fork import commit_fork, removing_on_error
 from baftd.daemon.recovery.sources import fetch_into
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.replication.patches import held_slot
@@ -29,7 +31,7 @@ from baftd.daemon.runtime.wire_convert import read_token
 from baftd.errors import Degraded, TryAgain, UsageError
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.file_range import FileRange
-from baftd.storage.base.interface import ChunkTable, ShardRecord
+from baftd.storage.base.interface import ChunkTable, FileSink, ShardRecord
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.tags import inexact_tag
 from baftd.wire.messages import PartialForkReply, PartialForkRequest, WireToken
@@ -81,18 +83,13 @@ async def _write_job(job: LocalJob, kept: Sequence[StoredShard], plan: PartialPl
     async with removing_on_error(context, stores, new_job, token):
         await gather_all(map(copy_on, {held.source.node for held in slots}))
         for held in (held for held in kept if held.source.tier != "memory"):
-            async with _scratch_file(context, held) as file:
+            async with _scratch_file(context, held.shard.rank, held.shard.image_length) as file:
                 await _fetch(job, held, file, [(0, file.length)])
                 records.append(await write(held.shard.rank, partial(_read_whole, held.shard, file)))
         for rank, rebuilt in plan.lost.items():
-            async with AsyncExitStack() as stack:
-                files = {}
-                for saved in set(rebuilt.sources.values()):
-                    files[saved] = await stack.enter_async_context(_scratch_file(context, saved.held))
-                    tensors = [saved.placements[entry] for entry, source in rebuilt.sources.items() if source is saved]
-                    spans = [(0, saved.header.data_offset), *((one.offset, one.nbytes) for one in tensors)]
-                    await _fetch(job, saved.held, files[saved], spans)
-                records.append(await write(rank, partial(_read_rebuilt, rebuilt, files)))
+            async with _scratch_file(context, rank, sum(entry.nbytes for entry in rebuilt.sources)) as file:
+                await _collect_tensors(job, rebuilt, file)
+                records.append(await write(rank, partial(_read_rebuilt, rebuilt, file)))
         tag = inexact_tag(
             f"{reply.stale_rows:,} of {reply.rows:,} table rows were from step {reply.step - reply.stale_steps} at "
             f"step {reply.step} of job {job.name}"
@@ -123,17 +120,16 @@ async def _write(
     def run() -> ShardRecord:
         shard = read()
         with context.workers.write_progress.track(job, sum(entry.nbytes for entry in shard.entries)) as progress:
-            return write_shard(
-                tier, scratch_dir(context), job, shard, token=read_token(token), step=like.step, updates=like.updates,
-                rank=rank, world=like.world, cancel=context.workers.cancel, progress=progress,
-            )  # fmt: skip
+            stream = ShardStream(shard, job, read_token(token), like.step, like.updates, rank, like.world)
+            stream.digest(lambda nbytes: progress(0))  # Nothing is written yet, but the timeouts start again.
+            return stream.write(tier, context.workers.cancel, progress)
 
     return await context.workers.urgent(run)
 
 
 def _open(shard: ShardMetadata, file: FileRange) -> ShardFile:
     where = ShardLocation(shard.rank, f"step {shard.step}", file.offset, file.length, shard.root_digest)
-    return ShardFile(where, file.fd)
+    return ShardFile(where, partial(read_at, file.fd, where))
 
 
 def _read_whole(shard: ShardMetadata, file: FileRange) -> ForeignShard:
@@ -148,21 +144,44 @@ def _read_whole(shard: ShardMetadata, file: FileRange) -> ForeignShard:
     return ForeignShard(header.entries, fill, aux_state, header.plan, header.held)
 
 
-def _read_rebuilt(rebuilt: RebuiltRank, files: dict[SavedRank, FileRange]) -> ForeignShard:
-    opened = {saved: _open(saved.held.shard, file) for saved, file in files.items()}
-    entries = list(rebuilt.sources)
+def _packed_offsets(rebuilt: RebuiltRank) -> list[int]:
+    return list(accumulate((entry.nbytes for entry in rebuilt.sources), initial=0))[:-1]
+
+
+async def _collect_tensors(job: LocalJob, rebuilt: RebuiltRank, packed: FileRange) -> None:
+    """Write a lost rank's tensors to `packed`. They may come from many ranks, so only one is staged at a time."""
+    by_source: dict[SavedRank, dict[TensorPlacement, int]] = {}
+    for (entry, saved), offset in zip(rebuilt.sources.items(), _packed_offsets(rebuilt), strict=True):
+        by_source.setdefault(saved, {})[saved.placements[entry]] = offset
+    for saved, targets in by_source.items():
+        async with _scratch_file(job.context, saved.header.rank, saved.header.length) as file:
+            spans = [(0, saved.header.data_offset), *((tensor.offset, tensor.nbytes) for tensor in targets)]
+            await _fetch(job, saved.held, file, spans)
+            with closing(FileSink(packed.fd, 0, packed.length)) as sink:
+                await job.context.workers.urgent(_copy_tensors, saved.held.shard, file, targets, sink)
+
+
+def _copy_tensors(shard: ShardMetadata, file: FileRange, targets: dict[TensorPlacement, int], sink: FileSink) -> None:
+    source = _open(shard, file)
+    for tensor, target in targets.items():
+        for start in range(0, tensor.nbytes, CHUNK):
+            data = source.read(tensor.offset + start, min(CHUNK, tensor.nbytes - start))
+            sink.write(target + start, memoryview(data))
+
+
+def _read_rebuilt(rebuilt: RebuiltRank, packed: FileRange) -> ForeignShard:
+    offsets = _packed_offsets(rebuilt)
 
     def fill(index: int, offset: int, buffer: memoryview) -> None:
-        saved = rebuilt.sources[entries[index]]
-        opened[saved].read_into(buffer, saved.placements[entries[index]].offset + offset)
+        buffer[:] = os.pread(packed.fd, len(buffer), offsets[index] + offset)
 
-    return ForeignShard(entries, fill, rebuilt.aux_state)
+    return ForeignShard(list(rebuilt.sources), fill, rebuilt.aux_state)
 
 
 async def _describe(job: LocalJob, held: StoredShard) -> SavedRank:
     """Fetch a shard's header and auxiliary state."""
     run = job.context.workers.urgent
-    async with _scratch_file(job.context, held) as file:
+    async with _scratch_file(job.context, held.shard.rank, held.shard.image_length) as file:
         await _fetch(job, held, file, [(0, 8)])
         await _fetch(job, held, file, [(0, header_length(await run(os.pread, file.fd, 8, 0)))])
         source = await run(_open, held.shard, file)
@@ -180,13 +199,14 @@ async def _fetch(job: LocalJob, held: StoredShard, file: FileRange, spans: Seque
 
 
 @asynccontextmanager
-async def _scratch_file(context: DaemonContext, held: StoredShard) -> AsyncIterator[FileRange]:
-    """Yield an unnamed, sparse file with the size of a shard."""
-    directory, workers = scratch_dir(context), context.workers
-    with translating_os_errors(f"staging the shard of rank {held.shard.rank}", directory):
+async def _scratch_file(context: DaemonContext, rank: int, length: int) -> AsyncIterator[FileRange]:
+    """Yield an unnamed, sparse file of `length` bytes for the shard of `rank`."""
+    settings, workers = context.settings, context.workers
+    directory = str(settings.state_dir if settings.durable_url else settings.durable_place)
+    with translating_os_errors(f"staging the shard of rank {rank}", directory):
         file = await workers.query_storage(partial(tempfile.TemporaryFile, dir=directory))
         try:
-            await workers.query_storage(file.truncate, held.shard.image_length)
-            yield FileRange(file.fileno(), 0, held.shard.image_length)
+            await workers.query_storage(file.truncate, length)
+            yield FileRange(file.fileno(), 0, length)
         finally:
             await workers.urgent(file.close)

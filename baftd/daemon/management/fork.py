@@ -17,6 +17,7 @@ from baftd.daemon.runtime._fanout import ask_node, gather_all
 from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, UsageError, VerificationFailed
+from baftd.storage.base._temporary_pins import describe_temporary_pins
 from baftd.storage.base.interface import ShardRecord
 from baftd.storage.base.tags import INEXACT
 from baftd.wire.messages import ForkReply, ForkRequest, WireToken
@@ -33,17 +34,28 @@ from baftd.wire.records import read_parts
 
 __all__ = ["check_name_unused", "fork"]
 
+_MAX_LISTED_PINS = 3
 
-async def check_name_unused(context: DaemonContext, job: str) -> None:
-    """Raise `UsageError` if a job of this name exists."""
-    if (await read_catalog(context, job)).exists:
-        raise UsageError(f"job {job} already exists.", hint="Choose another name for --as.")
+
+async def check_name_unused(context: DaemonContext, job: str, source: str) -> None:
+    """Raise `UsageError` if `job` exists. If it looks like an unfinished fork of `source`, name what that has left."""
+    catalog = await read_catalog(context, job)
+    if not catalog.exists:
+        return
+    hints = ["Choose another name for --as."]
+    is_running = any(node.running for node in catalog.nodes.values())
+    has_state = any(entry.saved_as or not entry.problem for node in catalog.nodes.values() for entry in node.entries)
+    if len(catalog.checkpoints) <= 1 and not (is_running or has_state or catalog.offline):
+        hints.append(f"It has no complete checkpoint. If a failed fork has left it, run `baftd rm --job {job}`.")
+        pins = [name for _, name in (await read_catalog(context, source)).pins]
+        hints += describe_temporary_pins(source, pins)[:_MAX_LISTED_PINS]
+    raise UsageError(f"job {job} already exists.", hint=" ".join(hints))
 
 
 async def fork(context: DaemonContext, request: ForkRequest) -> ForkReply:
     """Copy a checkpoint to epoch 1 of a new job. The caller holds the new job's restore lease."""
     job, new_job = request.job, request.new_job
-    await check_name_unused(context, new_job)
+    await check_name_unused(context, new_job, job)
     catalog = await read_catalog(context, job)
     checkpoint = catalog.resolve(request.step, request.epoch)
     reason = (await context.coordinator.history(job)).quarantined.get(checkpoint)
@@ -63,11 +75,6 @@ async def fork(context: DaemonContext, request: ForkRequest) -> ForkReply:
     return ForkReply(job, checkpoint.step, checkpoint.epoch, new_job, len(records), nbytes, diverged)
 
 
-def scratch_dir(context: DaemonContext) -> str:
-    """Return the directory for temporary copies of shards."""
-    return str(context.settings.state_dir if context.settings.durable_url else context.settings.durable_place)
-
-
 @asynccontextmanager
 async def removing_on_error(
     context: DaemonContext, stores: Sequence[str], new_job: str, token: WireToken
@@ -79,7 +86,9 @@ async def removing_on_error(
         try:
             await broadcast(context, stores, DeleteDurable(node=context.node, job=new_job, owner=token))
         except BaftError as cleanup_error:
-            error.message += f" A partial copy may remain as job {new_job}: {cleanup_error.message}"
+            error.message += (
+                f" A partial copy may remain as job {new_job}, which `baftd rm` removes: {cleanup_error.message}"
+            )
         raise
 
 

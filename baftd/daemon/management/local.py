@@ -14,7 +14,6 @@ from baftd.checkpoint.model.metadata import StoredShard
 from baftd.daemon.durable.persist import newest_persistable, persist_newest
 from baftd.daemon.job.finalize import CheckpointFinalizer
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.management.fork import scratch_dir
 from baftd.daemon.recovery.reclaim import has_trainers
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
@@ -184,7 +183,6 @@ class LocalOperations:
                 request.rank,
                 new_job=request.new_job,
                 token=read_token(request.token),
-                scratch_dir=scratch_dir(self._context),
                 saved_as=request.saved_as,
                 cancel=self._context.workers.cancel,
                 progress=progress,

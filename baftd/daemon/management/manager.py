@@ -12,7 +12,7 @@ from msgspec import structs
 from baftd.checkpoint.model.ids import check_job_name, check_pin_label
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
-from baftd.daemon.management.catalog import read_catalog
+from baftd.daemon.management.catalog import noting_on_error, read_catalog
 from baftd.daemon.management.fork import check_name_unused, fork
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.pins import pin, unpin
@@ -124,13 +124,12 @@ class CheckpointManager:
             async with self._lock(request.job):
                 return await unpin(context, request)
         if isinstance(request, _Fork):
-            await check_name_unused(context, check_job_name(request.new_job))
+            await check_name_unused(context, check_job_name(request.new_job), request.job)
             if isinstance(request, PartialForkRequest):
                 return await self._fork_partial(peer, request)
             async with self._exclusive(request.new_job, "fork", peer):
                 reply = await fork(context, request)
-                # Record the new job's history, so that a run that cannot read the copy does not begin at step 0.
-                await self._restorer.survey(request.new_job, hold=False)
+                await self._record_fork(request.new_job)
                 return reply
         (await read_catalog(context, request.job)).check_exists()
         async with self._exclusive(request.job, "rm", peer) as job:
@@ -142,11 +141,16 @@ class CheckpointManager:
         (await read_catalog(self._context, request.job)).check_exists()
         # A start of the source job would overwrite the survivors' slots.
         async with self._exclusive(request.job, "fork", peer) as job, self._exclusive(request.new_job, "fork", peer):
-            await check_name_unused(self._context, request.new_job)
+            await check_name_unused(self._context, request.new_job, request.job)
             reply = await fork_partial(job, await self._restorer.survey(job.name, hold=False), request)
             if not request.dry_run:
-                await self._restorer.survey(request.new_job, hold=False)
+                await self._record_fork(request.new_job)
             return reply
+
+    async def _record_fork(self, new_job: str) -> None:
+        """Record the new job's history, so that a run that cannot read the copy does not begin at step 0."""
+        with noting_on_error(f"Job {new_job} was created all the same, and `baftd rm --job {new_job}` removes it."):
+            await self._restorer.survey(new_job, hold=False)
 
     async def _save(self, request: SaveRequest) -> SaveReply:
         if request.pin:

@@ -40,6 +40,7 @@ __all__ = [
     "IncrementalOptions",
     "Limiter",
     "OpenShard",
+    "ShardReader",
     "ShardRecord",
     "ShardWrite",
     "Sink",
@@ -102,9 +103,9 @@ class ShardWrite:
     checkpoint: CheckpointId
     rank: int
     world: int
-    fd: int
+    fd: int = -1
     """File that contains the shard. It must support mmap, and the caller keeps it open during the write."""
-    offset: int
+    offset: int = 0
     """Start of the shard in `fd`, a multiple of 4096."""
     length: int
     chunks: ChunkTable
@@ -281,6 +282,17 @@ class OpenShard:
     lengths: tuple[int, ...]
     """Chunk lengths, in order."""
     digests: bytes
+
+
+@dataclass(frozen=True)
+class ShardReader:
+    """Random access to a stored shard. The caller is responsible for verifying it."""
+
+    record: ShardRecord
+    chunks: ChunkTable
+    digests: bytes
+    read_into: Callable[[memoryview, int], None]
+    """Fills a buffer from an offset of the shard, or raises like `Tier.fetch`."""
 
 
 @dataclass(frozen=True)
@@ -473,6 +485,12 @@ class Tier(Protocol):
 
         Raises `VerificationFailed` if the shard is lost, and `Degraded` if it is not stored here or is unavailable.
         """
+        ...
+
+    def open_reader(
+        self, job: str, checkpoint: CheckpointId, rank: int, *, saved_as: str = ""
+    ) -> AbstractContextManager[ShardReader]:
+        """Open a shard of a complete checkpoint to read it piece by piece. See `fetch` for `saved_as` and errors."""
         ...
 
     def delete(self, job: str, checkpoint: CheckpointId, *, token: FencingToken | None = None) -> int:

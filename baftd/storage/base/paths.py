@@ -225,6 +225,11 @@ class WriterIdentity:
         match = _TEMPORARY.fullmatch(name)
         return match is not None and match[1] == self.owner
 
+    def is_from_this_machine(self, name: str) -> bool:
+        """Return whether the temporary name is from this node, boot and PID namespace, so that `is_live` is certain."""
+        match = _TEMPORARY.fullmatch(name)
+        return match is not None and (match[1], match[2]) == (self.owner, self.machine)
+
     def describe_owner(self, name: str) -> str:
         """Describe the creator of a temporary name, for messages."""
         match = _TEMPORARY.fullmatch(name)

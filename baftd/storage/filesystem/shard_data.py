@@ -9,9 +9,11 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 from baftd.checkpoint.serialization.header import header_length
+from baftd.errors import VerificationFailed
 from baftd.storage.base.interface import OpenShard, ShardRecord
 from baftd.storage.base.inventory import MANIFEST_LIMIT
 from baftd.storage.base.manifests import ShardManifest
+from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import damage_marker_name, rank_of_manifest
 from baftd.storage.io.atomic_file import read_small
 from baftd.storage.io.file_ops import FileOps
@@ -23,7 +25,7 @@ __all__ = ["ShardData", "stored_shards"]
 
 @dataclass(frozen=True)
 class ShardData:
-    """The data of the shard that `manifest` describes in `directory`. `OSError` propagates from all methods."""
+    """The data of the shard that `manifest` describes in `directory`. `OSError` propagates unless noted."""
 
     ops: FileOps
     directory: str
@@ -70,19 +72,29 @@ class ShardData:
         with self.open(self.manifest.record(self.path, b"")) as shard:
             return self._read_start(shard, header_length(self._read_start(shard, 8)))
 
+    def read_into(self, shard: OpenShard, buffer: memoryview, offset: int) -> None:
+        """Fill `buffer` from `offset` of the open shard, unverified. Translates `OSError`."""
+        with translating_os_errors(f"reading the shard of rank {self.manifest.rank}", self.path):
+            if self._fill(shard, buffer, offset) < len(buffer):
+                raise VerificationFailed(f"{self.label} is truncated.")
+
     def _read_start(self, shard: OpenShard, length: int) -> bytes:
-        length = min(length, self.manifest.nbytes)
-        data = bytearray()
-        while len(data) < length:
+        buffer = memoryview(bytearray(min(length, self.manifest.nbytes)))
+        return bytes(buffer[: self._fill(shard, buffer, 0)])
+
+    def _fill(self, shard: OpenShard, buffer: memoryview, offset: int) -> int:
+        done = 0
+        while done < len(buffer):
             if isinstance(shard.source, int):
-                piece = memoryview(bytearray(length - len(data)))
-                piece = piece[: self.ops.pread_into(shard.source, piece, len(data))]
+                count = self.ops.pread_into(shard.source, buffer[done:], offset + done)
             else:
-                piece = shard.source(len(data), length - len(data))
-            if not piece:
+                piece = shard.source(offset + done, len(buffer) - done)
+                count = len(piece)
+                buffer[done : done + count] = piece
+            if not count:
                 break
-            data += piece
-        return bytes(data)
+            done += count
+        return done
 
     def open_incremental(self) -> AbstractContextManager[IncrementalReader]:
         """Open an incremental shard. Damage that the reader finds is recorded, so that later writes avoid the files."""

@@ -27,6 +27,7 @@ from baftd.storage.base.interface import (
     FetchedShard,
     Limiter,
     OpenShard,
+    ShardReader,
     ShardRecord,
     ShardWrite,
     Sink,
@@ -322,6 +323,22 @@ class DirectoryTier:
                 manifest, record = directory.inventory.committed_shard(committed, rank)
                 opened = stack.enter_context(ShardData(self._ops, directory.path, manifest).open(record))
             yield opened
+
+    @contextmanager
+    def open_reader(
+        self, job: str, checkpoint: CheckpointId, rank: int, *, saved_as: str = ""
+    ) -> Iterator[ShardReader]:
+        """See `Tier.open_reader`."""
+        directory = self._checkpoint_dir(job, checkpoint, saved_as)
+        with ExitStack() as stack:
+            with (
+                translating_os_errors(f"reading the shard of rank {rank}", f"{directory.path}/{shard_name(rank)}"),
+                directory.reading(self._clock) as (committed, _),
+            ):
+                manifest, record = directory.inventory.committed_shard(committed, rank)
+                data = ShardData(self._ops, directory.path, manifest)
+                opened = stack.enter_context(data.open(record))
+            yield ShardReader(record, manifest.chunks(), manifest.digests, partial(data.read_into, opened))
 
     # ------------------------------------------------------------------------------------------ tags
 

@@ -5,15 +5,18 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from baftd.errors import BaftError, UsageError
-from baftd.storage.base.paths import WriterIdentity, is_temporary
+from baftd.storage.base.paths import WriterIdentity, temporary_target
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["NewDirectory", "NewFile", "new_directory", "resolve_target"]
+__all__ = ["NewDirectory", "NewFile", "clear_leftovers", "new_directory", "resolve_target", "temporary_directory"]
 
+_OLD_PREFIX = ".baftd-export-"
+"""Releases up to 0.5.0 fetched shards into such directories, whose names do not identify a process."""
 _WRITEBACK_BYTES = 16 << 20
 """Number of pending bytes at which writeback is started."""
 
@@ -86,37 +89,67 @@ def resolve_target(ops: FileOps, path: str) -> str:
 
 @contextmanager
 def new_directory(ops: FileOps, target: str) -> Iterator[NewDirectory]:
-    """Yield a temporary directory that is renamed to `target` on success and removed on error.
-
-    Temporary directories that dead processes left for the same target are removed first.
-    """
-    parent, name = os.path.split(target)
-    os.makedirs(parent, exist_ok=True)
-    writer = WriterIdentity.for_node(os.uname().nodename)
-    for entry in ops.listdir(parent):
-        if (
-            is_temporary(entry)
-            and entry.endswith(f"~{name}")
-            and writer.is_from_this_node(entry)
-            and not writer.is_live(entry)
-        ):
-            _remove_directory(ops, f"{parent}/{entry}")
-    directory = NewDirectory(ops, f"{parent}/{writer.temporary(name)}")
-    ops.mkdir(directory.path)
-    try:
+    """Yield a temporary directory that is renamed to `target` on success and removed on error."""
+    with temporary_directory(ops, target) as path:
+        directory = NewDirectory(ops, path)
         yield directory
         directory.sync()
-        ops.rename(directory.path, target)
-        ops.fsync_directory(parent)
+        ops.rename(path, target)
+        ops.fsync_directory(os.path.dirname(target))
+
+
+@contextmanager
+def temporary_directory(ops: FileOps, target: str) -> Iterator[str]:
+    """Yield a hidden directory next to `target`, after `clear_leftovers`.
+
+    On exit, it is removed unless it has been renamed. An error also removes the parents that were made for it.
+    """
+    parent, name = os.path.split(target)
+    new_parents = [ancestor for ancestor in Path(target).parents if not os.path.lexists(ancestor)]
+    clear_leftovers(ops, target)
+    path = f"{parent}/{WriterIdentity.for_node(os.uname().nodename).temporary(name)}"
+    try:
+        os.makedirs(parent, exist_ok=True)
+        ops.mkdir(path)
+        yield path
+        if os.path.lexists(path):
+            _remove_directory(ops, path)
     except BaseException as error:
         try:
-            _remove_directory(ops, directory.path)
-        except FileNotFoundError:
-            pass  # already renamed
+            if os.path.lexists(path):
+                _remove_directory(ops, path)
         except OSError as cleanup_error:
             if isinstance(error, BaftError):
-                error.message += f" {directory.path} could not be removed ({cleanup_error.strerror})."
+                error.message += f" {path} could not be removed ({cleanup_error.strerror})."
+        with suppress(OSError):  # Something else is stored there by now.
+            for ancestor in new_parents:
+                ancestor.rmdir()
         raise
+
+
+def clear_leftovers(ops: FileOps, target: str) -> list[str]:
+    """Remove the temporary directories that this user's dead processes have left for `target`.
+
+    Returns:
+        The other temporary directories next to it, except those of processes that are known to be running.
+    """
+    parent, name = os.path.split(target)
+    writer = WriterIdentity.for_node(os.uname().nodename)
+    remaining = []
+    for entry in sorted(ops.listdir(parent)) if os.path.isdir(parent) else ():
+        path = f"{parent}/{entry}"
+        is_temporary = bool(temporary_target(entry)) or entry.startswith(_OLD_PREFIX)
+        is_local = writer.is_from_this_machine(entry)
+        if not is_temporary or (is_local and writer.is_live(entry)):
+            continue
+        if is_local and temporary_target(entry) == name:
+            with suppress(OSError):  # It is then returned.
+                status = ops.stat(path)
+                if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid():  # /proc may hide other users.
+                    _remove_directory(ops, path)
+        if os.path.isdir(path):
+            remaining.append(path)
+    return remaining
 
 
 def _resolve(path: str) -> str:

@@ -42,6 +42,8 @@ HASH_BUFFER_BYTES = 256 << 10
 """Bytes read and hashed at once."""
 THREADS = 2
 NICE = 10
+STOP_TIMEOUT = 10.0
+"""Seconds that an interrupted caller waits for each of its threads, which may be blocked on a file system."""
 
 
 @dataclass(frozen=True)
@@ -289,9 +291,10 @@ def check_slot_chunk(shard: ShardWrite, label: str, number: int, digest: bytes) 
     """Raise `VerificationFailed` unless `digest`, computed from the slot, is the one that the chunk was sealed with."""
     if digest != shard.digests[16 * number : 16 * number + 16]:
         offset, size = shard.chunks[number]
+        cause = "the slot has changed since it was sealed" if shard.stream is None else "its source has changed"
         raise VerificationFailed(
             f"{label}: chunk {number} of {len(shard.chunks)} (bytes {offset} to {offset + size} of the shard) "
-            "does not match its digest; the slot has changed since it was sealed. The shard was not written."
+            f"does not match its digest; {cause}. The shard was not written."
         )
 
 
@@ -314,9 +317,11 @@ def run_niced(threads: int, work: Callable[[threading.Event], None]) -> None:
     """Run `work(stop)` in `threads` low-priority threads and wait for them.
 
     `work` must return when it runs out of work or `stop` is set. An error in any thread sets `stop` and is re-raised.
+    So does an interruption of the caller, whose cleanup must not close or remove files that the threads still use.
     """
     stop = threading.Event()
     errors: list[BaseException] = []
+    finished = threading.Semaphore(0)
 
     def body() -> None:
         try:
@@ -327,12 +332,21 @@ def run_niced(threads: int, work: Callable[[threading.Event], None]) -> None:
         except BaseException as error:  # noqa: BLE001 - re-raised in the calling thread
             errors.append(error)
             stop.set()
+        finally:
+            finished.release()
 
     workers = [threading.Thread(target=body, name=f"baftd-bulk-{number}", daemon=True) for number in range(threads)]
-    for thread in workers:
-        thread.start()
-    for thread in workers:
-        thread.join()
+    try:
+        for thread in workers:
+            thread.start()
+        for thread in workers:
+            thread.join()
+    except KeyboardInterrupt:
+        stop.set()
+        for thread in workers:
+            if thread.ident is not None:
+                finished.acquire(timeout=STOP_TIMEOUT)  # A `join` that follows an interrupted one may return at once.
+        raise
     if errors:
         # A baftd error is more informative than an OS error that it caused.
         raise next((error for error in errors if isinstance(error, BaftError)), errors[0])

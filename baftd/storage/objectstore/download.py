@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
 
-from baftd.errors import Degraded
+from baftd.errors import Degraded, VerificationFailed
 from baftd.storage.io.reader import ShardRead
 from baftd.storage.objectstore.client import ObjectStoreClient, run_abortable
 from baftd.storage.objectstore.errors import is_invalid_range, is_missing, translate_store_error
 from baftd.storage.objectstore.upload import TransferWatchdog
 
-__all__ = ["download"]
+__all__ = ["download", "download_range"]
 
 MAX_CONCURRENT_RANGES = 8
 """Maximum number of range requests in flight, each for at most 8 MiB."""
+_RANGE_BYTES = 4 << 20
 
 
 def download(store: ObjectStoreClient, name: str, read: ShardRead, stall_timeout: float) -> None:
@@ -27,6 +29,28 @@ def download(store: ObjectStoreClient, name: str, read: ShardRead, stall_timeout
             watchdog.record_progress()
             read.deliver(first, last, data)
 
+    _run_workers(worker, watchdog)
+
+
+def download_range(
+    store: ObjectStoreClient, name: str, label: str, buffer: memoryview, offset: int, watchdog: TransferWatchdog
+) -> None:
+    """Fill `buffer` from `offset` of the object `name`, without verifying it."""
+    starts = iter(range(0, len(buffer), _RANGE_BYTES))
+
+    async def worker() -> None:
+        for start in starts:
+            part = buffer[start : start + _RANGE_BYTES]
+            data = await _read_range(store, name, label, offset + start, len(part))
+            if len(data) != len(part):
+                raise VerificationFailed(f"{label} is truncated.")
+            part[:] = data
+            watchdog.record_progress()
+
+    _run_workers(worker, watchdog)
+
+
+def _run_workers(worker: Callable[[], Coroutine[None, None, None]], watchdog: TransferWatchdog) -> None:
     async def work() -> None:
         tasks = [asyncio.ensure_future(worker()) for _ in range(MAX_CONCURRENT_RANGES)]
         try:

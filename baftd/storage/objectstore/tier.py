@@ -34,6 +34,7 @@ from baftd.storage.base.interface import (
     FetchedShard,
     Limiter,
     OpenShard,
+    ShardReader,
     ShardRecord,
     ShardWrite,
     Sink,
@@ -72,11 +73,11 @@ from baftd.storage.base.verify import failed_result, shard_result, verify_checkp
 from baftd.storage.io.reader import ShardRead
 from baftd.storage.io.writer import TransferControl
 from baftd.storage.objectstore.client import REQUEST_TIMEOUT, ObjectStoreClient
-from baftd.storage.objectstore.download import download
+from baftd.storage.objectstore.download import download, download_range
 from baftd.storage.objectstore.fence import ObjectFence
 from baftd.storage.objectstore.inventory import ObjectInventory, Objects
 from baftd.storage.objectstore.multipart_gc import S3Uploads
-from baftd.storage.objectstore.upload import STALL_TIMEOUT, Upload
+from baftd.storage.objectstore.upload import STALL_TIMEOUT, TransferWatchdog, Upload
 
 __all__ = ["ObjectTier"]
 
@@ -333,15 +334,36 @@ class ObjectTier:
         """See `Tier.fetch`."""
         inventory = self._inventory(job, f"reading the shard of rank {rank} of {checkpoint}", saved_as)
         prefix = inventory.prefix(checkpoint)
-        try:
-            committed = inventory.committed(checkpoint)
-        except FileNotFoundError as error:
-            raise missing_manifest_error(f"{self.url}/{prefix}") from error
-        manifest, record = inventory.committed_shard(committed, rank)
+        manifest, record = self._committed_shard(inventory, checkpoint, rank)
         bounds = TransferControl(self._clock, None, cancel, None, progress)
         read = ShardRead(manifest, bounds, f"rank {rank}: {record.path}", sink, select)
         download(inventory.store, f"{prefix}/{shard_name(rank)}", read, self._stall_timeout)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(read.table), manifest.digests)
+
+    @contextmanager
+    def open_reader(
+        self, job: str, checkpoint: CheckpointId, rank: int, *, saved_as: str = ""
+    ) -> Iterator[ShardReader]:
+        """See `Tier.open_reader`."""
+        inventory = self._inventory(job, f"reading the shard of rank {rank} of {checkpoint}", saved_as)
+        manifest, record = self._committed_shard(inventory, checkpoint, rank)
+        name = f"{inventory.prefix(checkpoint)}/{shard_name(rank)}"
+        label = f"rank {rank}: {record.path}"
+
+        def read_into(buffer: memoryview, offset: int) -> None:
+            watchdog = TransferWatchdog(f"reading {label}", TransferControl(self._clock), self._stall_timeout)
+            download_range(inventory.store, name, label, buffer, offset, watchdog)
+
+        yield ShardReader(record, manifest.chunks(), manifest.digests, read_into)
+
+    def _committed_shard(
+        self, inventory: ObjectInventory, checkpoint: CheckpointId, rank: int
+    ) -> tuple[ShardManifest, ShardRecord]:
+        try:
+            committed = inventory.committed(checkpoint)
+        except FileNotFoundError as error:
+            raise missing_manifest_error(f"{self.url}/{inventory.prefix(checkpoint)}") from error
+        return inventory.committed_shard(committed, rank)
 
     @contextmanager
     def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[OpenShard]:

@@ -170,7 +170,10 @@ class Upload:
         size = min(self._part, self.shard.length - self._offset)
         self.bounds.admit(size, f"writing {self.label}")
         part = self._buffers.take(size)
-        self._reader.read_into(part)
+        if self.shard.stream is None:
+            self._reader.read_into(part)
+        else:
+            await asyncio.to_thread(self._reader.read_into, part)  # The stream may run an event loop of its own.
         self._offset += size
         self._report_progress(self._offset - MAX_CONCURRENT_PARTS * self._part)
         self._watchdog.record_progress()

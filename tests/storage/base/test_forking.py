@@ -19,11 +19,9 @@ from tests.support.images import PLAN, make_slot, save, token
 CHECKPOINT = CheckpointId(1, 8)
 
 
-def fork(tier: Tier, job: str, new_job: str, scratch: Path, saved_as: str = "") -> bytes:
+def fork(tier: Tier, job: str, new_job: str, saved_as: str = "") -> bytes:
     """Fork a checkpoint of one rank and return the new shard."""
-    record = copy_shard(
-        tier, job, CHECKPOINT, 0, new_job=new_job, token=token(1), scratch_dir=scratch, saved_as=saved_as
-    )
+    record = copy_shard(tier, job, CHECKPOINT, 0, new_job=new_job, token=token(1), saved_as=saved_as)
     tier.commit(CommitRequest(new_job, CHECKPOINT, [record], plan_digest=PLAN, token=token(1), updates=8, world=1))
     image = bytearray(record.nbytes)
     tier.fetch(new_job, CHECKPOINT, 0, BufferSink(memoryview(image)))
@@ -38,12 +36,12 @@ def test_header_grows_and_shrinks_with_the_job_name(any_tier: Tier, shm: Path) -
         assert len(entries) < 500
     slot = make_slot(shm, world=1, entries=entries)
     save(any_tier, [slot])
-    grown = fork(any_tier, "gpt", long_name, shm)
+    grown = fork(any_tier, "gpt", long_name)
     assert len(grown) == slot.length + 4096
     assert parse_shard_header(grown).job == long_name
     any_tier.delete_job("gpt")
     assert any_tier.list("gpt") == []
-    assert fork(any_tier, long_name, "gpt", shm) == slot.image
+    assert fork(any_tier, long_name, "gpt") == slot.image
 
 
 def test_copied_directory_is_explained_kept_and_can_be_forked(any_tier: Tier, shm: Path, disk: Path) -> None:
@@ -57,4 +55,4 @@ def test_copied_directory_is_explained_kept_and_can_be_forked(any_tier: Tier, sh
     any_tier.open_epoch("copy", token(3))  # As if the checkpoint had been copied into a running job's directory.
     with pytest.raises(TryAgain, match="saved by job gpt"):
         any_tier.delete("copy", CHECKPOINT, token=token(3))
-    assert parse_shard_header(fork(any_tier, "copy", "new", shm, saved_as="gpt")).job == "new"
+    assert parse_shard_header(fork(any_tier, "copy", "new", saved_as="gpt")).job == "new"

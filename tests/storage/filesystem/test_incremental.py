@@ -149,7 +149,7 @@ def test_random_histories_read_back_exactly(shm: Path, disk: Path, seed: int, mo
         if rng.random() < 0.15:
             source = rng.choice(sorted(model.saved))
             job, checkpoint = f"fork{number}", CheckpointId(1, source.step)
-            record = copy_shard(tier, "gpt", source, 0, new_job=job, token=token(1), scratch_dir=shm)
+            record = copy_shard(tier, "gpt", source, 0, new_job=job, token=token(1))
             tier.commit(
                 CommitRequest(job, checkpoint, [record], plan_digest=PLAN, token=token(1), updates=source.step, world=1)
             )
@@ -168,7 +168,8 @@ def test_every_reader_sees_the_same_shard(shm: Path, disk: Path, tier: Directory
     (stored,) = stored_shards(OsFiles(), f"{disk}/gpt/{checkpoint}")
     assert parse_shard_header(stored.read_header()).step == 3
     assert tier.list("gpt")[0].nbytes == len(image)
-    with local_shards(durable_shards(tier, "gpt", checkpoint), lambda: tier, "gpt", checkpoint, shm, max) as (local,):
+    shards = durable_shards(tier, "gpt", checkpoint)
+    with local_shards(shards, lambda: tier, "gpt", checkpoint, shm / "out", max) as (local,):
         assert Path(local.path).read_bytes() == image
     target = bytearray(len(image))
     tier.fetch("gpt", checkpoint, 0, BufferSink(memoryview(target)), select=lambda table: {1})
