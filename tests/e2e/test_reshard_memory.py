@@ -62,9 +62,7 @@ def import_matrix(cluster: Cluster, shards: int, step: int = 1) -> None:
     token = FencingToken(1, "f" * 32)
     tier.open_epoch("job", token)
     parts = [make_shard(rank) for rank in range(shards)]
-    import_checkpoint(
-        tier, tier.root, "job", CheckpointId(1, step), parts, token=token, parent=None, progress=lambda _: None
-    )
+    import_checkpoint(tier, "job", CheckpointId(1, step), parts, token=token, parent=None, progress=lambda _: None)
 
 
 class Rank:
