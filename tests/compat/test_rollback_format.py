@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import msgpack
+from msgspec import structs
 
 from baftd.checkpoint.model._rollback import Rollback
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -26,7 +27,7 @@ def test_the_tag():
     for rollback, detail in zip((ROLLBACK, Rollback(2, None)), details, strict=True):
         tag = rollback_tag(rollback, 0.0)
         assert (tag.kind, tag.name, tag.checkpoint, tag.detail) == ("rollback", "current", CheckpointId(2, 0), detail)
-        assert read_rollback([tag]) == replace(rollback, reached_step=0, is_settled=False)
+        assert read_rollback([tag]) == structs.replace(rollback, reached_step=0, is_settled=False)
 
 
 def test_an_unreadable_tag_abandons_every_step():

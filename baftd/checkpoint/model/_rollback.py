@@ -9,8 +9,10 @@ files. A step therefore counts as the new branch's only if that branch has reach
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
 from typing import Literal, TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
 
 from baftd.checkpoint.model.records import Record
 
@@ -20,8 +22,7 @@ Choice: TypeAlias = Literal["saved", "own", "rolled_back"]
 """saved: baftd's checkpoint is at least as new. own: the script's wins. rolled_back: it is newer, but abandoned."""
 
 
-@dataclass(frozen=True)
-class Rollback:
+class Rollback(Struct, frozen=True):
     """What all rollbacks since the job's last fresh start have abandoned. Each epoch inherits it.
 
     Attributes:

@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterable
 from dataclasses import replace
 
+from msgspec import structs
+
 from baftd.checkpoint.model._rollback import choose_checkpoint
 from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, FencingToken
 from baftd.checkpoint.recovery._rollback import Selection, next_rollback
@@ -84,7 +86,7 @@ def record_own_checkpoints(job: LocalJob) -> None:
         has_fenced_ranks = any(
             client.is_training and client.attempt_id != attempt_id for client in job.clients.of_job(job.name)
         )
-        rollback = replace(
+        rollback = structs.replace(
             rollback,
             abandoned_step=max([rollback.abandoned_step, *rejected]),
             is_settled=rollback.is_settled or (speaks_for_job and not has_fenced_ranks),

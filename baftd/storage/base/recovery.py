@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
+from msgspec import structs
+
 from baftd.checkpoint.model.divergence import DIVERGED, Divergence
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -61,7 +63,7 @@ class StoredJob:
         if is_known or newest is None:
             return []
         # A record from a later epoch than the head would prevail over the next rollback.
-        return [replace(newest, rollback=replace(stored, epoch=min(stored.epoch, newest.token.epoch)))]
+        return [replace(newest, rollback=structs.replace(stored, epoch=min(stored.epoch, newest.token.epoch)))]
 
     def ancestor_filter(self, head: int) -> Callable[[CheckpointId], bool] | None:
         """Return a test for the checkpoints that the newest epoch, `head`, can descend from, or None if all qualify."""

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from baftd.checkpoint.model._rollback import choose_checkpoint
 from baftd.checkpoint.model.divergence import Divergence
@@ -29,7 +30,7 @@ class Job:
         self.history.merge([replace(self.history.head, **annotations)])
 
     def settle(self):
-        self.annotate(rollback=replace(self.history.rollback, is_settled=True))
+        self.annotate(rollback=structs.replace(self.history.rollback, is_settled=True))
 
     def winning_steps(self):
         parent = self.history.head.parent
