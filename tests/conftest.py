@@ -9,8 +9,9 @@ import signal
 import sys
 import tempfile
 import zlib
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import hypothesis
@@ -22,7 +23,7 @@ from baft_client.adapter._unsaved.graph import Edge, ObjectGraph, class_attribut
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer
-from scripts.harness.zygote import Zygote
+from scripts.harness.zygote import NestedZygote, Zygote
 from tests.support import groups
 from tests.support.cli import Cli
 from tests.support.durations import Durations
@@ -46,7 +47,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: runs with --slow or --full, or when a path selects it")
     config.addinivalue_line("markers", "smoke: stays in the default group although it starts processes")
     config.addinivalue_line("markers", "full: a benchmark or a further case of a mechanism; runs only with --full")
-    config.addinivalue_line("markers", "sample(n): without --full, run only n evenly spaced cases of this test")
+    config.addinivalue_line("markers", "sample(n or *ids): without --full, run only n evenly spaced cases, or these")
     config.addinivalue_line("markers", "leaks(reason): the test may leave things behind, for the reason given")
     groups.shard([], config.getoption("--shard"))  # report a bad value once, not from every worker
     config.option.loadscopereorder = False  # xdist would order the files by their number of tests
@@ -109,9 +110,8 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    wanted = groups.selected_groups(config)
-    kept = [item for item in items if groups.group_of(item) in wanted]
-    kept = groups.shard(kept if "full" in wanted else groups.sample(kept), config.getoption("--shard"))
+    kept = groups.select(items, groups.selected_groups(config), groups.named_tests(config))
+    kept = groups.shard(kept, config.getoption("--shard"))
     config.hook.pytest_deselected(items=list(set(items) - set(kept)))
     items[:] = groups.longest_files_first(kept) if hasattr(config, "workerinput") else kept
 
@@ -232,6 +232,16 @@ def node_zygote(pytestconfig: pytest.Config) -> Iterator[Zygote]:
         if not pytestconfig.getoption("--full"):
             patch.setattr(RunDirs, "zygote", running)
         yield running
+
+
+@pytest.fixture(scope="session")
+def make_torch_zygote(pytestconfig: pytest.Config) -> Iterator[Callable[..., Zygote]]:
+    """Replaces `Zygote` for a PyTorch program, and imports PyTorch once per worker. Under --full, it is `Zygote`."""
+    if pytestconfig.getoption("--full"):
+        yield Zygote
+        return
+    with Zygote("torch", "torch.distributed.fsdp") as parent:
+        yield partial(NestedZygote, parent)
 
 
 @pytest.fixture(scope="session")

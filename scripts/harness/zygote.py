@@ -89,6 +89,12 @@ def serve(preload: Sequence[str]) -> None:
                 commands.send(str(pid).encode())
 
 
+def main() -> None:
+    """Serve as a `NestedZygote`. The arguments are further search directories, as JSON, and the modules to import."""
+    sys.path[:0] = json.loads(sys.argv[1])
+    serve(sys.argv[2:])
+
+
 def reap(statuses: dict[int, int]) -> None:
     """Reap exited children and write their exit codes to their pipes."""
     while statuses:
@@ -194,6 +200,16 @@ def _interpreter_settings(env: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in env.items() if name.startswith(("PYTHON", "LD_", "LC_", "LANG"))}
 
 
+def _server_environment(path: Sequence[str | Path]) -> dict[str, str]:
+    environ = {key: value for key, value in os.environ.items() if not key.startswith("BAFTD_")}
+    paths = [*map(str, (ROOT, ROOT / "clients", ROOT / "adapters", *path)), environ.get("PYTHONPATH", "")]
+    environ.update(
+        PYTHONPATH=os.pathsep.join(path for path in paths if path), PYTHONFAULTHANDLER="1",
+        OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1",
+    )  # fmt: skip
+    return environ
+
+
 class Zygote:
     """Starts the fork server and sends it requests. Thread-safe."""
 
@@ -213,12 +229,7 @@ class Zygote:
         self, requests: socket.socket, preload: Sequence[str], path: Sequence[str | Path]
     ) -> Callable[[], object]:
         """Start the server process, and return a function that waits for its exit."""
-        environ = {key: value for key, value in os.environ.items() if not key.startswith("BAFTD_")}
-        paths = [*map(str, (ROOT, ROOT / "clients", ROOT / "adapters", *path)), environ.get("PYTHONPATH", "")]
-        environ.update(
-            PYTHONPATH=os.pathsep.join(path for path in paths if path), PYTHONFAULTHANDLER="1",
-            OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1",
-        )  # fmt: skip
+        environ = _server_environment(path)
         self._interpreter_settings = _interpreter_settings(environ)
         program = "import sys; from scripts.harness.zygote import serve; serve(sys.argv[1:])"
         process = subprocess.Popen(
@@ -289,6 +300,24 @@ class Zygote:
     ) -> None:
         left = self.close()
         assert kind is not None or not left, f"still running: {left}"
+
+
+class NestedZygote(Zygote):
+    """A zygote that another one forks. It shares the parent's imports, and its own do not affect the parent."""
+
+    def __init__(self, parent: Zygote, *preload: str, path: Sequence[str | Path] = ()) -> None:
+        """Start the server. `path` cannot replace a package that `parent` has imported."""
+        self._parent = parent
+        super().__init__(*preload, path=path)
+
+    def _start_server(
+        self, requests: socket.socket, preload: Sequence[str], path: Sequence[str | Path]
+    ) -> Callable[[], object]:
+        arguments = [json.dumps([str(directory) for directory in path]), *preload]
+        process = self._parent.start(
+            __name__, arguments, env=_server_environment(path), cwd=ROOT, stdin=requests.fileno(), stdout=1, stderr=2
+        )
+        return lambda: process.wait(10)
 
 
 class ForkedZygote(Zygote):

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -60,6 +61,24 @@ def test_both_groups_together_sample_the_same_cases_as_each_alone():
     default = [Item(f"a::test[{index}]", (pytest.mark.sample(2),)) for index in range(4)]
     slow = [Item(f"a::test[{index}]", (pytest.mark.sample(2), pytest.mark.slow)) for index in range(4, 10)]
     assert groups.sample(default + slow) == [default[0], default[2], slow[0], slow[3]]
+
+
+@pytest.mark.parametrize(("names", "expected"), [(("z", "y"), "yz"), (("y", "renamed"), "xyz")])
+def test_a_sample_names_its_cases_and_keeps_all_if_one_is_missing(names, expected):
+    cases = {name: Item(f"a::test[{name}]", (pytest.mark.sample(*names),)) for name in "xyz"}
+    assert groups.sample(list(cases.values())) == [cases[name] for name in expected]
+
+
+def test_a_test_runs_if_the_command_line_has_its_id():
+    config = SimpleNamespace(
+        args=["a", "a::sampled[2]", "/project/tests/a::further[1]", "a::further"],
+        invocation_params=SimpleNamespace(dir=Path("/project/tests")),
+        rootpath=Path("/project"),
+    )
+    sampled = [Item(f"tests/a::sampled[{index}]", (pytest.mark.sample(1),)) for index in range(3)]
+    further = [Item(f"tests/a::further[{index}]", (pytest.mark.full,)) for index in range(2)]
+    selected = groups.select(sampled + further, {"default", "slow"}, groups.named_tests(config))
+    assert selected == [sampled[0], sampled[2], further[1]]
 
 
 def test_shards_deal_out_short_files_whole_and_from_the_longest():

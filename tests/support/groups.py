@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import re
 import subprocess
 from collections import Counter
@@ -94,17 +95,43 @@ def possible_groups(module: Path) -> set[str]:
     return {"slow", "full"} if "mark.slow" in marks and "mark.smoke" not in source else {"default", "slow", "full"}
 
 
+def named_tests(config: pytest.Config) -> set[str]:
+    """Return the test IDs on the command line. Those tests run whatever their markers are."""
+    names = set()
+    for argument in config.args:
+        path, separator, test = argument.partition("::")
+        if separator:
+            names.add(f"{os.path.relpath(config.invocation_params.dir / path, config.rootpath)}::{test}")
+    return names
+
+
+def _sample_cases(cases: list[pytest.Item]) -> list[pytest.Item]:
+    marker = cases[0].get_closest_marker("sample")
+    if marker is None:
+        return cases
+    if isinstance(marker.args[0], int):
+        count = min(len(cases), marker.args[0])
+        return [cases[index * len(cases) // count] for index in range(count)]
+    by_id = {case.nodeid.partition("[")[2].removesuffix("]"): case for case in cases}
+    if not by_id.keys() >= set(marker.args):  # a renamed case must not drop out unnoticed
+        return cases
+    return [by_id[name] for name in marker.args]
+
+
 def sample(items: Sequence[pytest.Item]) -> list[pytest.Item]:
-    """Keep only some cases per group of each test that has a `sample` marker, beginning with the first."""
+    """Keep only some cases per group of each test that has a `sample` marker."""
     tests: dict[tuple[str, str], list[pytest.Item]] = {}
     for item in items:
         tests.setdefault((item.nodeid.partition("[")[0], group_of(item)), []).append(item)
-    kept = set()
-    for cases in tests.values():
-        marker = cases[0].get_closest_marker("sample")
-        count = min(len(cases), marker.args[0]) if marker else len(cases)
-        kept.update(cases[index * len(cases) // count] for index in range(count))
+    kept = {case for cases in tests.values() for case in _sample_cases(cases)}
     return [item for item in items if item in kept]
+
+
+def select(items: Sequence[pytest.Item], wanted: set[str], named: set[str]) -> list[pytest.Item]:
+    """Return the tests that run for the groups `wanted` and the test IDs `named`."""
+    in_groups = [item for item in items if group_of(item) in wanted]
+    kept = set(in_groups if "full" in wanted else sample(in_groups))
+    return [item for item in items if item in kept or item.nodeid in named]
 
 
 def _cost(item: pytest.Item) -> int:
