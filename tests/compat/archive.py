@@ -18,7 +18,8 @@ _MOUNT_RECORD = "state/.memory.json"
 
 
 def _roots(dirs: RunDirs) -> dict[str, Path]:
-    return {"durable": dirs.durable, "state": dirs.state, "shm": dirs.shm / f"baftd-{os.geteuid()}"}
+    slots = dirs.shm / f"baftd-{os.geteuid()}"
+    return {"durable": dirs.durable, "state": dirs.state, "shm": slots, "exported": dirs.base / "exported"}
 
 
 def _local_path(dirs: RunDirs, member: str) -> Path:

@@ -18,10 +18,10 @@ from scripts.harness.daemon import wait_until
 from scripts.harness.redis_server import free_port
 from tests.compat import archive
 from tests.compat.node import PROGRAMS, TIMEOUT, Node
-from tests.compat.release import V010, V020, V030, V040, Release
+from tests.compat.release import V010, V020, V030, V040, V050, Release
 
 Documents = dict[str, Any]
-"""Documents by their source: a command, "GET <path>", "metric <name>" or "stored <name>"."""
+"""Documents by their source: a command, "GET <path>", "metric <name>", "notification <event>" or "stored <name>"."""
 
 STORED_JOB_COMMANDS = (
     "list",
@@ -162,6 +162,50 @@ def _roster(node: Node, golden: Path) -> Documents:
         return documents | _run(node, "readmit node-b")
 
 
+def _stored_account(node: Node) -> Documents:
+    """Return the stored run's crash and end. Call it during a new run, because the status omits old jobs."""
+
+    def entries() -> list[Any]:
+        account = node.cli("status", check=False)["progress"].get("golden", {}).get("account")
+        return account["entries"] if account else []
+
+    wait_until(entries, "the account in the status", timeout=TIMEOUT, pause=0.2)
+    return {"stored account": {"entries": entries()[:2]}}
+
+
+def _operating(node: Node, golden: Path) -> Documents:
+    """Read a roster's stored account, then restart and cancel the next run, and read its notifications."""
+    port = free_port()
+    node.dirs.more["http_listen"] = f"127.0.0.1:{port}"
+    node.start(golden / "roster-account.tar.xz")
+    notifications = node.dirs.base / "incidents.jsonl"
+    notifications.touch()
+    with node.training("--steps 6 --hold"):
+        documents = _stored_account(node) | _run(node, "restart --job golden")
+        series = _describe_series(_request(port, "/metrics")[1])
+        documents |= {name: series[name] for name in ("metric baftd_job_incident", "metric baftd_job_incidents_total")}
+        documents |= _run(node, "cancel --job golden")
+        wait_until(lambda: notifications.read_text().count("\n") == 2, node.logs, timeout=TIMEOUT)
+    for event in map(json.loads, notifications.read_text().splitlines()):
+        documents[f"notification {event['event']}"] = event
+    return documents
+
+
+def _quantized_archive(node: Node, golden: Path) -> Documents:
+    """Read the mark of a job that came from an archive, import the stored archive again, and write another."""
+    node.start(golden / "torchrec-archive.tar.xz")
+    export = "export --job again --format archive --to second"
+    return _run(node, "list --job golden", "show 5 --job golden", "import exported --job again", export)
+
+
+def _partial_fork(node: Node, golden: Path) -> Documents:
+    archive.unpack(golden / "torchrec-crashed.tar.xz", node.dirs, node.redis)
+    node.lose_slots(rank=1)
+    node.start()
+    fork = "fork --job golden --partial --as partial"
+    return {command: node.cli(command) for command in (f"{fork} --dry-run", fork)}
+
+
 def _request(port: int, path: str) -> tuple[http.client.HTTPResponse, str]:
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
         connection.request("GET", path)
@@ -207,6 +251,9 @@ DOCUMENTS = {
     "documents-export": Collection(_exports, V030),
     "documents-check": Collection(_check, V030, marks=(pytest.mark.slow,)),
     "documents-roster": Collection(_roster, V040, "roster", marks=(pytest.mark.slow,)),
+    "documents-operating": Collection(_operating, V050, "roster-account"),
+    "documents-archive": Collection(_quantized_archive, V050),
+    "documents-partial": Collection(_partial_fork, V050, "torchrec-crashed"),
 }
 
 

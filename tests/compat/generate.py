@@ -66,6 +66,29 @@ def write_roster(node: Node) -> States:
     return node.train("--steps 5")
 
 
+def fork_partially(node: Node) -> States:
+    """Replace the job with a fork in which the table rows of rank 1 are those of step 2."""
+    states = crash(node, "--steps 5 --save 2", "memory")
+    node.lose_slots(rank=1)
+    node.start()
+    node.cli("fork --job golden --partial --as partial")
+    node.cli("rm --job golden --yes")
+    node.cli("fork --job partial --step 5 --as golden")
+    return states
+
+
+def export_and_import(node: Node, command: str) -> None:
+    """Replace the job with an import of what `command` exports."""
+    node.start()
+    node.cli(f"{command} --job golden --step 5 --to exported")
+    node.daemon.kill()
+    for directory in (node.dirs.durable, node.dirs.state, node.dirs.shm):
+        shutil.rmtree(directory)
+        directory.mkdir(mode=0o700)
+    node.start()
+    node.cli("import exported --job golden")
+
+
 def populate(node: Node, name: str) -> States:
     """Run the scenario's job and return the states of the run that wrote the step to resume from."""
     if name.endswith("crashed"):
@@ -76,6 +99,10 @@ def populate(node: Node, name: str) -> States:
         return write_tags(node)
     if name == "roster":
         return write_roster(node)
+    if name.endswith("account"):
+        return node.train("--steps 5")
+    if name.endswith("partial"):
+        return fork_partially(node)
     if "rollback" in name:
         states = node.train("--steps 6 --save 2 4 6 --hold")
         node.cli("restore --job golden --step 2")
@@ -84,14 +111,9 @@ def populate(node: Node, name: str) -> States:
         return node.train("--steps 5 --save 2")
     states = crash(node, "--steps 7 --save 2 5", "durable")
     if name.endswith("imported"):
-        node.start()
-        node.cli("restore --job golden --step 5 --to exported --format mindspore")
-        node.daemon.kill()
-        for directory in (node.dirs.durable, node.dirs.state, node.dirs.shm):
-            shutil.rmtree(directory)
-            directory.mkdir(mode=0o700)
-        node.start()
-        node.cli("import exported --job golden")
+        export_and_import(node, "restore --format mindspore")
+    if name.endswith("archive"):
+        export_and_import(node, "export --format archive --bits 4")
     return states
 
 
@@ -111,7 +133,10 @@ def generate_scenario(name: str, make_node: Callable[[str], Node], path: Path) -
     step = str(node.scenario.step)
     for before, after in zip(original, resumed, strict=True):
         assert next(iter(after)) == step, f"{name}: expected to resume from step {step}, got steps {list(after)}"
-        assert after[step].items() <= before[step].items(), f"{name}: saved {before[step]}, restored {after[step]}"
+        changed = [key for key, value in after[step].items() if value != before[step][key]]
+        if not node.scenario.has_exact_tables:
+            changed = [key for key in changed if "embedding_bags" not in key]
+        assert not changed, f"{name}: saved {before[step]}, restored {after[step]}"
     return {"resumed": [rank[step] for rank in resumed], "final": [list(rank.values())[-1] for rank in resumed]}
 
 

@@ -17,17 +17,22 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
+from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
 from scripts.harness.redis_server import RedisServer, free_port
 from scripts.harness.zygote import Zygote
 from tests.compat import archive
-from tests.compat.release import V010, V020, V030, V040, Release
+from tests.compat.release import V010, V020, V030, V040, V050, Release
 from tests.support.framework_jobs import framework_path
 
 PROGRAMS = Path(__file__).parent / "programs"
 LAST_STEP = 8
 TIMEOUT = 240
-RUN_OPTIONS = {"auto": "--auto-attach", "member": "--nnodes 1"}
+RUN_OPTIONS = {
+    "auto": "--auto-attach --max-restarts 0",
+    "member": "--nnodes 1 --max-restarts 0",
+    "supervised": "--max-restarts 1",
+    "unattended": "--nnodes 1 --unattended --max-restarts 1 --on-incident cat>>incidents.jsonl",
+}
 """The variants that train under `baftd run`."""
 SEPARATE_FRAMEWORKS = ("deepspeed", "jax", "megatron", "mindformers", "quantization", "torchrec", "torchtitan", "trl")
 """Frameworks that are installed in directories of their own."""
@@ -45,6 +50,7 @@ class Scenario:
         variant: Passed to the trainer. See also `RUN_OPTIONS`.
         since: The first release that has this archive.
         tolerance: Relative error of the final state, which depends on the CPU's kernels.
+        has_exact_tables: False if a conversion has changed the embedding tables that the job had saved.
     """
 
     step: int
@@ -57,11 +63,20 @@ class Scenario:
     since: Release = V010
     program: str = ""
     tolerance: float = 1e-4
+    has_exact_tables: bool = True
 
 
 def _integration(framework: str, variant: str = "", since: Release = V020, **options: Any) -> Scenario:
     parts = ("durable", "state") if variant == "auto" else ("durable",)
     return Scenario(5, framework, variant, parts, settings={"durable_every": "5 steps"}, since=since, **options)
+
+
+def _torchrec_pipeline(**options: Any) -> Scenario:
+    return Scenario(5, "torchrec", world=2, since=V050, program="torchrec_pipeline", **options)
+
+
+def _operated(variant: str) -> Scenario:
+    return Scenario(5, variant=variant, parts=("durable", "state"), redis=True, since=V050, program="operated")
 
 
 _ALL_PARTS = ("durable", "state", "shm")
@@ -112,6 +127,20 @@ SCENARIOS = {
     "jax-extra": Scenario(5, "jax", since=V040, program="jax_extra"),
     "torchrec": Scenario(5, "torchrec", world=2, since=V040),
     "roster": Scenario(5, variant="member", parts=("durable", "state"), redis=True, since=V040),
+    "account": _operated("supervised"),
+    "roster-account": _operated("unattended"),
+    "deduplicated-crashed": Scenario(
+        5, variant="replicated", parts=_ALL_PARTS, world=2, settings={"redundancy": "none"}, since=V050
+    ),
+    "torch-seek": Scenario(5, "torch", since=V050, program="torch_seek"),
+    "torch-workers": Scenario(5, "torch", "attached", since=V050, program="torch_seek"),
+    "torch-local": Scenario(5, "torch", world=2, since=V050, program="torch_local"),
+    "mindspore-files": Scenario(5, "mindspore", since=V050, program="mindspore_files"),
+    "megatron-pretrain": _integration("megatron", since=V050, program="megatron_pretrain"),
+    "torchtitan-background": _integration("torchtitan", since=V050, program="torchtitan_background"),
+    "torchrec-crashed": _torchrec_pipeline(parts=_ALL_PARTS, redis=True, settings={"deduplicate": "never"}),
+    "torchrec-partial": _torchrec_pipeline(redis=True, settings={"deduplicate": "never"}, has_exact_tables=False),
+    "torchrec-archive": _torchrec_pipeline(parts=("durable", "exported"), has_exact_tables=False),
 }
 
 
@@ -181,7 +210,7 @@ class Node(ExitStack):
         program = PROGRAMS / f"train_{self.scenario.program or self.scenario.framework}.py"
         command = [sys.executable, program, output, f"--variant={self.scenario.variant}", *arguments.split()]
         if options := RUN_OPTIONS.get(self.scenario.variant):
-            supervisor = f"-m baftd.cli.main run {options} --job golden --max-restarts 0 --"
+            supervisor = f"-m baftd.cli.main run {options} --job golden --"
             command = [sys.executable, *supervisor.split(), *command]
         env = self.environ(self.scenario.framework, incarnation=uuid.uuid4().hex)
         env |= {"WORLD_SIZE": str(world), "GLOO_SOCKET_IFNAME": "lo"}
@@ -211,6 +240,13 @@ class Node(ExitStack):
     def checkpoints(self, tier: str) -> list[int]:
         """Return the steps that `baftd list` shows in `tier`."""
         return [row["step"] for row in self.cli("list")["rows"] if tier in row["tiers"]]
+
+    def lose_slots(self, rank: int) -> None:
+        """Delete the slots of one rank while the daemon is down, as if that rank had been on a lost node."""
+        slots = look_for(self.dirs.shm, f"rank-{rank:05}.slot-*")
+        assert slots
+        for path in slots:
+            path.unlink()
 
     def logs(self) -> str:
         return "\n".join(f"--- {title}\n{text[-4000:]}" for title, text in self.dirs.logs())

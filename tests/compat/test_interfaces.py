@@ -127,7 +127,8 @@ def test_released_wire_messages_round_trip_with_all_fields(release: Release) -> 
     for name, text in release.read("wire").items():
         data = bytes.fromhex(text)
         message = getattr(codec, f"decode_{name.split()[0]}")([data])
-        broken += differences(msgpack.unpackb(data), msgpack.unpackb(codec.encode(message)), name)
+        released, current = (msgpack.unpackb(raw, strict_map_key=False) for raw in (data, codec.encode(message)))
+        broken += differences(released, current, name)
     assert not broken, "\n".join(broken)
 
 
@@ -148,6 +149,9 @@ def document_breaks(source: str, old: dict[str, Any], new: dict[str, Any]) -> It
         return
     if source.startswith("stored "):
         yield from differences(old, new, source)
+        return
+    if source.startswith("notification "):
+        yield from differences(old, new, source, values=False)
         return
     identity = {key: old[key] for key in (("status", "type") if source.startswith("GET ") else ("version", "kind"))}
     if any(differences(identity, new, source)):

@@ -8,28 +8,28 @@ from safetensors.numpy import load_file
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.compat.node import LAST_STEP, SCENARIOS, Node
-from tests.compat.release import RELEASES, V010, V020, V030, V040, Release, releases_since
+from tests.compat.release import RELEASES, V010, V020, V030, V040, V050, Release, releases_since
 
 pytestmark = pytest.mark.timeout(600)
 
-FULL_ONLY = {
-    V010: set(),
-    V020: {
-        "torch", "torch-deduplicated", "mindspore", "mindspore-imported", "transformers", "lightning",
-        "deepspeed-zero3", "megatron-distributed", "redis-crashed", "redis-rollback-pending",
+IN_CI = {
+    V010: {"numpy-deduplicated", "crashed", "redis-rollback-pending", "mindspore"},
+    V020: {"rollback", "tags", "accelerate"},
+    V030: {"adapter", "redis-restarted"},
+    V040: {"torch-extra", "roster"},
+    V050: {
+        "finished", "deduplicated-crashed", "rollback", "rollback-pending", "lineage-rollback-pending",
+        "redis-restarted", "redis-rollback-pending", "tags", "incremental", "roster-account", "torch-seek",
+        "mindspore-files", "mindspore-auto", "jax-extra", "transformers-auto", "lightning",
     },
-    V030: set(SCENARIOS) - {
-        "adapter", "jax", "mindspore-state", "torch-quantized", "trl", "lightning-auto", "rollback", "redis-restarted",
-    },
-    V040: set(SCENARIOS) - {"torch-extra", "roster"},
 }  # fmt: skip
-"""Costly scenarios whose stored state another scenario largely covers."""
+"""The jobs that are resumed without --full. Most are of the newest release, from which most users upgrade."""
 
 
 @pytest.mark.parametrize(
     ("name", "release"),
     [
-        pytest.param(name, release, marks=pytest.mark.full if name in FULL_ONLY[release] else pytest.mark.slow)
+        pytest.param(name, release, marks=pytest.mark.slow if name in IN_CI[release] else pytest.mark.full)
         for name, scenario in SCENARIOS.items()
         for release in releases_since(scenario.since)
     ],
@@ -57,6 +57,7 @@ def test_job_resumes_and_trains_as_it_did_in_the_release(zygote: Zygote, name: s
         assert rank[str(LAST_STEP)] == final
 
 
+@pytest.mark.sample(f"False-{RELEASES[-1]}", f"True-{V020}")
 @pytest.mark.parametrize("release", releases_since(V020), ids=str)
 @pytest.mark.parametrize("expired", [False, True])
 def test_retention_honors_pins_and_grace_periods(zygote: Zygote, release: Release, expired: bool) -> None:
@@ -76,6 +77,7 @@ def test_retention_honors_pins_and_grace_periods(zygote: Zygote, release: Releas
 
 
 @pytest.mark.smoke
+@pytest.mark.sample(V020.name, RELEASES[-1].name)
 @pytest.mark.parametrize("release", releases_since(V020), ids=str)
 def test_incremental_checkpoints_serve_as_a_base(zygote: Zygote, release: Release) -> None:
     with Node(zygote, "incremental") as node:

@@ -27,9 +27,12 @@ def current() -> Iterator[Zygote]:
 
 
 @pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Release, Zygote]]:
+def built(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[dict[Release, Zygote]]:
+    """Build the releases that the selected tests need."""
+    tests = [item for item in request.session.items if item.path == request.path and "old" in item.fixturenames]
+    needed = {test.callspec.params["old"] for test in tests}
     with ExitStack() as stack:
-        yield {old: stack.enter_context(start_release(old, tmp_path_factory.mktemp("release"))) for old in RELEASES}
+        yield {old: stack.enter_context(start_release(old, tmp_path_factory.mktemp("release"))) for old in needed}
 
 
 @pytest.fixture
@@ -134,7 +137,7 @@ def test_the_gate_stays_closed_while_a_daemon_is_down(current: Zygote) -> None:
         assert run(cluster["node-b"], "status", "--wait-protected", "0.1 s")[0] == 6
 
 
-@with_releases(slow=(V010,))
+@with_releases(slow=(RELEASES[-1],))
 @pytest.mark.parametrize("containers", [False, pytest.param(True, marks=full)])
 def test_a_released_trainer_works_with_this_daemon(
     current: Zygote, release: Zygote, old: Release, run_dirs: RunDirs, containers: bool
@@ -189,7 +192,7 @@ def test_a_released_cluster_is_upgraded_while_it_trains(
         assert_no_errors(cluster)
 
 
-@with_releases(slow=(V010,))
+@with_releases(slow=(RELEASES[-1],))
 @pytest.mark.parametrize(
     ("trainers", "lost", "redundancy"),
     [
