@@ -588,6 +588,7 @@ def environ() -> Iterator[dict[str, str]]:
 QUICK = (averaged_model, added_group)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [pytest.param(each, marks=() if each.script in QUICK else pytest.mark.full) for each in CASES], ids=str

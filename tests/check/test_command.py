@@ -63,6 +63,7 @@ def test_the_users_checkpoints_are_out_of_reach(daemon: Daemon, launcher: tuple[
     assert files(dirs) == before
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_finished", [False, pytest.param(True, marks=full)])
 def test_a_real_job_that_a_service_starts_is_named(daemon: Daemon, has_finished: bool) -> None:
     base, job = daemon.dirs.base, [*JOB, "steps=2"]
@@ -87,7 +88,7 @@ def test_a_running_daemon_sees_nothing(daemon: Daemon) -> None:
     assert daemon.status().jobs == []
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_only_the_restart_finds_files_in_the_output_directory(env: dict[str, str], tmp_path: Path) -> None:
     script = 'ls "$BAFT_CHECK_OUTPUT" | wc -l >> "$CHECK_TEST/found"; touch "$BAFT_CHECK_OUTPUT/own"; exec "$@"'
     assert_exact(["sh", "-c", script, "sh", *JOB], env=env)
@@ -109,6 +110,7 @@ def test_a_mismatch_names_the_step_rank_tensor_and_cause(env: dict[str, str]) ->
     assert "likely cause: The data position differs (data.batch)" in checked.out
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("quirks", "code", "result", "causes"),
     [
@@ -136,7 +138,7 @@ def test_the_job_and_the_kill_can_be_chosen(env: dict[str, str]) -> None:
     assert assert_exact([*JOB, "warm_up"], options=(), env=env)["job"] == "warm-up"
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_an_unseeded_script_is_killed_twice_in_four_runs(env: dict[str, str]) -> None:
     checked = run_check([*JOB, "unseeded"], options=("--seed",), env=env)
     assert checked.code == 0, checked.out + checked.err
@@ -158,6 +160,7 @@ def test_ranks_may_outlive_their_launcher(env: dict[str, str]) -> None:
     assert_exact(["sh", "-c", '"$@" &', "sh", *JOB], env=env)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "options", "code", "message"),
     [
@@ -191,6 +194,7 @@ def test_a_command_that_cannot_be_checked_is_explained(
         assert "| out of \ufffd[31mluck" in checked.err
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=full)])
 def test_a_signal_ends_the_check_and_leaves_nothing(env: dict[str, str], tmp_path: Path, number: int) -> None:
     log = tmp_path / "log"

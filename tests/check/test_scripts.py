@@ -116,6 +116,7 @@ def test_the_script_is_exact_if_it_forgets_nothing() -> None:
     assert_exact([*FORGETFUL, "nothing"])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("forgotten", "result", "kind", "words"),
     [

@@ -135,7 +135,7 @@ def test_repeated_durable_failures_are_reported_until_a_write_succeeds(daemon: D
         assert not daemon.status().jobs[0].problems
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_fenced_durable_directory_is_reported_at_once(daemon: Daemon) -> None:
     with started(daemon.dirs, strict=True) as run, closing(RunDirs()) as other:
         run.commit()
@@ -160,6 +160,7 @@ def test_save_raises_on_every_rank_if_one_rank_drops_the_step(daemon: Daemon, du
             assert "within" not in str(error.value)
 
 
+@pytest.mark.full
 def test_save_is_exempt_from_the_overhead_budget(run_dirs: RunDirs) -> None:
     with (
         Daemon(run_dirs, interval="auto", durable_dir=str(run_dirs.durable)),
@@ -173,6 +174,7 @@ def test_save_is_exempt_from_the_overhead_budget(run_dirs: RunDirs) -> None:
             time.sleep(0.1)
 
 
+@pytest.mark.full
 def test_resume_line(daemon: Daemon, capsys: pytest.CaptureFixture[str]) -> None:
     then = time.time() - 3 * 3600
     with started(daemon.dirs) as run, pytest.MonkeyPatch.context() as patch:
@@ -202,6 +204,7 @@ def test_the_save_time_fits_into_the_header_padding() -> None:
         assert (b'"baft.time":"1800000000"' in header) == (saved_at is not None)
 
 
+@pytest.mark.full
 def test_status_is_unchanged_by_refused_starts(run_dirs: RunDirs) -> None:
     def summary() -> object:
         job = daemon.status().jobs[0]
@@ -227,6 +230,7 @@ def test_status_is_unchanged_by_refused_starts(run_dirs: RunDirs) -> None:
         assert summary() == before
 
 
+@pytest.mark.full
 def test_status_shows_no_checkpoint_after_a_start_found_none(daemon: Daemon) -> None:
     with started(daemon.dirs) as run:
         run.commit()
@@ -240,6 +244,7 @@ def test_status_shows_no_checkpoint_after_a_start_found_none(daemon: Daemon) -> 
     assert "nothing to restore" in job.problems[0]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("engine", ["auto", "python"])
 def test_a_habitual_small_write_is_caught_and_never_saved(
     daemon: Daemon, caplog: pytest.LogCaptureFixture, engine: str

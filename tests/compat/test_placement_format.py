@@ -25,7 +25,7 @@ with baft_jax.attach(job="placement") as ckpt:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_stored_job_keeps_its_sharing_and_placement(run_dirs):
     unpack(ARCHIVE, run_dirs, None)
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable)):

@@ -69,6 +69,7 @@ def test_a_trainer_and_a_command_of_another_protocol(current: Zygote, future: Zy
         assert command == "doctor" or seen_by_client in words(result.output)
 
 
+@pytest.mark.full
 def test_a_daemon_of_another_protocol_does_not_join(current: Zygote, future: Zygote) -> None:
     with Cluster(1, zygote=current) as cluster:
         node = cluster.add()
@@ -98,6 +99,7 @@ def test_a_daemon_that_joined_during_an_outage_is_reported(current: Zygote, futu
         assert expected in node.daemon.log
 
 
+@pytest.mark.full
 def test_a_bulk_connection_of_another_version_is_told_so(current: Zygote) -> None:
     with Cluster(1, zygote=current) as cluster, redis.Redis.from_url(cluster.redis.url) as server:
         address = re.search(rb"bulk.(127\.0\.0\.1:\d+)", server.hget("baft:nodes", "node-a"), re.DOTALL)[1]

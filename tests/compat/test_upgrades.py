@@ -100,6 +100,7 @@ def assert_no_errors(cluster: Cluster) -> None:
         assert "event=quarantined" not in node.daemon.log
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("redundancy", ["peer", pytest.param("parity", marks=full)])
 def test_daemons_restart_one_at_a_time(current: Zygote, redundancy: str) -> None:
     with make_cluster(current, [current] * 3, redundancy=redundancy) as cluster:
@@ -166,6 +167,7 @@ def test_a_released_trainer_works_with_this_daemon(
             committed = wait_protected(node, job)
 
 
+@pytest.mark.sample(f"2-peer-{RELEASES[-1]}")
 @with_releases(slow=(V010, RELEASES[-1]))
 @pytest.mark.parametrize(("nodes", "redundancy"), [(2, "peer"), pytest.param(3, "parity", marks=full)])
 def test_a_released_cluster_is_upgraded_while_it_trains(

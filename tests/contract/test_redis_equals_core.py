@@ -496,6 +496,7 @@ def running_loop() -> Iterator[asyncio.AbstractEventLoop]:
         loop.close()
 
 
+@pytest.mark.sample("durable by steps", "replicas")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "policy",

@@ -78,6 +78,7 @@ def test_lost_epoch_is_retryable_and_is_restored(service: SentinelService) -> No
     run(scenario)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("reconnects_first", [False, True])
 def test_epoch_on_a_former_primary_is_not_acknowledged(service: SentinelService, reconnects_first: bool) -> None:
     async def scenario() -> None:
@@ -104,6 +105,7 @@ def test_epoch_on_a_former_primary_is_not_acknowledged(service: SentinelService,
     run(scenario)
 
 
+@pytest.mark.full
 def test_survey_waits_for_a_node_that_the_replica_does_not_know(service: SentinelService) -> None:
     async def scenario() -> None:
         async with node("n0", service.url) as a:
@@ -118,6 +120,7 @@ def test_survey_waits_for_a_node_that_the_replica_does_not_know(service: Sentine
     run(scenario)
 
 
+@pytest.mark.full
 def test_without_sentinels_only_a_replicated_primary_opens_epochs(service: SentinelService) -> None:
     async def scenario() -> None:
         async with node("n0", service.url) as a:
@@ -138,6 +141,7 @@ def test_without_sentinels_only_a_replicated_primary_opens_epochs(service: Senti
     run(scenario)
 
 
+@pytest.mark.full
 def test_sentinel_that_missed_a_failover_is_outvoted(service: SentinelService) -> None:
     async def scenario() -> None:
         old, new = service.primary(), service.fail_over()
@@ -184,6 +188,7 @@ def test_history_write_detects_another_history_with_the_same_version(redis_serve
     run(scenario)
 
 
+@pytest.mark.full
 def test_node_keeps_a_revision_that_the_coordinator_lost() -> None:
     history = History()
     history.open_epoch(FencingToken(1, "a" * 32), world=1, parent=None, expected=0)

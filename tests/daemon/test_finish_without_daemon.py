@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from baft_client import ArrayCheckpointer, attach_arrays
 from baftd.wire.messages import RestoreReply, RestoreRequest
@@ -73,6 +74,7 @@ def test_ranks_of_which_one_has_changed_its_state_end_with_the_step_that_all_hav
     assert [getattr(one, "step", None) for one in saved] == [10, 10]
 
 
+@pytest.mark.full
 def test_a_restore_counts_the_steps_that_no_snapshot_was_taken_of(run_dirs: RunDirs) -> None:
     with seldom(run_dirs, 14) as (daemon, ranks, _):
         for ckpt in ranks:

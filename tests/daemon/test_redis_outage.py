@@ -54,6 +54,7 @@ def test_training_goes_on_without_redis(run_dirs: RunDirs, server: RedisServer, 
         assert finished["counters"]["committed_memory"] == 400
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("breaks", "mends", "why", "advice"),
     [
@@ -107,6 +108,7 @@ def test_a_manifest_of_which_the_coordinator_could_not_hear(
     assert "task_failed" not in caplog.text
 
 
+@pytest.mark.full
 def test_who_is_the_first_to_find_it_away_is_told(run_dirs: RunDirs, server: RedisServer, cli: Cli) -> None:
     with Daemon(run_dirs, redis=server.url):
         wait_until(lambda: "nodes: 1 alive" in cli("status")[1], "the daemon has a lease")

@@ -105,6 +105,7 @@ def test_ranks_a_step_apart_meet(
     assert Path(reply.path, "MANIFEST").exists()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("durable", [True, False])
 def test_termination_waits_for_a_common_step(run_dirs: RunDirs, node_zygote: Zygote, durable: bool) -> None:
     with training(run_dirs, node_zygote, durable=durable) as (signaled, other):
@@ -119,6 +120,7 @@ def test_termination_waits_for_a_common_step(run_dirs: RunDirs, node_zygote: Zyg
             assert signaled.committed[-1] == 58
 
 
+@pytest.mark.full
 def test_a_save_outlasts_the_loss_of_the_coordinators_state(
     run_dirs: RunDirs, node_zygote: Zygote, redis_server: RedisServer
 ) -> None:
@@ -137,6 +139,7 @@ def test_a_save_outlasts_the_loss_of_the_coordinators_state(
         assert saving.wait_for(Saved).step == 57
 
 
+@pytest.mark.full
 def test_timeout_names_the_missing_ranks(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli) -> None:
     with training(run_dirs, node_zygote) as ranks:
         ranks[1].finish_step(56)
@@ -148,6 +151,7 @@ def test_timeout_names_the_missing_ranks(run_dirs: RunDirs, node_zygote: Zygote,
         assert text in error
 
 
+@pytest.mark.full
 def test_released_trainers_get_no_requests(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli) -> None:
     with training(run_dirs, node_zygote, on_demand=False) as ranks:
         code, _, error = cli("save", "--job", JOB)
@@ -170,6 +174,7 @@ def test_stopped_job(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli) -> None:
         assert "already durable" in cli("save", "--job", JOB)[1]
 
 
+@pytest.mark.full
 def test_without_a_durable_tier(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli) -> None:
     with training(run_dirs, node_zygote, durable=False) as ranks:
         train(ranks, 57, 57)

@@ -123,7 +123,7 @@ def test_only_jobs_that_stop_committing_fire_an_alert(run_dirs, node_zygote, tmp
         assert_dashboard_has_data(server, absent=("cluster_nodes", "peer_transfer", "overhead_budget"))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_dashboard_has_data_for_a_cluster(node_zygote, tmp_path):
     settings = {"http_listen": "127.0.0.1:0", "interval": "auto", "durable_every": "2 s"}
     with Cluster(2, zygote=node_zygote, **settings) as cluster:

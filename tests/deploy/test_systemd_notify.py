@@ -43,7 +43,7 @@ def test_a_daemon_reports_readiness_liveness_and_shutdown(run_dirs: RunDirs) -> 
         assert daemon.process.wait(60) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_daemon_that_fails_to_start_is_never_ready(run_dirs: RunDirs) -> None:
     address = str(run_dirs.base / "notify")
     with listen(address) as manager:
@@ -52,7 +52,7 @@ def test_a_daemon_that_fails_to_start_is_never_ready(run_dirs: RunDirs) -> None:
         assert receive(manager).keys() == {"STOPPING", "STATUS", "EXTEND_TIMEOUT_USEC"}
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_background_daemon_does_not_notify_the_unit_of_its_parent(run_dirs: RunDirs) -> None:
     address = str(run_dirs.base / "notify")
     environ = {**run_dirs.environ(), "NOTIFY_SOCKET": address, "WATCHDOG_USEC": "400000"}

@@ -78,7 +78,7 @@ def test_the_pytorch_example_resumes_after_a_kill_with_the_same_losses(shell):
     assert re.findall(r"^step \d+ loss .*", output, re.M) == expected[step:]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("page", ["README.md", pytest.param("docs/mindspore.md", marks=pytest.mark.full)])
 def test_the_mindspore_example_trains_and_resumes(shell, page):
     if importlib.util.find_spec("mindspore") is None:
@@ -124,7 +124,7 @@ def test_the_first_job_passes_its_check_and_recovers_from_a_kill(shell):
     assert list((shell.cwd / "weights").glob("*.safetensors"))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("recoveries", [["replace"], pytest.param(["restore", "replace"], marks=pytest.mark.full)])
 def test_the_cluster_walkthrough_recovers_from_a_peer(shell, recoveries):
     (shell.cwd / "train.py").write_text(snippet("docs/first-job.md", "script"))

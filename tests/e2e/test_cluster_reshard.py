@@ -192,7 +192,7 @@ def test_durable_reshard_reads_only_needed_chunks(zygote: Zygote, shared: bool) 
             assert on_all(ranks, lambda rank: rank.train(durable=True)) == [None] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_object_store_reshard_reads_only_needed_chunks(zygote: Zygote, object_server: ObjectServer) -> None:
     cluster, url = make_cluster(zygote), object_server.fresh_url()
     for node in cluster.nodes.values():
@@ -205,6 +205,7 @@ def test_object_store_reshard_reads_only_needed_chunks(zygote: Zygote, object_se
             assert_about([rank.partial_bytes for rank in ranks], [2, 2, 2])
 
 
+@pytest.mark.full
 def test_every_read_path_fetches_its_chunks(zygote: Zygote) -> None:
     with make_cluster(zygote) as cluster:
         save_step(cluster, [A, B, C])
@@ -222,6 +223,7 @@ def test_every_read_path_fetches_its_chunks(zygote: Zygote) -> None:
             rank.ckpt.session.restored()
 
 
+@pytest.mark.full
 def test_replicated_tensor_is_read_from_a_local_shard(zygote: Zygote) -> None:
     with make_cluster(zygote) as cluster:
         save_step(cluster, [A, B, C], replicated=True)
@@ -230,6 +232,7 @@ def test_replicated_tensor_is_read_from_a_local_shard(zygote: Zygote) -> None:
             assert_about([partial_fetched(rank.node) for rank in ranks], [0, 0])
 
 
+@pytest.mark.full
 def test_trainer_that_cannot_request_chunks_gets_full_shards(zygote: Zygote, monkeypatch: pytest.MonkeyPatch) -> None:
     def resume_message(*, rank: int, partial_shards: bool, **fields: Any) -> Resume:
         return Resume(rank=rank, partial_shards=rank != 2, **fields)
@@ -243,8 +246,8 @@ def test_trainer_that_cannot_request_chunks_gets_full_shards(zygote: Zygote, mon
             assert ranks[2].partial_bytes == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("durable", [True, False])
-@pytest.mark.sample(1)
 def test_source_is_lost_midway(zygote: Zygote, monkeypatch: pytest.MonkeyPatch, durable: bool) -> None:
     with make_cluster(zygote) as cluster:
         save_step(cluster, [A, B, C], durable=durable)
@@ -271,6 +274,7 @@ def test_corrupt_source_is_quarantined_and_the_durable_copy_is_used(zygote: Zygo
         assert cluster[B].daemon.status().jobs[0].counters["quarantined"]
 
 
+@pytest.mark.full
 def test_partial_shards_do_not_survive_a_daemon_restart(zygote: Zygote, monkeypatch: pytest.MonkeyPatch) -> None:
     def restart() -> None:
         assert partial_files(cluster[C])
@@ -302,6 +306,7 @@ def test_reshard_after_node_loss(zygote: Zygote, redundancy: str) -> None:
                 assert on_all(ranks, Rank.resume) == [1, 1]
 
 
+@pytest.mark.full
 def test_exchanged_ranks_fetch_into_each_others_free_slots(zygote: Zygote) -> None:
     def inodes(node: Node, rank: int) -> set[int]:
         return {path.stat().st_ino for path in look_for(node.dirs.shm, f"rank-{rank:05d}.slot-*")}

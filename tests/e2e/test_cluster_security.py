@@ -202,6 +202,7 @@ def test_an_allowed_node_turns_hostile(cluster: Cluster, job: Attempt) -> None:
     goes_on(job)
 
 
+@pytest.mark.full
 def test_somebody_writes_into_redis(cluster: Cluster, job: Attempt) -> None:
     """Training goes on whatever stands there, and once it is emptied all is as before."""
     with redis.Redis.from_url(cluster.redis.url) as server:

@@ -12,6 +12,7 @@ LARGE = 1 << 20
 """Elements of a tensor that is only sampled at each snapshot."""
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "value", "size", "engine"),
     [("memory", "nan", 64, "auto"), ("memory", "-inf", LARGE, "python"), ("cluster", "inf", LARGE, "auto")],
@@ -62,6 +63,7 @@ def test_a_restart_keeps_the_baseline(node_zygote):
         assert site.train(size=LARGE).value == 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["memory", "cluster"])
 def test_job_that_repairs_itself_is_trusted_again(node_zygote, kind):
     with deploy(kind, node_zygote) as site:
@@ -69,6 +71,7 @@ def test_job_that_repairs_itself_is_trusted_again(node_zygote, kind):
         assert site.train(size=LARGE).value == 9
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("size", [64, LARGE])
 def test_mask_is_not_divergence(node_zygote, size):
     with deploy("single", node_zygote) as site:
@@ -88,6 +91,7 @@ def test_a_job_without_a_finite_step_resumes_only_on_request(node_zygote):
         assert site.train(size=LARGE).start == 5
 
 
+@pytest.mark.full
 def test_check_can_be_disabled(node_zygote):
     with deploy("memory", node_zygote, divergence_check="false") as site:
         site.train(until=6, poison=(0, 3, 99, "nan", None))

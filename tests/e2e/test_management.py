@@ -144,6 +144,7 @@ def test_removing_the_newest_step_in_memory(site: Site) -> None:
     assert site.train(6) == resume_step
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("site", ["own disks"], indirect=True)
 def test_offline_node_and_deduplicated_checkpoint(site: Site) -> None:
     site.train(2, save_at=1, replicas=True)
@@ -179,6 +180,7 @@ def test_pins_survive_the_state_directory_and_a_rollback(site: Site) -> None:
     assert (site.train(6), site.train(6, job="branch")) == (5, 4)
 
 
+@pytest.mark.full
 def test_fork_keeps_the_divergence_mark(node_zygote: Zygote) -> None:
     with deploy("single", node_zygote) as deployment:
         deployment.train(until=5, poison=(0, 4, 99, "nan", None), end="finish")
@@ -211,6 +213,7 @@ def test_bad_input_changes_nothing(site: Site) -> None:
     site.run("fork --job job --step 4 --as branch")
 
 
+@pytest.mark.full
 def test_rm_asks_for_confirmation(
     site: Site, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -230,6 +233,7 @@ def test_rm_asks_for_confirmation(
     assert site.train(1) == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("site", ["directory", "own disks"], indirect=True)
 def test_renamed_directory_is_refused_with_a_command_that_works(site: Site) -> None:
     site.train(4, save_at=2)

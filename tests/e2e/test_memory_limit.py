@@ -130,6 +130,7 @@ def adaptation(node: Node) -> str:
     return job.adaptation
 
 
+@pytest.mark.full
 def test_full_copies_are_kept_until_the_limit_is_lowered(node_zygote: Zygote) -> None:
     """The new limit is less than the old slots occupy, and fits the restored checkpoint and the new slots."""
     sizes = {"stages": 1, "weight_mib": 32, "moment_mib": 8}
@@ -151,6 +152,7 @@ def test_full_copies_are_kept_until_the_limit_is_lowered(node_zygote: Zygote) ->
             assert allocated(node) <= 140 * MIB
 
 
+@pytest.mark.full
 def test_one_node_deduplicates_and_restarts_under_the_limit(node_zygote: Zygote) -> None:
     """Full copies would need 8 times the model. The limit allows just over 2."""
     with Cluster(1, zygote=node_zygote, redis="", durable_every="1 h", memory_limit="220 MiB") as cluster:
@@ -175,6 +177,7 @@ def test_one_node_deduplicates_and_restarts_under_the_limit(node_zygote: Zygote)
             assert allocated(node) <= 220 * MIB
 
 
+@pytest.mark.full
 def test_never_refuses_instead(node_zygote: Zygote) -> None:
     settings = {"memory_limit": "120 MiB", "deduplicate": "never"}
     with Cluster(1, zygote=node_zygote, redis="", **settings) as cluster:
@@ -210,6 +213,7 @@ def test_a_cluster_deduplicates_and_survives_a_lost_node(node_zygote: Zygote, re
             assert max(allocated(a), allocated(c)) <= limit_mib * MIB
 
 
+@pytest.mark.full
 def test_nodes_with_different_plans_restore_reshard_and_export(node_zygote: Zygote, tmp_path: Path) -> None:
     """One node has two ranks and deduplicates. The other has a single rank, which saves everything."""
     sizes = {"stages": 1, "weight_mib": 2, "moment_mib": 2}

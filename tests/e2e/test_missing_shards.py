@@ -25,6 +25,7 @@ def test_a_daemon_does_not_wait_for_shards_that_were_lost(node_zygote: Zygote) -
             assert answer.code == 0, answer.output
 
 
+@pytest.mark.full
 def test_a_plan_of_a_job_on_several_nodes_says_what_to_do(node_zygote: Zygote) -> None:
     """Each daemon knows the tensors of its own ranks alone, and waiting does not help."""
     with Cluster(2, zygote=node_zygote) as cluster:
@@ -35,6 +36,7 @@ def test_a_plan_of_a_job_on_several_nodes_says_what_to_do(node_zygote: Zygote) -
         assert "--layout" in answer.output
 
 
+@pytest.mark.full
 def test_the_node_that_was_lost_last_is_named_first(node_zygote: Zygote) -> None:
     """The others may have been replaced long ago, and are not what the job misses."""
     with Cluster(2, zygote=node_zygote, redundancy="none", node_lease="1 s") as cluster:

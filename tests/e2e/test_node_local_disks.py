@@ -48,6 +48,7 @@ def test_ranks_change_places_after_all_memory_is_lost(node_zygote: Zygote) -> No
         second.finish()
 
 
+@pytest.mark.full
 def test_what_was_given_up_is_durable_after_the_next_start(node_zygote: Zygote) -> None:
     """The job ends while a step is written, and goes on from it. All are told to end at once: then it stays in both."""
     with Cluster(2, zygote=node_zygote, shared=False, durable_every="1 h", durable_rate="2 MB/s") as cluster:
@@ -66,6 +67,7 @@ def test_what_was_given_up_is_durable_after_the_next_start(node_zygote: Zygote) 
         assert [set(steps(cluster[node].dirs.durable)) for node in PLACES] == [resumed] * 2
 
 
+@pytest.mark.full
 def test_what_is_damaged_on_another_disk_is_not_taken(node_zygote: Zygote) -> None:
     with Cluster(2, zygote=node_zygote, shared=False, node_lease="1 s", durable_every="5 steps") as cluster:
         disks = [cluster[node].dirs.durable for node in PLACES]
@@ -94,6 +96,7 @@ def fill(disk: Path) -> None:
             ballast.write(bytes(4096))
 
 
+@pytest.mark.full
 def test_a_disk_that_is_full_and_has_room_again(node_zygote: Zygote, tmp_path: Path) -> None:
     """Steps are given up for all, and both daemons say whose disk it is; later each keeps the newest step alone."""
     with small_tmpfs(tmp_path / "disk", "4m") as disk:

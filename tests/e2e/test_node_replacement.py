@@ -35,6 +35,7 @@ def train_and_kill(cluster: Cluster, *, durable_step: int) -> None:
     attempt.kill()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("lose_leader", [False, True])
 def test_lost_node_is_not_awaited_if_the_newest_step_is_elsewhere(zygote: Zygote, lose_leader: bool) -> None:
     with make_cluster(zygote) as cluster:

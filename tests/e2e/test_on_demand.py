@@ -78,8 +78,8 @@ class Job:
 
 
 @pytest.fixture(scope="module")
-def torch_zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM) as running:
+def torch_zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -143,6 +143,7 @@ def test_rank_failure(jobs: Jobs, tmp_path: Path, reference: Reference, pipeline
     assert job.resume(reference) == STEP
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("pipeline", "ranks"), [(False, [1]), (False, [0, 1]), (True, [0])])
 def test_sigterm(jobs: Jobs, tmp_path: Path, reference: Reference, pipeline: bool, ranks: list[int]) -> None:
     job = Job(jobs, tmp_path, pipeline=pipeline)
@@ -152,6 +153,7 @@ def test_sigterm(jobs: Jobs, tmp_path: Path, reference: Reference, pipeline: boo
     assert job.resume(reference) >= STEP
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("cause", ["pipeline", "deduplicated"])
 def test_failed_salvage_keeps_the_older_step(
     torch_zygote: Zygote, node_zygote: Zygote, tmp_path: Path, reference: Reference, cause: str
@@ -166,6 +168,7 @@ def test_failed_salvage_keeps_the_older_step(
         assert "event=step_not_rescued" in node.log
 
 
+@pytest.mark.full
 def test_salvage_after_daemon_restart(
     torch_zygote: Zygote, node_zygote: Zygote, tmp_path: Path, reference: Reference
 ) -> None:
@@ -192,6 +195,7 @@ def test_save_signal(jobs: Jobs, node: Daemon, tmp_path: Path, reference: Refere
     assert node.log.count(f"event=saved_on_signal job={job.name}") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pipeline", [False, True])
 def test_save_command(jobs: Jobs, node: Daemon, tmp_path: Path, reference: Reference, pipeline: bool) -> None:
     job = Job(jobs, tmp_path, pipeline=pipeline)
@@ -205,6 +209,7 @@ def test_save_command(jobs: Jobs, node: Daemon, tmp_path: Path, reference: Refer
     assert job.resume(reference) == STEP
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["SIGKILL", "raise", "SIGTERM"])
 def test_two_nodes(cluster: Cluster, cluster_job: Job, reference: Reference, fault: str) -> None:
     assert any(cluster_job.run(faults=[(1, STEP, fault)], hold_at=STEP + 4).codes)
@@ -214,6 +219,7 @@ def test_two_nodes(cluster: Cluster, cluster_job: Job, reference: Reference, fau
     assert cluster_job.resume(reference) >= STEP
 
 
+@pytest.mark.full
 def test_save_from_a_node_without_ranks(cluster: Cluster, cluster_job: Job) -> None:
     with cluster_job.holding(STEP) as run:
         result = cluster["node-c"].baftd("save", "--job", cluster_job.name, "--json")

@@ -111,6 +111,7 @@ def test_another_node_is_lost_where_all_ranks_have_moved(node_zygote: Zygote) ->
         assert cluster.launch(places, steps=went_on + 5, replicas=True).finish() == went_on
 
 
+@pytest.mark.full
 def test_the_other_node_is_lost_a_few_short_steps_later(node_zygote: Zygote) -> None:
     """Small state is all that is copied. The tensors of what the start began from stay until newer copies are there,
     though many steps are committed meanwhile."""

@@ -81,6 +81,7 @@ def assert_directories_removed() -> None:
         assert not Path((ROOT / ".quickstart" / name).read_text().strip()).exists()
 
 
+@pytest.mark.full
 def test_a_second_one_in_the_same_checkout_is_refused() -> None:
     place = os.open(ROOT, os.O_RDONLY)
     try:
@@ -133,6 +134,7 @@ def test_pangu_continues_exactly_on_a_replacement_node(tmp_path: Path) -> None:
     assert all(label in picture for label in ("rank 0", "rank 3", "snapshot copy in a bubble"))
 
 
+@pytest.mark.full
 @needs_mindspore
 def test_a_callback_that_cannot_be_built_is_explained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

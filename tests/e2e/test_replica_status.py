@@ -87,6 +87,7 @@ def test_small_state_is_enough_where_other_nodes_have_the_tensors(node_zygote: Z
         assert cluster.launch(["node-a", new], steps=start.committed + 5, replicas=True).finish() >= int(found[1])
 
 
+@pytest.mark.full
 def test_without_redundancy_no_replication_is_reported_and_no_slot_is_kept(node_zygote: Zygote) -> None:
     """No copies are wanted then, so none are missing."""
     with Cluster(2, zygote=node_zygote, redundancy="none", durable_every="1 h") as cluster:
@@ -99,6 +100,7 @@ def test_without_redundancy_no_replication_is_reported_and_no_slot_is_kept(node_
         assert "no_copies" not in node.daemon.log
 
 
+@pytest.mark.full
 def test_what_status_says_between_the_loss_of_a_node_and_the_next_start(node_zygote: Zygote) -> None:
     """Copies that lay on that node are gone, and others have become the last ones: a second loss shows it."""
     with Cluster(3, zygote=node_zygote, node_lease="2 s", durable_every="1 h") as cluster:
@@ -128,6 +130,7 @@ def test_what_status_says_between_the_loss_of_a_node_and_the_next_start(node_zyg
         assert re.search(expected, job_status(node), re.M)
 
 
+@pytest.mark.full
 def test_replicas_of_the_previous_attempt_protect_a_resharded_step(node_zygote: Zygote) -> None:
     """The resharded attempt does not replicate the step, so status must count the replicas that already exist."""
     with Cluster(2, zygote=node_zygote, redundancy="peer", durable_every="1 h") as cluster:
@@ -144,6 +147,7 @@ def test_replicas_of_the_previous_attempt_protect_a_resharded_step(node_zygote: 
             wait_until(lambda node=node: expected in job_status(node), expected)  # type: ignore[misc]
 
 
+@pytest.mark.full
 def test_a_node_without_ranks_and_one_that_was_stopped(node_zygote: Zygote) -> None:
     with Cluster(3, zygote=node_zygote, node_lease="2 s") as cluster:
         idle, node = cluster["node-c"], cluster["node-a"]
@@ -155,6 +159,7 @@ def test_a_node_without_ranks_and_one_that_was_stopped(node_zygote: Zygote) -> N
         assert re.search(r"^nodes: 2 alive: node-a, node-b; stopped: node-c$", node.baftd("status").output, re.M)
 
 
+@pytest.mark.full
 def test_a_job_that_cannot_go_on_says_which_nodes_are_missing(node_zygote: Zygote) -> None:
     with Cluster(2, zygote=node_zygote, redundancy="none", node_lease="1 s") as cluster:
         node = cluster["node-a"]

@@ -29,6 +29,7 @@ def test_rollback_is_undone_after_training_on(node_zygote, kind):
         assert site.train().value == 8
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["memory", "single"])
 def test_fresh_start_is_undone(node_zygote, kind):
     with deploy(kind, node_zygote) as site:
@@ -41,6 +42,7 @@ def test_fresh_start_is_undone(node_zygote, kind):
         assert site.train().value == 5
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["single", "own_disks"])
 def test_step_that_was_restored_but_never_loaded_is_preserved(node_zygote, kind):
     with deploy(kind, node_zygote) as site:
@@ -50,6 +52,7 @@ def test_step_that_was_restored_but_never_loaded_is_preserved(node_zygote, kind)
         site.wait_durable((1, 2), (1, 5))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["single", "own_disks"])
 def test_save_directly_after_resume(node_zygote, kind):
     with deploy(kind, node_zygote) as site:
@@ -59,6 +62,7 @@ def test_save_directly_after_resume(node_zygote, kind):
             assert "durable" in site.rows()[1, 3]["tiers"]
 
 
+@pytest.mark.full
 def test_failed_final_write_is_reported_at_once(node_zygote):
     with deploy("single", node_zygote) as site:
         (site.nodes[0].dirs.durable / "job").write_text("not a directory")
@@ -66,6 +70,7 @@ def test_failed_final_write_is_reported_at_once(node_zygote):
         assert "unprotected" in site.cli("status", code=5)
 
 
+@pytest.mark.full
 def test_epoch_selects_among_branches(node_zygote, tmp_path):
     with deploy("single", node_zygote) as site:
         site.train(until=3, end="finish")
@@ -94,6 +99,7 @@ def test_only_milestones_and_pins_outlive_the_grace_period(node_zygote):
         site.wait_durable((1, 4), (1, 5), (2, 1), (3, 2))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["memory", "cluster"])
 def test_restart_from_zero_only_if_nothing_was_ever_committed(node_zygote, kind):
     with deploy(kind, node_zygote, node_lease="2 s") as site:

@@ -196,6 +196,7 @@ def test_failover_while_a_job_starts(node_zygote: Zygote, seed: int) -> None:
         assert third.finish() >= second.committed
 
 
+@pytest.mark.full
 def test_plan_is_discarded_if_the_coordinator_loses_its_history(
     run_dirs: RunDirs, node_zygote: Zygote, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,6 +77,7 @@ def test_torchrun_restarts_a_job_of_two_nodes(node_zygote: Zygote, tmp_path: Pat
     assert [(tmp_path / f"resumed-{rank}").read_text().split() for rank in range(2)] == [["0", "7", "9"]] * 2
 
 
+@pytest.mark.full
 def test_torchrun_that_is_told_to_end_brings_the_newest_step_to_safety(run_dirs: RunDirs, tmp_path: Path) -> None:
     """As a scheduler does it that takes the node away. Both ranks wait for what never comes."""
     options = {"steps": 9, "job": "ended", "arrays": 2, "elements": 1000, "replicas": True, "stuck_at": 5}

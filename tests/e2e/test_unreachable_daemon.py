@@ -43,6 +43,7 @@ def test_a_daemon_that_is_gone_is_named_and_brings_back_what_it_holds(node_zygot
         other.baftd("stop", "--force")
 
 
+@pytest.mark.full
 def test_a_job_that_begins_is_not_told_to_begin_again(node_zygote: Zygote) -> None:
     with Cluster(2, zygote=node_zygote) as cluster:
         node = cluster["node-a"]

@@ -157,6 +157,7 @@ def test_a_fault_during_a_fetch_loses_no_replicated_step(
             rows.append(row)
 
 
+@pytest.mark.full
 def test_training_continues_during_each_fault_and_commits_resume_after_it(cluster: Cluster, rows: list[Row]) -> None:
     attempt = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
     wait_until(lambda: cluster.committed("node-a") >= 3, "step 3 is committed")
@@ -289,6 +290,7 @@ def test_a_crash_during_a_redis_outage_loses_at_most_three_steps(node_zygote: Zy
         assert cluster.launch(["node-a"], steps=reached + 20).finish() >= reached - 3
 
 
+@pytest.mark.full
 def test_the_committed_step_is_restored_with_clocks_an_hour_apart(node_zygote: Zygote, rows: list[Row]) -> None:
     with Cluster(1, zygote=node_zygote) as cluster:
         cluster.add(ahead=3600).daemon.start()
@@ -325,6 +327,7 @@ def test_a_replaced_node_that_returns_does_not_disturb_the_new_attempt(node_zygo
         assert cluster.launch(["node-c", "node-a"], steps=second.committed + 20).finish() >= second.committed
 
 
+@pytest.mark.full
 def test_commits_continue_after_a_refused_restore_and_a_dry_run(node_zygote: Zygote) -> None:
     """The restore is refused because the job is training."""
     with Cluster(2, zygote=node_zygote) as cluster:
@@ -390,6 +393,7 @@ def is_settled(slot: Path) -> bool:
     return header is None or header.state is SlotState.VERIFIED
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("redundancy", "fallback_tier"), [("auto", "peer"), ("none", "durable")])
 def test_a_damaged_remote_shard_falls_back_to_the_next_tier(
     node_zygote: Zygote, rows: list[Row], redundancy: str, fallback_tier: str
@@ -419,6 +423,7 @@ def test_a_damaged_remote_shard_falls_back_to_the_next_tier(
             rows.append(row)
 
 
+@pytest.mark.full
 def test_a_damaged_durable_checkpoint_is_skipped(node_zygote: Zygote, rows: list[Row]) -> None:
     """All nodes lose their memory, and the newest durable step is damaged: the one before it is restored."""
     settings = {"node_lease": "1 s", "durable_every": "5 steps", "durable_keep": "1000"}

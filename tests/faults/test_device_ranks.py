@@ -75,6 +75,7 @@ def claim_finished_copy(dirs: RunDirs, rank: int) -> None:
         assert page.copied_by(page.get("pid"), page.get("pid_start")) == nbytes
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("host_is_ahead", [False, True])
 def test_rank_killed_during_the_copy_is_completed_from_its_replica(
     run_dirs: RunDirs, node_zygote: Zygote, host_is_ahead: bool
@@ -96,6 +97,7 @@ def test_rank_killed_during_the_copy_is_completed_from_its_replica(
             assert run(ranks, "load") == ["3", "3"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("event", ["nothing", "close", "daemon restart"])
 def test_stalled_copy_cannot_reach_the_slots_of_a_successor(run_dirs: RunDirs, node_zygote: Zygote, event: str) -> None:
     with Daemon(run_dirs, zygote=node_zygote, durable_dir="off") as daemon:
@@ -116,6 +118,7 @@ def test_stalled_copy_cannot_reach_the_slots_of_a_successor(run_dirs: RunDirs, n
             assert run(ranks, "load") == ["6"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("daemon_is_down", [False, True])
 def test_slots_of_an_exited_rank_are_reused(run_dirs: RunDirs, node_zygote: Zygote, daemon_is_down: bool) -> None:
     with Daemon(run_dirs, zygote=node_zygote, durable_dir="off") as daemon:

@@ -100,6 +100,7 @@ def assert_no_internal_errors(cluster: Cluster) -> None:
         assert [line for line in errors if "event=task_failed" not in line or "the coordinator " not in line] == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shared", [pytest.param(True, marks=full), False], ids=["shared", "per node"])
 @pytest.mark.parametrize("outage", outages("one node"))
 def test_periodic_writes_continue(zygote: Zygote, outage: str, shared: bool) -> None:

@@ -105,6 +105,7 @@ def clean_up(dirs: RunDirs, made: list[RunDirs]) -> None:
 # ---------------------------------------------------------------------------------------------- the trainer
 
 
+@pytest.mark.sample(1)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("engine", ["native", "python"])
 def test_a_trainer_killed_at_any_chunk_resumes_from_its_last_complete_snapshot(
@@ -129,6 +130,7 @@ def test_a_trainer_killed_at_any_chunk_resumes_from_its_last_complete_snapshot(
     assert_no_leaks(run_dirs, engine)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)
 def test_a_job_resumes_while_a_worker_of_the_killed_trainer_is_alive(
     run_dirs: RunDirs, daemon: Daemon, zygote: Zygote
@@ -244,11 +246,11 @@ def kill_daemon_at(made: list[RunDirs], at: str, *, trainer_too: bool, zygote: Z
     return reached
 
 
+@pytest.mark.sample("first-storage-daemon", "second-journal-both")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("both", [False, True], ids=["daemon", "both"])
 @pytest.mark.parametrize("kind", ["journal", "storage"])
 @pytest.mark.parametrize("again", [False, True], ids=["first", "second"])
-@pytest.mark.sample(3)
 def test_a_daemon_killed_at_any_file_operation_loses_no_committed_step(
     fresh_dirs: list[RunDirs], zygote: Zygote, kind: str, both: bool, again: bool, full: bool
 ) -> None:

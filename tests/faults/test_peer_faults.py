@@ -127,6 +127,7 @@ def replace_and_resume(
     return Row(fault, phase, SPARE, max(0, before.reached - at), attempt.source, took)
 
 
+@pytest.mark.full
 def test_lost_nodes_restore_from_peers_unless_their_replicas_are_lost_too(node_zygote: Zygote, rows: list[Row]) -> None:
     """The losses occur in sequence in one cluster. Replica holders are found by inspecting shared memory."""
     with Cluster(4, zygote=node_zygote, durable_every="40 steps", node_lease="1 s") as cluster:
@@ -243,6 +244,7 @@ def test_a_lost_node_is_restored_despite_replica_holder_faults(node_zygote: Zygo
             attempt, lost = again, new
 
 
+@pytest.mark.full
 def test_replicas_avoid_a_node_without_free_memory(node_zygote: Zygote, tmp_path: Path, rows: list[Row]) -> None:
     """The memory of node-b is only large enough for its own slots."""
     with small_tmpfs(tmp_path / "memory", "7240k", options="mode=700") as memory:

@@ -63,6 +63,7 @@ def has_finished_rank(daemon: Daemon) -> bool:
     return any(client.state == "finished" for job in daemon.status().jobs for client in job.clients)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kill", [{"step": 5, "chunk": 1}, {"step": 5, "chunk": 0}, {"update": 5}], ids=str)
 def test_a_killed_rank_with_a_replica_loses_no_step(run_dirs: RunDirs, zygote: Zygote, kill: dict[str, int]) -> None:
     """The rank dies with a partial snapshot, or during an update that the other rank has not begun."""
@@ -77,6 +78,7 @@ def test_a_killed_rank_with_a_replica_loses_no_step(run_dirs: RunDirs, zygote: Z
         assert_resumes_from(run_dirs, zygote, 5)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("terminated", ["ranks", "ranks and daemon"])
 def test_a_preempted_job_makes_its_last_step_durable(run_dirs: RunDirs, zygote: Zygote, terminated: str) -> None:
     """All ranks get SIGTERM, one of them twice. None has crashed, so the node and its memory may be about to go.
@@ -121,6 +123,7 @@ def test_ranks_do_not_wait_for_a_durable_write_that_outlasts_exit_wait(run_dirs:
                 assert rank.wait_for("resumed")["step"] == 5
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("handler", "code"), [("exit", 7), ("go_on", 0)])
 def test_the_sigterm_handler_of_the_script_decides_whether_it_exits(
     run_dirs: RunDirs, zygote: Zygote, handler: str, code: int
@@ -142,6 +145,7 @@ def test_the_sigterm_handler_of_the_script_decides_whether_it_exits(
             assert_resumes_from(run_dirs, zygote, 5)
 
 
+@pytest.mark.full
 def test_sigterm_ends_a_forked_worker_without_affecting_its_trainer(run_dirs: RunDirs, zygote: Zygote) -> None:
     with Daemon(run_dirs, zygote=zygote) as daemon:
         with ranks(run_dirs, zygote, 1, {"fork_worker": True, "wait_at": 5}) as (rank,):
@@ -156,6 +160,7 @@ def test_sigterm_ends_a_forked_worker_without_affecting_its_trainer(run_dirs: Ru
         assert "told_to_end" not in daemon.log
 
 
+@pytest.mark.full
 def test_terminated_ranks_exit_and_lose_no_step_while_the_daemon_is_down(run_dirs: RunDirs, zygote: Zygote) -> None:
     """The restarted daemon recovers the step from the slot headers."""
     with Daemon(run_dirs, zygote=zygote) as daemon:
@@ -170,6 +175,7 @@ def test_terminated_ranks_exit_and_lose_no_step_while_the_daemon_is_down(run_dir
         assert_resumes_from(run_dirs, zygote, 5)
 
 
+@pytest.mark.full
 def test_without_replicas_one_step_is_lost_and_the_log_says_why(run_dirs: RunDirs, zygote: Zygote) -> None:
     with Daemon(run_dirs, zygote=zygote) as daemon:
         unreplicated: dict[str, object] = {"replicas": False}
@@ -187,6 +193,7 @@ def test_without_replicas_one_step_is_lost_and_the_log_says_why(run_dirs: RunDir
                 assert rank.wait_for("resumed")["step"] == 4
 
 
+@pytest.mark.full
 def test_the_snapshots_of_two_ranks_that_die_at_once_are_both_completed(run_dirs: RunDirs, zygote: Zygote) -> None:
     with Daemon(run_dirs, zygote=zygote) as daemon:
         dying: dict[str, object] = {"kill": {"step": 5, "chunk": 1}}
@@ -208,6 +215,7 @@ def test_a_kill_inside_the_step_boundary_loses_that_step(run_dirs: RunDirs, zygo
         assert_resumes_from(run_dirs, zygote, 4)
 
 
+@pytest.mark.full
 def test_sigterm_ends_a_rank_that_waits_for_others_to_start_or_finish(run_dirs: RunDirs, zygote: Zygote) -> None:
     """The first attempt lacks a rank. The second reaches its last step, but only one rank calls `finish`."""
     with Daemon(run_dirs, zygote=zygote) as daemon:

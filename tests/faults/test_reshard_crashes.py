@@ -169,9 +169,9 @@ def kill_daemon_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple
         dirs.close()
 
 
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kind", ["journal", "storage"])
-@pytest.mark.sample(1)
 def test_a_daemon_crash_during_resharding_loses_no_committed_step(
     saved: RunDirs, zygote: Zygote, kind: str, request: pytest.FixtureRequest
 ) -> None:
@@ -183,6 +183,7 @@ def test_a_daemon_crash_during_resharding_loses_no_committed_step(
     assert sum(reached) >= 0.5 * len(points), f"{sum(reached)} of {len(points)} points were reached"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("moment", ["event=restore_plan", "event=declared job=arrays rank=1"])
 def test_a_rank_crash_during_resharding_loses_no_committed_step(saved: RunDirs, zygote: Zygote, moment: str) -> None:

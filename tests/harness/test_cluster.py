@@ -13,6 +13,7 @@ from scripts.harness.daemon import look_for
 from scripts.harness.zygote import Zygote
 
 
+@pytest.mark.sample("network")
 @pytest.mark.parametrize("network", [False, True], ids=["loopback", "network"])
 def test_nodes_have_lives_of_their_own(node_zygote: Zygote, network: bool) -> None:
     with Cluster(2, zygote=node_zygote, network=network, shared=False, redis="") as cluster:
@@ -43,6 +44,7 @@ def test_nodes_have_lives_of_their_own(node_zygote: Zygote, network: bool) -> No
     assert not [base for base in [*bases, first.dirs.base, first.dirs.shm, cluster.redis.base] if Path(base).exists()]
 
 
+@pytest.mark.full
 def test_a_node_may_live_in_another_hour(node_zygote: Zygote) -> None:
     with Cluster(0, zygote=node_zygote, redis="") as cluster:
         cluster.add(ahead=3600).daemon.start()

@@ -68,6 +68,7 @@ def test_a_trainer_without_the_shared_memory_is_refused_before_training(node: No
         assert "Mount the daemon's shm_dir into this container" in job.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("steps", [0, 3])
 def test_a_short_lived_trainer_does_not_hold_up_its_successor(node: Node, steps: int) -> None:
     node.daemon.start()
@@ -87,6 +88,7 @@ def test_a_refused_trainer_is_noticed_when_it_exits(node: Node) -> None:
         wait_states(node, "dead")
 
 
+@pytest.mark.full
 @slow
 def test_shared_memory_may_be_mounted_at_another_path(node: Node, tmp_path: Path) -> None:
     node.daemon.start()
@@ -108,6 +110,7 @@ def test_ranks_with_the_same_pid_die_separately(node: Node) -> None:
     wait_states(node, "dead", "dead", "dead")
 
 
+@pytest.mark.full
 @slow
 def test_a_trainer_that_took_over_outlives_its_predecessor(node: Node) -> None:
     node.daemon.start()
@@ -153,6 +156,7 @@ def test_trainers_survive_a_restart_of_the_daemons_container(node: Node, change:
         assert job.resumed() >= committed
 
 
+@pytest.mark.full
 @slow
 def test_a_trainer_that_dies_before_it_reconnects_is_noticed(node: Node) -> None:
     node.daemon.start()
@@ -190,6 +194,7 @@ def test_another_user_must_be_listed_in_clients(node: Node) -> None:
         assert job.resumed() >= committed
 
 
+@pytest.mark.full
 @slow
 def test_commands_work_from_another_container(node: Node) -> None:
     node.daemon.start()

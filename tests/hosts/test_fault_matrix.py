@@ -46,6 +46,7 @@ def result_of(request, tmp_path_factory):
         reaper.join()
 
 
+@pytest.mark.sample("durable-unmounted-node-training", "durable-failing-single-restore")
 @pytest.mark.timeout(TIMEOUT + 60)
 @pytest.mark.parametrize(
     "name",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import pytest
@@ -33,8 +33,8 @@ LOADERS = [
 
 
 @pytest.fixture(scope="module")
-def program_zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM) as running:
+def program_zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -64,6 +64,7 @@ def check_resumes(jobs: Jobs, kills: Mapping[int, int] = KILLS, **options: Any) 
     return resumed
 
 
+@pytest.mark.full
 def test_an_exception_during_an_accumulation_saves_the_last_step(jobs: Jobs) -> None:
     assert "OutOfMemoryError" in jobs.run(job="job", fail_at=7, env={"BAFTD_INTERVAL": "50 steps"}).output
     resumed = jobs.run(job="job")
@@ -101,6 +102,7 @@ def test_a_stateful_sampler_carries_its_state_across_epochs(jobs: Jobs) -> None:
     check_resumes(jobs, {7: 4, 10: 6}, stateful=True, carry_over=True)
 
 
+@pytest.mark.full
 def test_additions_to_save_state_are_named(jobs: Jobs) -> None:
     before, _, after = jobs.run(job="job", additions=True, stateful=True, epochs=1).check().output.partition("begins")
     assert "LoggingAccelerator overrides save_state()" in before
@@ -141,6 +143,7 @@ def test_accumulation_across_epochs(jobs: Jobs) -> None:
     check_resumes(jobs, {5: 2, 7: 3}, sync_with_dataloader=False)
 
 
+@pytest.mark.full
 def test_finish_during_accumulation(jobs: Jobs) -> None:
     """The trailing micro-batch has changed the buffers and the registered object, and must not be saved as step 2."""
     options: dict[str, Any] = {"sync_with_dataloader": False, "wait": False, "env": {"BAFTD_INTERVAL": "auto"}}
@@ -174,11 +177,13 @@ def test_default_interval_then_rerun_and_extend(jobs: Jobs) -> None:
     assert finals(jobs.run(**options)) == finals(jobs.run())
 
 
+@pytest.mark.full
 def test_seedable_sampler_keeps_its_seed(jobs: Jobs) -> None:
     jobs.run(job="job", seedable=True, kill_at=2).check_killed()
     assert finals(jobs.run(job="job", seedable=True, seed=7)) == finals(jobs.run(seedable=True))
 
 
+@pytest.mark.full
 def test_ddp_job_can_be_resharded(jobs: Jobs) -> None:
     jobs.run(job="job", world=2, kill_at=5, reshard=True).check_killed()
     resumed = jobs.run(job="job", reshard=True)
@@ -219,6 +224,7 @@ def test_a_rollback_holds_against_load_state(jobs: Jobs, daemon: Daemon, resume:
     assert ABANDONED in run.output
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("options", "message"),
     [

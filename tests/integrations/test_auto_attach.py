@@ -302,6 +302,7 @@ def test_callback_that_attaches_is_left_alone(script: Any) -> None:
     assert job.report.attached == ["own"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "scenario", "reason"),
     [
@@ -351,6 +352,7 @@ def test_run_without_training(script: Any, name: str, option: str) -> None:
 ONE_IN_CI = ["lightning", *(pytest.param(each, marks=full) for each in FRAMEWORKS[::2])]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ONE_IN_CI)
 @pytest.mark.parametrize("new_node", [False, pytest.param(True, marks=full)])
 def test_operator_restart_applies_an_edited_rate(script: Any, name: str, new_node: bool) -> None:
@@ -433,6 +435,7 @@ def test_training_continues_after_its_own_sigterm_handler(script: Any, name: str
     assert (job.steps, job.weights) == ([ALL_STEPS[6:]], expected)
 
 
+@pytest.mark.full
 def test_next_stage_does_not_start_after_sigterm(script: Any) -> None:
     job = script("transformers", handler=True, stages=2, chained=True)
     assert job.run(TERM_AT="0:3", BAFT_RESTART_COUNT="0").codes == [143]
@@ -454,6 +457,7 @@ def launcher_command(launcher: str) -> list[str]:
     }[launcher]  # fmt: skip
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "launcher", "scenario"),
     [

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -21,8 +21,8 @@ PROGRAM = "tests.support.programs.dcp_job"
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM) as running:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -50,6 +50,7 @@ def test_two_ranks_load_after_sigkill_and_reshard(jobs: Jobs, daemon: Daemon) ->
     jobs.run(scenario="load", world=2, step=4, dims=[1]).check()
 
 
+@pytest.mark.full
 def test_durable_tier_alone_loads_and_exports(jobs: Jobs, daemon: Daemon, node_zygote: Zygote, tmp_path: Path) -> None:
     from safetensors import safe_open
 
@@ -87,18 +88,20 @@ def test_load_from_a_peer_after_a_node_is_lost(zygote: Zygote, node_zygote: Zygo
         assert cluster.committed("node-a", tier="durable") == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("world", [1, 2])
-@pytest.mark.sample(1)
 def test_changing_states_ignore_the_cadence_and_deduplication(zygote: Zygote, run_dirs: RunDirs, world: int) -> None:
     with Daemon(run_dirs, interval="1000 steps", redundancy="none"):
         Jobs(zygote, PROGRAM, run_dirs).run(scenario="changing_saves", world=world).check()
 
 
+@pytest.mark.full
 def test_errors_on_one_rank_fail_all_ranks_and_keep_the_checkpoint(jobs: Jobs) -> None:
     jobs.run(scenario="failures", world=2).check()
     assert "step 3 (durable tier" in jobs.run(scenario="load", world=2, step=3, dims=[0]).check().output
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("world", [1, 2])
 def test_an_incomplete_save_is_never_resumed_from(jobs: Jobs, world: int) -> None:
     jobs.run(scenario="save", world=world, step=3).check_killed()
@@ -106,6 +109,7 @@ def test_an_incomplete_save_is_never_resumed_from(jobs: Jobs, world: int) -> Non
     jobs.run(scenario="load", world=world, step=3, dims=[0]).check()
 
 
+@pytest.mark.full
 def test_a_fenced_store_and_a_checkpoint_process_are_refused(jobs: Jobs) -> None:
     jobs.run(scenario="disturbances").check()
 
@@ -121,6 +125,7 @@ def test_a_save_waits_for_a_restarting_daemon(jobs: Jobs, daemon: Daemon) -> Non
         run.result().check()
 
 
+@pytest.mark.full
 def test_a_job_saved_by_attach_is_refused(jobs: Jobs) -> None:
     jobs.run(scenario="refuse_foreign_job").check()
 

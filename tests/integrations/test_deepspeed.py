@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +24,8 @@ OFFLOAD = {"offload_optimizer": {"device": "cpu", "pin_memory": False}}
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, path=[framework_path("deepspeed")]) as started:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM, path=[framework_path("deepspeed")]) as started:
         yield started
 
 
@@ -44,6 +44,7 @@ def values(run: Run, key: str) -> list[Any]:
     return [each[key] for each in run.reports]
 
 
+@pytest.mark.sample("1-3-fp16-more4")
 @pytest.mark.parametrize(
     ("world", "stage", "precision", "more"),
     [
@@ -61,7 +62,6 @@ def values(run: Run, key: str) -> list[Any]:
         (2, 3, "bf16", {"step_on": "update", "teacher": "engine"}),
     ],
 )
-@pytest.mark.sample(2)
 def test_resume_mid_epoch_and_at_epoch_end(jobs: Jobs, world: int, stage: int, precision: str, more: Any) -> None:
     config = {"world": world, "stage": stage, "precision": precision, **more}
     reference = jobs.run(**config)
@@ -97,6 +97,7 @@ def test_kill_without_waiting_for_the_commit(jobs: Jobs) -> None:
     assert values(run, "final") == values(jobs.run(**config), "final")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("env", "loader"), [(AUTO, "torch"), full(RARELY, "range")], ids=["auto", "rarely"])
 def test_save_and_finish_during_an_accumulation(jobs: Jobs, env: dict[str, str], loader: str) -> None:
     config = {"stage": 2, "accumulation": 4, "loader": loader, "env": env}
@@ -117,6 +118,7 @@ def test_step_before_the_update_takes_no_checkpoint(jobs: Jobs) -> None:
     assert not look_for(jobs.dirs.durable, "*.safetensors")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("stage", "precision"), [full(2, "bf16"), (3, "fp32")])
 def test_export_has_whole_weights_under_their_names(jobs: Jobs, stage: int, precision: str) -> None:
     import torch
@@ -148,6 +150,7 @@ def test_export_has_whole_weights_under_their_names(jobs: Jobs, stage: int, prec
     assert "optim.0.group0.0.exp_avg" in exported
 
 
+@pytest.mark.full
 def test_changed_partitioning_is_refused(jobs: Jobs) -> None:
     jobs.run(job="a", stage=2, kill_at=2).check_killed()
     for change, message in [
@@ -216,6 +219,7 @@ def test_a_rollback_holds_against_a_native_checkpoint(jobs: Jobs, daemon: Any, r
     assert ABANDONED in run.output
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("config", "message"),
     [
@@ -233,6 +237,7 @@ def test_unsupported_engine_is_refused(jobs: Jobs, config: dict[str, Any], messa
     assert values(run, "micro_steps") == [0]
 
 
+@pytest.mark.full
 def test_additions_to_native_checkpoints_are_named(jobs: Jobs) -> None:
     output = jobs.run(job="a", additions=True, save_native_at=4, epochs=1).check().output
     assert "TaggingEngine overrides module_state_dict()" in output
@@ -250,6 +255,7 @@ def test_plain_attach_with_the_inner_optimizer(jobs: Jobs) -> None:
     assert "step counters" in run.output
 
 
+@pytest.mark.full
 def test_documented_example(jobs: Jobs) -> None:
     page = Path(__file__).parents[2] / "docs/integrations.md"
     source = page.read_text().split("\n## DeepSpeed\n")[1].split("```python\n")[1].split("```")[0]

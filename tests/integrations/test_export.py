@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +22,8 @@ PROGRAM = "tests.support.programs.export_job"
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM) as running:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -84,6 +84,7 @@ def test_from_pretrained_loads_rounded_weights_in_their_dtype(jobs: Jobs, cli: C
         assert run(jobs, "compare_rounded", exact="out", rounded=dtype) == {"dtype": f"torch.{dtype}", "equal": True}
 
 
+@pytest.mark.full
 def test_module_selects_one_of_several_models(jobs: Jobs, cli: Cli) -> None:
     trained = run(jobs, "train", wrap="distillation")
     code, _, error = cli("restore", "--job", "gpt", "--to", "out", "--format", "huggingface")
@@ -102,6 +103,7 @@ def test_peft_loads_a_lora_adapter(jobs: Jobs, cli: Cli, lora: str, wrap: str) -
     assert keys_of("out/adapter_model.safetensors") == keys_of("resaved/adapter_model.safetensors")
 
 
+@pytest.mark.full
 def test_an_adapter_includes_everything_that_differs_from_the_base_model(jobs: Jobs, cli: Cli) -> None:
     """Use DoRA, `modules_to_save`, a resized vocabulary, an unfrozen base weight and a second adapter."""
     trained = run(jobs, "train", lora="extended")
@@ -117,6 +119,7 @@ def test_an_adapter_includes_a_base_weight_that_was_unfrozen_during_training(job
     assert run(jobs, "load_adapter", path="out")["logits"] == trained["logits"]
 
 
+@pytest.mark.full
 def test_a_merged_adapter_exports_as_a_full_model(jobs: Jobs, cli: Cli) -> None:
     trained = run(jobs, "train", lora="merged")
     export(cli, "huggingface")
@@ -176,6 +179,7 @@ def test_a_job_resumes_from_dcp_save(
         assert resumed["final"] == reference["final"]
 
 
+@pytest.mark.full
 def test_an_import_loads_through_the_storage_reader_and_its_successor_exports(
     jobs: Jobs, cli: Cli, saved: tuple[Path, dict[str, str]]
 ) -> None:
@@ -191,6 +195,7 @@ def test_an_import_loads_through_the_storage_reader_and_its_successor_exports(
     assert (loaded["weights"], loaded["problems"], loaded["tied"]) == (reference["final"], [], True)
 
 
+@pytest.mark.full
 def test_unusual_tensors_survive_import_and_export(jobs: Jobs, cli: Cli) -> None:
     run(jobs, "save_unusual", path="saved")
     succeed(cli, "import", "saved-no-crc", "--job", "other")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -35,10 +35,10 @@ _references: dict[str, Run] = {}
 
 
 @pytest.fixture(scope="module")
-def zygote(request: pytest.FixtureRequest) -> Iterator[Zygote]:
+def zygote(request: pytest.FixtureRequest, make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
     version = getattr(request, "param", None)
     _references.clear()
-    with Zygote(PROGRAM, path=[framework_path(f"lightning-{version}")] if version else []) as running:
+    with make_torch_zygote(PROGRAM, path=[framework_path(f"lightning-{version}")] if version else []) as running:
         yield running
 
 
@@ -112,9 +112,9 @@ SLOW_VARIANTS = (
 )  # fmt: skip
 
 
+@pytest.mark.full
 @all_versions
 @pytest.mark.parametrize("name", [pytest.param(each, marks=() if each in SLOW_VARIANTS else full) for each in VARIANTS])
-@pytest.mark.sample(3)
 def test_variants_resume_exactly(jobs: Jobs, name: str) -> None:
     steps, config = VARIANTS[name]
     check_kills(jobs, steps, **config)
@@ -126,6 +126,7 @@ def test_loader_whose_state_cannot_be_saved_is_replayed(jobs: Jobs) -> None:
     check_kills(jobs, [6], loader="unsavable_stream")
 
 
+@pytest.mark.full
 def test_no_checkpoint_while_another_optimizer_accumulates(jobs: Jobs) -> None:
     config = {"optimization": "manual_accumulation"}
     # Step 4 ends with gradients pending, so the save requested there is taken at the next complete step.
@@ -157,6 +158,7 @@ def test_exception_and_interrupt_keep_the_checkpoints(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt"), reference(jobs), 4)
 
 
+@pytest.mark.full
 @all_versions
 def test_an_exception_saves_the_last_step(jobs: Jobs) -> None:
     run = jobs.run(job="gpt", stop_after=3, stop_with="error", commit=False, env={"BAFTD_INTERVAL": "50 steps"})
@@ -164,6 +166,7 @@ def test_an_exception_saves_the_last_step(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt"), reference(jobs), 3)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("signal_after", "resume_step"), [(1, 2), (2, 2)], ids=["training", "validation"])
 def test_sigterm_saves_the_step_only_if_it_is_complete(jobs: Jobs, signal_after: int, resume_step: int) -> None:
     """Lightning completes the batch in which the signal arrives, but aborts the validation that follows step 3."""
@@ -173,6 +176,7 @@ def test_sigterm_saves_the_step_only_if_it_is_complete(jobs: Jobs, signal_after:
     assert_resumed(jobs.run(job="gpt", **config), reference(jobs, **config), resume_step)
 
 
+@pytest.mark.full
 def test_finished_job_reruns_and_extends_with_weight_averaging(jobs: Jobs) -> None:
     def config(steps: int) -> dict[str, Any]:
         return {"features": ["averaging", "progress_bar"], "trainer": {"max_steps": steps, "val_check_interval": 3}}
@@ -190,11 +194,13 @@ def test_more_epochs_extend_a_finished_job(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt"), reference(jobs), 4)
 
 
+@pytest.mark.full
 def test_the_first_run_warns_of_a_metric_that_is_not_saved(jobs: Jobs) -> None:
     run = jobs.run(job="gpt", features=["list_metric"], trainer={"max_epochs": 1}).check()
     assert run.output.count("the metric 'losses' keeps a list") == 1
 
 
+@pytest.mark.full
 def test_what_only_lightning_would_save_is_named_before_the_first_step(jobs: Jobs) -> None:
     run = jobs.run(job="gpt", features=["other_writers", "unread_entry"], stop_after=0).check_killed()
     assert "AnnotatingStrategy.optimizer_state(), AnnotatingIO.save_checkpoint()" in run.output
@@ -203,6 +209,7 @@ def test_what_only_lightning_would_save_is_named_before_the_first_step(jobs: Job
     assert "does not call Module_lightning.on_load_checkpoint()" in run.output
 
 
+@pytest.mark.full
 @all_versions
 def test_early_stopping_and_best_models_survive(jobs: Jobs) -> None:
     config = {"features": ["best", "early_stopping"], "trainer": {"max_epochs": 9}}
@@ -277,6 +284,7 @@ def test_pinned_save_and_fresh(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt", baft={"fresh": True}), reference(jobs), 0)
 
 
+@pytest.mark.full
 def test_reshard_restarts_the_interrupted_epoch(jobs: Jobs) -> None:
     jobs.run(job="gpt", stop_after=6, world=2).check_killed()
     run = jobs.run(job="gpt", baft={"reshard": True}).check()
@@ -292,6 +300,7 @@ def test_launcher_that_starts_the_ranks_from_the_trainer(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt", **config), reference(jobs, **config), 6)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("feature", "message"),
     [

@@ -7,7 +7,6 @@ from uuid import uuid4
 
 import pytest
 
-from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs
 from tests.support.loaders import ATTACHABLE, BATCHES, LOADERS, REPLAYED
 from tests.support.torch_jobs import shared_daemon
@@ -34,11 +33,12 @@ CASES = [
 
 
 @pytest.fixture(scope="module")
-def jobs():
-    with Zygote(PROGRAM) as zygote, shared_daemon() as daemon:
+def jobs(make_torch_zygote):
+    with make_torch_zygote(PROGRAM) as zygote, shared_daemon() as daemon:
         yield Jobs(zygote, PROGRAM, daemon.dirs)
 
 
+@pytest.mark.sample("transformers-persistent")
 @pytest.mark.parametrize(("front_end", "loader"), CASES)
 def test_loader_resumes_exactly(jobs, front_end, loader):
     config, job = {"front_end": front_end, "loaders": [loader]}, uuid4().hex
@@ -55,8 +55,8 @@ def test_loader_resumes_exactly(jobs, front_end, loader):
         assert loader in REPLAYED or run.reports[0]["reads"] <= MAX_READS, f"resumed at step {start}\n{run.output}"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("front_end", QUICK)
-@pytest.mark.sample(2)
 def test_persistent_validation_workers_continue_their_random_transforms(jobs, front_end):
     config, job = {"front_end": front_end, "loaders": ["no_workers"], "validates": True}, uuid4().hex
     expected = jobs.run(**config).check().reports[0]["seen"]
@@ -65,6 +65,7 @@ def test_persistent_validation_workers_continue_their_random_transforms(jobs, fr
         assert jobs.run(**config, job=job, stop=stop).check().reports[0]["seen"] == expected[start:stop], start
 
 
+@pytest.mark.full
 def test_one_rank_replays_while_another_seeks(jobs):
     """Accelerate begins each pass with a collective, which the second attempt of one rank must not repeat."""
     config = {"front_end": "accelerate", "loaders": ["counter", "history"], "world": 2}

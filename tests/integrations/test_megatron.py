@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -39,8 +39,8 @@ _references: dict[str, Run] = {}
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, path=[framework_path("megatron")]) as running:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM, path=[framework_path("megatron")]) as running:
         yield running
 
 
@@ -85,8 +85,8 @@ def full(*arguments: Any) -> Any:
     return pytest.param(*arguments, marks=pytest.mark.full)
 
 
+@pytest.mark.sample("pp2-interleaved")
 @pytest.mark.parametrize("layout", [full(name) if name in FULL_LAYOUTS else name for name in LAYOUTS])
-@pytest.mark.sample(2)
 def test_kill_and_resume_is_bit_identical(jobs: Jobs, layout: str) -> None:
     jobs.run(job="gpt", kill=3, **LAYOUTS[layout]).check_killed()
     run = jobs.run(job="gpt", **LAYOUTS[layout]).check()
@@ -130,6 +130,7 @@ def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
     assert_equals_uninterrupted(jobs, "dp2-distributed", run)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -143,7 +144,6 @@ def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
     ],
     ids=["tp2-to-vpp2", "pp2-to-dp2", "average", "dp2-to-tp2-dp2", "tp2-dp2-to-one", "ep2-to-one", "one-to-ep2"],
 )
-@pytest.mark.sample(1)
 def test_reshard_restores_the_global_state(jobs: Jobs, before: dict[str, Any], after: dict[str, Any]) -> None:
     saved = jobs.run(job="gpt", steps=3, dump="before", **before).check()
     run = jobs.run(job="gpt", steps=4, dump="after", reshard=True, **after).check()
@@ -169,6 +169,7 @@ def test_transformed_tensor_resumes_but_does_not_reshard(jobs: Jobs) -> None:
     assert_equals_uninterrupted(jobs, "dp2-distributed", run)
 
 
+@pytest.mark.full
 def test_entries_that_only_the_sharded_state_dict_has_are_named(jobs: Jobs) -> None:
     output = jobs.run(job="gpt", factory="added", steps=0).check().output
     assert "2 entries that the model adds" in output
@@ -183,6 +184,7 @@ def test_changed_data_parallel_size_keeps_the_rng_tracker(jobs: Jobs) -> None:
     assert "rng.tracker" not in report["not_carried"]
 
 
+@pytest.mark.full
 def test_incompatible_layouts_are_refused(jobs: Jobs) -> None:
     jobs.run(job="gpt", steps=1, **LAYOUTS["dp2-overlapped-bf16"]).check()
     other_buckets = jobs.run(job="gpt", **{**LAYOUTS["dp2-overlapped-bf16"], "bucket": 700})
@@ -215,11 +217,13 @@ def test_scheduler_override_applies_a_new_learning_rate(jobs: Jobs) -> None:
         assert [lr for lr, _ in groups] == pytest.approx([expected] * 2)
 
 
+@pytest.mark.full
 def test_plain_attach_restores_the_rng_tracker(jobs: Jobs) -> None:
     first, second = (jobs.run(plain=True).check().reports[0] for _ in range(2))
     assert second == {"start": 2, "draw": first["draw"]}
 
 
+@pytest.mark.full
 def test_unsupported_uses_are_refused_before_the_first_step(jobs: Jobs) -> None:
     messages = jobs.run(refusals=True).check().reports[0]
     expected = {

@@ -77,6 +77,7 @@ def test_resume_after_a_ramp_a_skipped_iteration_and_an_older_checkpoint(pretrai
     assert run.reports[0]["paused"] == [True] * 3
 
 
+@pytest.mark.full
 def test_auto_attach_resumes_after_an_exit_interval(pretrain: Pretrain) -> None:
     arguments = f"{PLAIN} --dataloader-type cyclic"
     runs = [pretrain(f"{arguments} --exit-interval 5", auto=True, mindspeed=not pretrain.is_real) for _ in range(2)]
@@ -118,6 +119,7 @@ def test_a_rollback_holds_against_the_last_checkpoint_of_megatron(
     assert_continues(Run(run.codes, "\n".join(other_lines), run.reports), reference, 1)
 
 
+@pytest.mark.full
 def test_incompatible_release_names_the_supported_ones(pretrain: Pretrain) -> None:
     message = "has no save_checkpoint_and_time. Install a version from 0.12"
     refused = pretrain(PLAIN, job="gpt", remove="save_checkpoint_and_time")

@@ -149,6 +149,7 @@ def test_resumes_a_further_model(launcher: Launcher) -> None:
     assert "state_not_saved" not in resumed["output"]
 
 
+@pytest.mark.full
 def test_additions_to_its_own_checkpoints_are_named_before_the_first_step(launcher: Launcher) -> None:
     output = launcher.kill(kill_before_boundary=1, mode=PYNATIVE, additions=True)["output"]
     assert "TaggingCheckpoint overrides _save_ckpt()" in output
@@ -243,6 +244,7 @@ def test_a_job_that_starts_from_a_mindformers_checkpoint(
         assert joined(name, *runs) == expected[name], name
 
 
+@pytest.mark.full
 def test_sink_mode(launcher: Launcher, reference: Any) -> None:
     first = launcher.kill(kill=10, set=sink(2))
     launcher.refuse("cannot resume at step 10 with sink_size 3", set=sink(3))
@@ -254,6 +256,7 @@ def test_sink_mode(launcher: Launcher, reference: Any) -> None:
     assert second["weights"] == reference["weights"]
 
 
+@pytest.mark.full
 def test_resumes_from_an_imported_legacy_checkpoint(
     launcher: Launcher, reference: Any, reference_dirs: RunDirs
 ) -> None:
@@ -295,6 +298,7 @@ def test_a_stopped_job_stays_stopped_and_refuses_changes_to_its_data(launcher: L
     launcher.refuse("global batch size changed from 4 to 8", set={"runner_config.batch_size": 4})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("reason", "options"),
     [
@@ -305,7 +309,6 @@ def test_a_stopped_job_stays_stopped_and_refuses_changes_to_its_data(launcher: L
     ],
     ids=["in_process_recovery", "streaming", "expert_relocation", "pynative_trainer"],
 )
-@pytest.mark.sample(2)
 def test_refuses_before_the_first_step(release: str, launcher: Launcher, reason: str, options: dict[str, Any]) -> None:
     if release == "1.8.0" and options.keys() & {"relocate_experts", "pynative_trainer"}:
         pytest.skip("MindFormers 1.8 lacks this feature")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -23,8 +23,8 @@ ON_DEMAND = {"BAFTD_INTERVAL": "1000 steps"}
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, path=[framework_path("quantization"), framework_path("trl")]) as server:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM, path=[framework_path("quantization"), framework_path("trl")]) as server:
         yield server
 
 
@@ -79,6 +79,7 @@ def test_resumes_under_auto_attach(trainers: Trainers, daemon: Daemon, trl: bool
     assert auto.report().attached == ["gpt"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("check", ["other_base_models", "tables_in_auxiliary_state"])
 def test_a_resume_is_exact_or_refused(jobs: Jobs, check: str) -> None:
     jobs.run(check=check, env=ON_DEMAND).check()

@@ -24,8 +24,8 @@ Reference = Callable[[int], str]
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, path=[framework_path("torchtitan")]) as running:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM, path=[framework_path("torchtitan")]) as running:
         yield running
 
 
@@ -112,6 +112,7 @@ def test_a_custom_trainer_changes_to_background_copies(jobs: Jobs, reference: Re
     assert outcome(jobs.run(background=True)) == (7, 10, reference(1))
 
 
+@pytest.mark.full
 def test_an_incompatible_manager_is_refused(jobs: Jobs) -> None:
     output = jobs.run(lacks="_should_save").output
     assert "CheckpointManager lacks _should_save. Install a version from 0.3 to 0.4" in output
@@ -127,6 +128,7 @@ def test_a_release_with_other_modules_is_refused(tmp_path: Path) -> None:
     assert "Install a version from 0.3 to 0.4" in errors
 
 
+@pytest.mark.full
 def test_a_subclass_that_extends_the_folder_checkpoints_is_named(jobs: Jobs) -> None:
     assert "TaggingManager overrides _flattened_model_states_sd()" in jobs.run(subclass=True, until=0).check().output
 

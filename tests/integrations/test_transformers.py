@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -33,8 +33,8 @@ def version(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(scope="module")
-def zygote(version: str) -> Iterator[Zygote]:
-    with Zygote(PROGRAM, path=version_path(version)) as server:
+def zygote(version: str, make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM, path=version_path(version)) as server:
         yield server
 
 
@@ -48,6 +48,7 @@ def test_resumes_in_the_middle_and_at_the_end_of_an_epoch(trainers: Trainers) ->
     assert unexpected_warnings(run.output) == []
 
 
+@pytest.mark.full
 def test_resumes_on_two_ranks(trainers: Trainers) -> None:
     trainers.check_resume([4, 7], world=2, samples=56, args={"eval_strategy": "epoch"})
 
@@ -86,6 +87,7 @@ def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Traine
     assert report["result"] == trainers.reference()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kills", "config"),
     [
@@ -121,12 +123,12 @@ def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Traine
         ),
     ],
 )
-@pytest.mark.sample(1)
 def test_resumes_exactly(trainers: Trainers, kills: list[int], config: dict[str, Any]) -> None:
     run = trainers.check_resume(kills, **config)
     assert "not reproduce" not in run.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kill_in", [pytest.param("step", marks=FULL), "evaluate", pytest.param("save", marks=FULL)])
 def test_completes_the_evaluation_and_save_of_the_resumed_step(trainers: Trainers, kill_in: str) -> None:
     # With a long interval, the only snapshot is the one forced at the kill, after part of the step's work.
@@ -148,6 +150,7 @@ def test_resumes_a_subclass_with_peft_whose_optimizer_swaps_weights(trainers: Tr
     assert again.reports[0]["result"] == trainers.reference(**config)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("world", [1, pytest.param(2, marks=FULL)])
 def test_saves_what_a_subclass_adds_and_only_the_models_that_change(trainers: Trainers, world: int) -> None:
     run = trainers.check_resume([1, 6], trainer="distilling", world=world, samples=28 * world)
@@ -166,6 +169,7 @@ def test_completes_the_end_of_an_epoch(trainers: Trainers) -> None:
     trainers.check_resume([4, 12], args=EVERY_EPOCH)
 
 
+@pytest.mark.full
 def test_a_finished_job_is_not_trained_again_and_can_be_extended(trainers: Trainers) -> None:
     args = EVERY_STEPS | {"lr_scheduler_type": "constant", "load_best_model_at_end": True}
     first = trainers.finish(args=args | {"max_steps": 6}, env=RARELY)
@@ -178,6 +182,7 @@ def test_a_finished_job_is_not_trained_again_and_can_be_extended(trainers: Train
     assert extended["result"] == trainers.reference(args=args | {"max_steps": 10})
 
 
+@pytest.mark.full
 def test_each_completed_train_call_is_a_job_of_its_own(trainers: Trainers) -> None:
     trainers.run(calls=2, kill=5, kill_call=2).check_killed()
     report = trainers.finish(calls=2)
@@ -199,6 +204,7 @@ def test_baftd_check_says_exact(tmp_path: Path) -> None:
     assert_exact(command, options=("--steps", "8", "--auto-attach"), cwd=tmp_path)
 
 
+@pytest.mark.full
 def test_pins_a_checkpoint_from_a_callback(trainers: Trainers) -> None:
     assert Path(trainers.finish(args=EVERY_EPOCH, pin=8)["pinned"]).is_dir()
 
@@ -206,6 +212,7 @@ def test_pins_a_checkpoint_from_a_callback(trainers: Trainers) -> None:
 class TestTrainerCheckpoints:
     CONFIG: ClassVar[Any] = {"collator": "plain", "args": {"save_strategy": "steps", "save_steps": 3}}
 
+    @pytest.mark.full
     def test_a_new_job_continues_from_one(self, trainers: Trainers) -> None:
         trainers.run(**self.CONFIG, job=None, kill=7, commit=False).check_killed()
         request = {"resume_from_checkpoint": str(trainers.output / "checkpoint-6")}
@@ -223,6 +230,7 @@ class TestTrainerCheckpoints:
         assert report["starts"] == [6]
         assert report["result"]["weights"] == trainers.reference(**self.CONFIG)["weights"]
 
+    @pytest.mark.full
     def test_an_incomplete_one_needs_a_snapshot(self, trainers: Trainers) -> None:
         (trainers.output / "checkpoint-3").mkdir(parents=True)
         request = {"resume_from_checkpoint": str(trainers.output / "checkpoint-3")}
@@ -243,6 +251,7 @@ class TestTrainerCheckpoints:
         assert ABANDONED in run.output
 
 
+@pytest.mark.full
 def test_a_changed_batch_size_needs_ignore_data_skip(trainers: Trainers) -> None:
     trainers.run(kill=6).check_killed()
     args = {"per_device_train_batch_size": 2}
@@ -266,6 +275,7 @@ def test_warns_if_the_data_has_changed(trainers: Trainers) -> None:
     assert "did not reproduce" in trainers.run(data_seed=5).check().output
 
 
+@pytest.mark.full
 def test_reshards_with_the_same_global_batch_size(trainers: Trainers) -> None:
     args = {"eval_strategy": "epoch", "logging_steps": 1}
     trainers.run(world=2, samples=56, args=args, kill=6).check_killed()
@@ -274,6 +284,7 @@ def test_reshards_with_the_same_global_batch_size(trainers: Trainers) -> None:
     assert [entry["step"] for entry in report["result"]["history"] if "eval_loss" in entry] == [4, 8, 12]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("config", "message"),
     [

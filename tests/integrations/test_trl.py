@@ -6,7 +6,7 @@ entropy coefficient. The kills come before the reference first changes, and in t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -23,8 +23,8 @@ TRAINERS = ["sft", "dpo", "grpo"]
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, path=[framework_path("trl")]) as server:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM, path=[framework_path("trl")]) as server:
         yield server
 
 

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.timeout(900)
 full = pytest.mark.full
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "launcher", "scenario", "parked"),
     [

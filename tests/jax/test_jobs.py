@@ -140,7 +140,7 @@ def test_steps_without_a_snapshot(run_dirs: RunDirs) -> None:
         check(run_dirs, "between_snapshots", "explicit_mesh", BAFTD_INTERVAL="1000 steps")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_last_step_comes_back_as_it_was(run_dirs: RunDirs) -> None:
     names = ("fetch_after_the_last_step", "changed_layout", "changed_tree", "sharing", "scan_from_an_initial_step")
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), interval="1000 steps"):

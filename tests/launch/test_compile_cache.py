@@ -86,6 +86,7 @@ def test_the_directory_of_another_user_is_bypassed(tmp_path):
     assert_bypassed(tmp_path, "other users can")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("size", "option", "why"), [("1m", "rw", "full"), ("1g", "noexec", "noexec"), ("1g", "ro", "Read-only")]
 )

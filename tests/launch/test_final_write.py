@@ -47,6 +47,7 @@ def order(daemon):
     return ["durable" if event == "durable" else "exit" for event in events]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("how", "flags", "is_overlapped"),
     [

@@ -63,6 +63,7 @@ def verdict(points: Sequence[Point], limits: Limits) -> object:
     return None
 
 
+@pytest.mark.sample("arrays")
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in IN_CI else pytest.mark.full) for name in FRONT_ENDS]
 )
@@ -82,6 +83,7 @@ def test_the_timeouts_apply_to_steps_and_to_no_other_work(name: str, daemon: Dae
         assert [isinstance(one, Hung) for one in verdicts] == [*expected, any(expected)], step
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["torch", pytest.param("mindspore", marks=pytest.mark.full)])
 def test_replaying_data_is_a_pause(name: str, daemon: Daemon) -> None:
     points = record(f"{name}_replay", daemon)

@@ -74,6 +74,7 @@ def stops_at(end: float, **fields: Any) -> Callable[[float], list[RankState]]:
     return lambda now: [rank(step=int(min(now, end)), **(fields if now > end else {}))]
 
 
+@pytest.mark.sample(15)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_job_that_makes_steps_is_never_ended(seed: int) -> None:

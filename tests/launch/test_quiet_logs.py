@@ -34,6 +34,7 @@ def assert_quiet(run: SupervisedRun) -> None:
         assert len([line for line in lines if not re.search("the last step|is durable|has finished", line)]) <= 3, lines
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [2, pytest.param(8, marks=pytest.mark.full)])
 def test_torchrun(ranks, launch, run_dirs):
     command = [*TORCHRUN, "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]

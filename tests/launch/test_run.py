@@ -63,6 +63,7 @@ def test_a_killed_job_is_restarted_and_ends_with_the_right_weights(launch: Launc
     assert not list(run_dirs.run.glob("baftd-run-*"))
 
 
+@pytest.mark.full
 def test_a_script_that_does_not_finish_is_told_what_it_lost(launch: Launch, run_dirs: RunDirs) -> None:
     script = (
         "import numpy, baft_client\n"
@@ -96,7 +97,7 @@ with baft_client.attach_arrays("demo", state) as ckpt:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("writes", [False, True])
 def test_a_restart_postpones_only_an_audit_that_has_passed(writes: bool, launch: Launch) -> None:
     run = launch([sys.executable, "-c", AUDITED], env={"BAFTD_INTERVAL": "1 steps", "HIDDEN_WRITE": str(int(writes))})
@@ -122,7 +123,7 @@ def test_a_durable_directory_that_cannot_be_created_starts_no_daemon(cli: Cli) -
     assert not cli.dirs.socket.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_an_attempt_that_finishes_its_job_before_it_fails_has_made_progress(launch, daemon):
     run = launch(["sh", "-c", '"$@"; exit 1', "sh", *trainer(steps=3)], "--crash-loop-limit=1")
     assert run.wait() == 1
@@ -139,6 +140,7 @@ def test_a_crash_loop_stops_and_its_last_step_is_saved(launch: Launch, daemon: D
     assert durable_steps(daemon.dirs) == [4]
 
 
+@pytest.mark.full
 def test_statuses_and_streams_pass_through(launch: Launch, run_dirs: RunDirs) -> None:
     read, write = os.pipe()
     os.write(write, b"from a descriptor")
@@ -238,7 +240,7 @@ def send(run: SupervisedRun, number: int, scope: str) -> None:
             process.send(number)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_each_signal_arrives_exactly_once(launch: Launch, daemon: Daemon) -> None:
     names, done = ["SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1"], daemon.dirs.base / "done"
     run = launch(trainer(count=[*names, "SIGUSR2"], until=str(done)))
@@ -279,7 +281,7 @@ def test_a_termination_request_ends_the_back_off(launch: Launch, daemon: Daemon)
     assert run.wait() == 1
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_command_reads_the_terminal_and_ctrl_c_spares_the_daemon(launch: Launch, run_dirs: RunDirs) -> None:
     def take_terminal() -> None:
         default_signals()
@@ -339,7 +341,7 @@ def test_a_leftover_that_ignores_sigterm_is_gone_before_the_restart(launch: Laun
     assert "killing the processes that did not exit within 11 s" in run.output
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_workers_of_a_launcher_that_returns_at_once_are_supervised(launch: Launch, daemon: Daemon) -> None:
     worker = shlex.join(trainer(steps=40, faults=[["kill", 20, 0]]))
     run = launch(["sh", "-c", f"setsid {worker} & sleep 600 &"])
@@ -348,7 +350,7 @@ def test_workers_of_a_launcher_that_returns_at_once_are_supervised(launch: Launc
     assert run.events("finished")[0]["digest"] == state_digest(40)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_terminating_the_workers_of_a_returned_launcher_is_not_a_success(launch: Launch, daemon: Daemon) -> None:
     run = launch(["sh", "-c", f"setsid {shlex.join(trainer())} &"])
     run.wait_for("training")
@@ -357,7 +359,7 @@ def test_terminating_the_workers_of_a_returned_launcher_is_not_a_success(launch:
     assert durable_steps(daemon.dirs)[-1] >= 3
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_as_pid_1(launch: Launch, run_dirs: RunDirs) -> None:
     needs_namespaces()
     prefix = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
@@ -407,7 +409,7 @@ def test_auto_attach_says_when_nothing_attached(daemon: Daemon) -> None:
 # ---------------------------------------------------------------- what `baftd status` says afterward
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_status_tells_a_failure_from_a_stop_and_a_finish(launch: Launch, daemon: Daemon, cli: Cli) -> None:
     assert launch(trainer(faults=[["raise", 4, 0]]), "--max-restarts=0").wait() == 1
     wait_until(lambda: "run failed" in cli("status")[1], "the failure is shown")

@@ -99,6 +99,7 @@ def test_torchruns_own_restart_is_left_alone(launch: Launch, daemon: Daemon) -> 
     assert len(run.events("resumed")) == 4
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "attaches", [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=pytest.mark.full)]
 )
@@ -126,7 +127,7 @@ raise RuntimeError("injected")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_crash_skips_only_the_interpreters_teardown(launch: Launch, daemon: Daemon) -> None:
     run = launch([sys.executable, "-c", CRASH], "--max-restarts=0")
     assert run.wait() == 1

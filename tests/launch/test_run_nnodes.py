@@ -47,6 +47,7 @@ def test_the_endpoint_is_free_and_new(monkeypatch):
         assert _preflight.choose_endpoint("127.0.0.1", previous) == ("127.0.0.1", free)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("options", "message"),
     [

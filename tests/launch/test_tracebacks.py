@@ -55,6 +55,7 @@ def test_each_traceback_is_kept_and_not_printed_again(launch, run_dirs, ending) 
         assert "in read_shard" in path.read_text()
 
 
+@pytest.mark.full
 def test_the_log_of_a_worker_that_never_attached_is_kept(launch, run_dirs, tmp_path) -> None:
     worker = [sys.executable, "-c", SCRIPT + "time.sleep(1); read_shard()"]
     run = launch(["sh", "-c", 'exec 2>"$0"; "$@" &', str(tmp_path / "worker.log"), *worker], "--max-restarts=0")

@@ -69,6 +69,7 @@ def old_tree(tmp_path_factory):
         return directory
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("source", [pytest.param("flag", marks=pytest.mark.full), "variable", "init"])

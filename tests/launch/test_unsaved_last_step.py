@@ -84,6 +84,7 @@ def test_the_oldest_checkpoint_that_is_enough(ranks, needed):
     assert next(filter(ExpectedStep(ranks).is_met_by, range(10)), None) == needed
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("arguments", "status", "reason"),
     [
@@ -119,6 +120,7 @@ def test_placeholders_do_not_fail_a_run(launch, run_dirs):
     assert "step 7 of job demo is durable" in run.output
 
 
+@pytest.mark.full
 @slow
 def test_a_fenced_survivor_does_not_fail_a_finished_run(launch, run_dirs):
     with (
@@ -141,6 +143,7 @@ def test_a_trainer_that_run_cannot_watch_is_judged_by_its_daemon(launch, run_dir
     assert "handle" in run.output.splitlines()[-1]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

@@ -67,6 +67,7 @@ def test_cut_anew_as_mindspore_does_it(tmp_path: Path, mindspore: MindSporeTools
         assert mine.keys() == {*local_shards(sample(onto), values, rank), "global_step"}
 
 
+@pytest.mark.full
 def test_whole_tensors_as_mindspore_puts_them_together(tmp_path: Path, mindspore: MindSporeTools) -> None:
     """`unified_safetensors` reads our files by our strategy files."""
     images = images_of(tmp_path, "dp4pp2_opt_all")
@@ -133,6 +134,7 @@ def test_all_types_go_both_ways(tmp_path: Path, mindspore: MindSporeTools, monke
     assert loaded["a.ckpt"].keys() == {*ODD, "epoch_num"}
 
 
+@pytest.mark.full
 def test_a_job_of_another_framework(tmp_path: Path, mindspore: MindSporeTools) -> None:
     """Types that MindSpore does not load are kept as bytes, ranges that no strategy describes as whole tensors."""
     values = np.arange(10, dtype=np.float32).reshape(5, 2)

@@ -45,7 +45,7 @@ def test_losses_after_a_kill_are_those_of_the_uninterrupted_run(
         assert losses(tmp_path, "2", rank) == expected, f"rank {rank}"
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(240)
 def test_data_parallel_ranks_come_and_go(daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
     """Two ranks, one, two: weights and moments are those that were saved, and moving averages are some rank's."""

@@ -18,8 +18,51 @@ PROGRAMS = (
 )  # fmt: skip
 MATRIX = (pytest.mark.full, pytest.mark.timeout(700))
 """The marks of a check that restarts dozens of times."""
+FURTHER_CASES = {
+    "newer_optimizers_have_other_names_for_the_same",
+    "own_optimizers_need_no_particular_counter",
+    "an_imported_checkpoint_may_have_weights_alone_and_more_than_the_job",
+    "train_may_be_called_several_times",
+    "what_other_callbacks_do_is_neither_lost_nor_done_twice",
+    "random_operations_on_data_that_is_read_again_draw_the_same_numbers",
+    "a_callback_alone_says_what_it_lacks",
+    "a_compiled_cell_may_use_all_that_its_optimizers_have",
+    "sink_mode_resumes_the_data_and_checkpoint_interval_after_build",
+    "model_train_restarts_after_every_batch",
+    "an_early_stop_does_not_shift_later_calls",
+    "batches_restart_after_every_step",
+    "prefetched_batches_are_not_lost",
+    "import_resumes_after_the_last_batch",
+    "optimizer_state_in_plain_lists",
+    "wrapped_optimizers",
+    "schedulers_in_extra",
+    "a_changed_learning_rate",
+    "the_callback_keeps_a_longer_rate_table",
+    "the_gate_passes_any_arguments",
+    "lazy_parameters_train_and_resume_as_without_baftd",
+    "shared_memory_is_restored",
+    "generators_of_cells_continue",
+    "a_script_that_asks_for_the_remaining_epochs_is_refused",
+    "the_state_of_callbacks",
+    "epochs_of_uneven_length",
+    "an_indexed_source_rereads_only_three_batches",
+    "repeat_is_not_read_again",
+    "one_call_per_epoch_reads_each_epoch_once",
+    "a_slow_replay_is_predicted_and_shown",
+    "a_stop_that_answers_a_signal_does_not_hold",
+    "a_run_continues_exactly_after_its_own_handler",
+}
+"""Checks that run only with --full, because a cheaper one covers their mechanism."""
+
+
+def marks(name: str) -> tuple[pytest.MarkDecorator, ...]:
+    if name.endswith("_matrix"):
+        return MATRIX
+    return (pytest.mark.full,) if name in FURTHER_CASES else ()
+
+
 CHECKS = [
-    pytest.param(program, name, id=name, marks=MATRIX if name.endswith("_matrix") else ())
+    pytest.param(program, name, id=name, marks=marks(name))
     for program in PROGRAMS
     for name in re.findall(
         r"^def check_(\w+)", (ROOT / f"tests/support/programs/{program}.py").read_text(), re.MULTILINE

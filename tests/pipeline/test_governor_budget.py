@@ -37,6 +37,7 @@ def test_copy_finishes_before_a_long_optimizer_update(seed: int) -> None:
     assert run.overhead(240) < BUDGET
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_noisy_steps_do_not_shorten_the_interval_beyond_the_budget(seed: int) -> None:
@@ -131,6 +132,7 @@ class HiddenCosts:
         return fmean(self.lost[-steps:]) / self.STEP
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", [(1, 2), (1, 8), (2, 8), (3, 0), (5, 0)])
 def test_reported_overhead_is_unbiased_and_its_error_is_honest(schedule: tuple[int, int]) -> None:

@@ -45,7 +45,7 @@ def disturbed(nbytes: int, change: Callable[[int, Job], None], inside: float, ou
     return Delayed(job, Governor(Interval(), 0.01, 64))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("nbytes", "most"), [(3 * GB // 10, 2), (GB, 14)])
 def test_cold_pages_at_the_beginning_make_no_long_interval_for_hours(nbytes: int, most: int) -> None:
     def slow(number: int, job: Job) -> None:
@@ -99,9 +99,8 @@ def test_an_interval_rises_by_steps_each_of_which_is_shown_to_be_too_short() -> 
     assert run.every > 150, "and reaches what the budget asks for"
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("fixed", [2e-3, 5e-3])
-@pytest.mark.sample(1)
 def test_what_a_snapshot_costs_without_copying_much_counts(fixed: float) -> None:
     """3 MB in steps of 35 ms: nobody sees the daemon's work on the same cores but pairs of steps."""
     machine = Machine(inside=0.1, rate=5e9, fixed=fixed)
@@ -111,7 +110,7 @@ def test_what_a_snapshot_costs_without_copying_much_counts(fixed: float) -> None
     assert fixed / 0.035 / run.every < 0.012
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("nbytes", "scatter"), [(3 * GB // 10, 0.15), (3 * GB // 10, 0.3), (GB // 2, 0.15)])
 def test_windows_that_scatter_make_no_plan_at_every_other_step(nbytes: int, scatter: float) -> None:
     """And what pairs have measured is not thrown away with each of these plans."""
@@ -129,7 +128,7 @@ def test_windows_that_scatter_make_no_plan_at_every_other_step(nbytes: int, scat
         assert run.governor.estimate.pairs > 20
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_many_windows_too_short_for_a_share_are_not_taken_for_room() -> None:
     """All together they last for a quarter of the step, and hold nothing."""
     machine = Machine(inside=0.02, outside=0.05, rate=5e9, load=0.5)

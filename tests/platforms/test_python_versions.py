@@ -45,6 +45,9 @@ SUITES = {
         "cli/test_input_limits.py",
         "client/adapter",
         "client/process",
+        "client/process/test_fork.py::test_forks_at_any_moment_deadlock_nobody",
+        "client/process/test_signals.py::test_the_last_finished_step_is_saved[SIGTERM-forward-before-0-8-8]",
+        "client/process/test_signals.py::test_the_last_finished_step_is_saved[SIGUSR1-update-after-0-8-8]",
         "client/snapshot/test_aux_encoding.py",
         "client/test_arrays.py",
         "compat/test_interfaces.py::test_released_wire_messages_round_trip_with_all_fields",
@@ -58,7 +61,10 @@ SUITES = {
         "launch/test_evidence.py",
         "launch/test_run_failures.py::test_a_crash_skips_only_the_interpreters_teardown",
         "launch/test_run_warm.py",
+        "launch/test_run_warm.py::test_a_trainer_in_a_new_interpreter_is_reported_as_cold[spawn]",
+        "launch/test_run_warm.py::test_slow_imports_suggest_the_flag_once[600-flags0-1]",
         "launch/test_tracebacks.py",
+        "launch/test_tracebacks.py::test_the_log_of_a_worker_that_never_attached_is_kept",
         "launch/test_warm_pool.py",
     ],
     "cluster": [
@@ -82,6 +88,7 @@ SUITES = {
         "mindspore/test_subprocess_checks.py::test_check[the_state_of_callbacks]",
     ],
 }
+"""A path selects the tests that CI runs. A further case needs its exact ID."""
 VERSIONS = {"torch": (OLDEST, NEWEST_WITH_TORCH), "mindspore": (OLDEST,)}
 """The versions for the suites that cannot run on both the oldest and the newest."""
 

@@ -275,7 +275,7 @@ def test_torch_passes_and_ignores_the_users_cluster_and_launcher(selftest: Selft
     assert not durable.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @needs_mindspore
 def test_mindspore_passes_in_both_modes(selftest: Selftest) -> None:
     selftest.environ |= {"XDG_CACHE_HOME": str(selftest.root), "CXX": "missing-compiler"}
@@ -343,7 +343,7 @@ def test_the_cuda_build_of_torch_passes(selftest: Selftest) -> None:
     assert {each["host_memory"] for each in report["rounds"]} == {"pinned"}
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("build", ["cpu", pytest.param("cuda", marks=pytest.mark.full)])
 def test_an_update_that_does_not_wait_for_the_copy_fails(selftest: Selftest, build: str) -> None:
     if build == "cuda":
@@ -445,8 +445,8 @@ def test_more_ranks_than_devices_are_refused(selftest: Selftest) -> None:
     assert "--ranks 2" in err
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("event", ["interrupt", "crash", "error", "hang"])
-@pytest.mark.sample(1)
 def test_no_rank_is_left_behind(selftest: Selftest, monkeypatch: pytest.MonkeyPatch, event: str) -> None:
     selftest.inject({"crash": CRASH_OF_RANK_1, "error": ERROR_OF_RANK_1}.get(event, "") + HANG)
     for name, value in selftest.environ.items():
@@ -490,6 +490,7 @@ def test_unusable_numbers_of_ranks(ranks: str, capsys: pytest.CaptureFixture[str
 # ---------------------------------------------------------------- errors and cleanup
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
 def test_a_signal_ends_everything(selftest: Selftest, number: signal.Signals) -> None:
     selftest.inject(HANG)
@@ -501,6 +502,7 @@ def test_a_signal_ends_everything(selftest: Selftest, number: signal.Signals) ->
     assert "interrupted" in err
 
 
+@pytest.mark.full
 def test_a_hung_trainer_times_out(selftest: Selftest) -> None:
     selftest.inject(HANG)
     code, report = selftest.json("--timeout", "1s")
@@ -508,6 +510,7 @@ def test_a_hung_trainer_times_out(selftest: Selftest) -> None:
     assert "timed out (starting torch)" in report["error"]["message"]
 
 
+@pytest.mark.full
 def test_a_crashed_trainer_is_reported_with_its_output(selftest: Selftest) -> None:
     selftest.inject("print('driver not loaded', flush=True)\nos.kill(os.getpid(), 9)")
     code, _, err = selftest()
@@ -516,7 +519,7 @@ def test_a_crashed_trainer_is_reported_with_its_output(selftest: Selftest) -> No
     assert "driver not loaded" in err
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_missing_device_is_a_usage_error(selftest: Selftest) -> None:
     selftest.environ["CUDA_VISIBLE_DEVICES"] = ""
     code, report = selftest.json("--framework", "torch", "--device", "cuda")
@@ -525,6 +528,7 @@ def test_a_missing_device_is_a_usage_error(selftest: Selftest) -> None:
     assert "--device cpu" in report["error"]["hint"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("arguments", "code", "text"),
     [

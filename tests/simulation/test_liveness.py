@@ -90,6 +90,7 @@ def test_every_tier_commits_again(first: int) -> None:
     assert full_disks
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("rule", BROKEN)
 def test_a_broken_rule_is_detected(rule: str) -> None:
     rules, expected, first = BROKEN[rule]

@@ -38,7 +38,7 @@ def test_sparse_slots_keep_the_invariants() -> None:
     assert sum(memory.denied for memory in memories) > len(outcomes) // 2
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_boundaries_of_many_steps_keep_the_invariants() -> None:
     outcomes = [simulate(seed, strides=True) for seed in range(SEEDS // 15)]
     bad = [
@@ -63,6 +63,7 @@ def test_runs_exercise_commits_restarts_resharding_and_replication() -> None:
     assert sum(o.rebuilt for o in outcomes) > 5
 
 
+@pytest.mark.full
 def test_a_seed_gives_the_same_trace_in_separate_processes() -> None:
     texts = []
     for salt in ("0", "1"):
@@ -73,9 +74,9 @@ def test_a_seed_gives_the_same_trace_in_separate_processes() -> None:
     assert len(texts[0].stdout.splitlines()) > 100
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", BROKEN)
-@pytest.mark.sample(5)
 def test_a_broken_rule_is_detected(rule: str) -> None:
     broken = BROKEN[rule]
     for seed in range(broken.first, broken.first + 400):

@@ -16,6 +16,7 @@ def check(scenario, seed, server):
     return result.stdout.splitlines()[-1]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "seed",
     [
@@ -33,7 +34,7 @@ def test_random_faults_with_spares(seed, redis_server):
     check("random_members", seed, redis_server)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_seed_reproduces_its_run(redis_server):
     first, other, again = (check("random", seed, redis_server) for seed in (8, 4, 8))
     assert first == again != other

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.site.further_cases import FURTHER_CASES
 from tests.site.registry import MEASURED
 from tests.site.runner import TIMEOUT, describe_failure, run
 from tests.site.scenarios import EXPECTED_FAILURES, SCENARIOS
@@ -20,7 +21,7 @@ def marks(name):
     if name in EXPECTED_FAILURES:
         yield pytest.mark.xfail(raises=KnownDefect, strict=True, reason=SCENARIOS[name].run.__doc__)
     if name not in QUICK:
-        yield pytest.mark.full if SCENARIOS[name].full else pytest.mark.slow
+        yield pytest.mark.full if SCENARIOS[name].full or name in FURTHER_CASES else pytest.mark.slow
 
 
 @pytest.mark.parametrize(
@@ -31,6 +32,10 @@ def test_scenario(name, redis_server):
     if name in EXPECTED_FAILURES and EXPECTED_FAILURES[name] in result.stdout:
         raise KnownDefect
     assert not result.returncode, describe_failure(result, name, 0)
+
+
+def test_the_selection_names_existing_scenarios():
+    assert not (QUICK | FURTHER_CASES) - SCENARIOS.keys()
 
 
 @pytest.mark.full

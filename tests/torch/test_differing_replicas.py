@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import pytest
@@ -34,8 +34,8 @@ def full(*arguments: Any) -> Any:
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM) as running:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -83,6 +83,7 @@ def printed(capsys: pytest.CaptureFixture[str]) -> str:
     return " ".join("".join(capsys.readouterr()).split())
 
 
+@pytest.mark.sample(1)
 @with_and_without_deduplication
 def test_per_rank_momentum_needs_no_edit(jobs: Jobs, capsys: pytest.CaptureFixture[str]) -> None:
     reference = assert_resumes(jobs, [3, 5, 7], kind="momentum")
@@ -95,6 +96,7 @@ def test_per_rank_momentum_needs_no_edit(jobs: Jobs, capsys: pytest.CaptureFixtu
     assert_not_resharded(jobs, "0.weight.momentum", kind="momentum")
 
 
+@pytest.mark.sample(1)
 @with_and_without_deduplication
 def test_post_local_sgd_resumes_after_the_advised_edit(jobs: Jobs, capsys: pytest.CaptureFixture[str]) -> None:
     jobs.run(kind="local_sgd", world=2, stop=WARMUP - 1).check()
@@ -161,6 +163,7 @@ def test_hook_state_that_does_not_fit_is_reported(jobs: Jobs, before: str, after
     assert message in run.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "remedy"),
     [
@@ -187,6 +190,7 @@ def test_hybrid_sharding(jobs: Jobs, kind: str, layout: Any) -> None:
     assert_not_resharded(jobs, "0.weight", kind=kind, layout=layout, world=2)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("key", "distributed"), [("optimizer", False), full("optim", True)])
 def test_dcp_returns_optimizer_state_only_to_its_rank(jobs: Jobs, key: str, distributed: bool) -> None:
     job = {"scenario": "through_dcp", "key": key, "distributed": distributed}
@@ -211,6 +215,7 @@ class FakeDion(torch.optim.Optimizer):
         raise AssertionError("loading must not wait for other ranks")
 
 
+@pytest.mark.full
 def test_dion_is_configured_for_its_restored_state() -> None:
     model = torch.nn.Linear(2, 2)
     saved, loaded = (FakeDion(model.parameters(), {"rank_fraction": 0.5, "rank_multiple_of": 1}) for _ in range(2))

@@ -79,6 +79,7 @@ def test_a_failed_run_resumes_exactly(
     torch.testing.assert_close(runs[-1][1], run(daemon, "reference", accumulate=accumulate)[1], rtol=0, atol=0)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["save", "finish"])
 def test_a_caught_exception_keeps_the_last_step(daemon: Daemon, ending: str) -> None:
     def build() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
@@ -116,6 +117,7 @@ class Noisy:
         pass
 
 
+@pytest.mark.full
 def test_staging_does_not_affect_training(daemon: Daemon, caplog: pytest.LogCaptureFixture) -> None:
     losses = {}
     for on_demand in ("true", "false"):

@@ -84,10 +84,9 @@ def test_ranks_that_each_save_a_part_have_the_same_losses(
 POINTS = ["data", "forward", "backward", "fence", "update", "boundary"]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("point", POINTS)
-@pytest.mark.sample(2)
 def test_a_process_killed_at_a_named_point_loses_at_most_one_step(
     point: str, daemon: Daemon, torch_launcher: Launcher, tmp_path: Path
 ) -> None:
@@ -122,7 +121,7 @@ def test_a_rank_killed_between_seal_and_update_of_the_others(
     compare(tmp_path, 2, first)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(240)
 def test_a_trainer_killed_while_its_forked_loader_workers_live_on(
     daemon: Daemon, torch_launcher: Launcher, tmp_path: Path
@@ -154,7 +153,7 @@ def test_a_run_killed_again_and_again_comes_to_the_same_end(
     compare(tmp_path, 1, first, again="9")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(240)
 def test_daemon_and_rank_killed_together(run_dirs: RunDirs, torch_launcher: Launcher, tmp_path: Path) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="1000000 steps") as daemon:

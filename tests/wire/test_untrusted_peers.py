@@ -52,6 +52,7 @@ def logged(log: pytest.LogCaptureFixture) -> str:
 # ---------------------------------------------------------------- connections
 
 
+@pytest.mark.full
 def test_half_open_connections_by_the_hundred(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """They cost a descriptor each for as long as a greeting may take, and no thread; others are served meanwhile."""
 
@@ -77,6 +78,7 @@ def test_half_open_connections_by_the_hundred(tmp_path: Path, caplog: pytest.Log
     assert "a connection from 127.0.0.9 did not complete the handshake" in logged(caplog)
 
 
+@pytest.mark.full
 def test_who_gets_no_further_than_the_greeting_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """With a key that is not on the list, and with a wrong one of the daemon's."""
 
@@ -133,6 +135,7 @@ def test_a_key_that_was_taken_off_the_list_has_nothing_read(
     assert "node b no longer allows the key of node a" in logged(caplog)
 
 
+@pytest.mark.full
 def test_errors_of_the_asking_side_are_counted_and_name_it(caplog: pytest.LogCaptureFixture) -> None:
     async def answer(node: str, message: NodeRequest) -> NodeReply:
         raise Fenced(f"epoch 1 of job {message.job} is over.")

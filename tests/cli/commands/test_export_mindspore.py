@@ -21,10 +21,10 @@ from tests.support.mindspore_saved import boxes, global_tensors, local_shards, r
 WORDS = ("restore", "--job", "gpt", "--format", "mindspore", "--to")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [True, False])
 @pytest.mark.parametrize("name", ["dp2mp2pp2_opt_all_zero1", "dp2mp2pp2_tied", "dp2mp2_nested", "dp1mp4_manual"])
-@pytest.mark.sample(3)
 def test_every_rank_gets_what_it_had(cli: Cli, name: str, strategy: bool) -> None:
     """The strategy files say how it is cut, also where that is deduced. An import finds the same."""
     job = sample(name)

@@ -33,9 +33,9 @@ from tests.support.own_daemon import own_daemon
 # ---------------------------------------------------------------- the daemon
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["status", "list", "start", "stop", "stop --force", "gc", "doctor"])
-@pytest.mark.sample(2)
 def test_a_daemon_that_a_signal_holds_goes_on_by_the_command_that_is_named(daemon: Daemon, cli: Cli, verb: str) -> None:
     daemon.freeze()
     code, out, err = cli(*verb.split())
@@ -47,12 +47,14 @@ def test_a_daemon_that_a_signal_holds_goes_on_by_the_command_that_is_named(daemo
     assert cli("status")[0] == 0
 
 
+@pytest.mark.full
 def test_request_to_a_stopped_daemon_fails_before_its_timeout(daemon: Daemon) -> None:
     daemon.freeze()
     with pytest.raises(Unreachable, match="is stopped by a signal"):
         daemon.request(StatusRequest(), timeout=NEVER)
 
 
+@pytest.mark.full
 def test_stopping_a_daemon_that_was_killed_is_no_error(daemon: Daemon, cli: Cli) -> None:
     daemon.kill()
     assert cli.dirs.socket.exists()

@@ -37,6 +37,7 @@ def contents():
     return {str(path): path.read_bytes() for path in Path().rglob("*") if path.is_file()}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("password", [None, "a \"b\" \\n 'é' #"])
 def test_redis_and_doctor_accept_the_files_in_an_odd_directory(cli, monkeypatch, password):
     os.mkdir(directory := "a \"b\" 'c' \\n\n\x7f$d #é😀")
@@ -72,6 +73,7 @@ def test_redis_persists_only_where_checkpoints_cannot_fill_its_disk(cli, tmp_pat
             assert f'appendonly {persists}\nsave ""\n' in Path("redis.conf").read_text(), options
 
 
+@pytest.mark.full
 def test_init_and_doctor_warn_about_redis_data_next_to_the_checkpoints(cli):
     cli("init", "--redis", f"redis://127.0.0.1:{free_port()}")
     conf, log = Path("redis.conf"), Path("redis-data/redis.log")

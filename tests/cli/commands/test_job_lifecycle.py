@@ -127,6 +127,7 @@ def test_the_life_of_a_job(job_daemon: Daemon, cli: Cli) -> None:
             run.kill()
 
 
+@pytest.mark.full
 def test_a_mistyped_job_stays_unknown_whatever_is_asked_about_it(job_daemon: Daemon, cli: Cli) -> None:
     for _ in range(2):
         assert cli("list", "--job", "nope")[1] == "No checkpoint of job nope.\n"
@@ -141,6 +142,7 @@ def test_a_mistyped_job_stays_unknown_whatever_is_asked_about_it(job_daemon: Dae
     assert not look_for(cli.dirs.state, "nope")
 
 
+@pytest.mark.full
 def test_a_durable_directory_that_fails_is_told_by_status(job_daemon: Daemon, cli: Cli) -> None:
     shutil.rmtree(cli.dirs.durable)
     cli.dirs.durable.write_text("in the way")

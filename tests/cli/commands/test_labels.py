@@ -23,6 +23,7 @@ def test_restore_and_fork(site):
     assert site.train().value == 2
 
 
+@pytest.mark.full
 def test_export_with_and_without_a_daemon(site, tmp_path):
     site.cli("restore", "--label", "best", "--to", tmp_path / "online")
     site.nodes[0].daemon.terminate()
@@ -31,6 +32,7 @@ def test_export_with_and_without_a_daemon(site, tmp_path):
         assert load_file(next((tmp_path / name).glob("*.safetensors")))["weight"][0] == 2
 
 
+@pytest.mark.full
 def test_invalid_selections(site):
     assert "no pin labeled 'last'. Its pins: best." in site.cli("restore", "--label", "last", code=2)
     assert "--epoch cannot be used" in site.cli("restore", "--label", "best", "--epoch", 1, code=2)

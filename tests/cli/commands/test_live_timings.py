@@ -6,6 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
 from tests.daemon.pacing_helpers import pipeline, stages, trained_past
@@ -57,6 +59,7 @@ def test_a_timeline_of_a_pipeline_that_trains(run_dirs: RunDirs, cli: Cli, tmp_p
     assert {"commit", "durable", "manifest"} <= work
 
 
+@pytest.mark.full
 def test_a_durable_write_that_somebody_waits_for_is_not_spread(run_dirs: RunDirs) -> None:
     """The next durable step is due in an hour: left alone, 50 MB would be spread over a minute."""
     with (

@@ -62,6 +62,7 @@ def test_export_fetches_the_shards(cli: Cli, url: str, object_server: ObjectServ
     assert (code, f"{url} has no checkpoints of job none" in err) == (3, True)
 
 
+@pytest.mark.full
 def test_the_doctor_tries_the_store(
     cli: Cli, url: str, object_server: ObjectServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,7 +94,7 @@ os._exit(0)  # as the command ends: see `baftd.cli.main`
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_library_is_imported_where_it_is_needed_and_yields_to_training(cli: Cli) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM],
@@ -106,7 +107,7 @@ def test_the_library_is_imported_where_it_is_needed_and_yields_to_training(cli: 
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_command_that_asked_the_store_ends_as_it_should(url: str) -> None:
     """The library's threads may still be about to return into an interpreter that has ended."""
     program = (
@@ -120,6 +121,7 @@ def test_a_command_that_asked_the_store_ends_as_it_should(url: str) -> None:
         assert (done.returncode, done.stdout, done.stderr) == (7, "said\n", "")
 
 
+@pytest.mark.full
 def test_a_store_that_refuses_hides_nothing_in_memory(
     cli: Cli, object_server: ObjectServer, node_zygote: Zygote
 ) -> None:
@@ -160,7 +162,7 @@ def test_a_store_that_is_away_is_no_reason_to_begin_again(
         assert done.stdout.startswith("step 4 "), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_store_that_hangs_holds_up_no_start(cli: Cli, url: str, object_server: ObjectServer) -> None:
     """The daemon answers before anybody knows; then it is said, and what lies in memory is verified all the same."""
     with object_server.proxy() as wire:

@@ -187,7 +187,7 @@ print(json.dumps(run(sys.argv[2] + "/other")))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
 def test_another_user_with_read_access(cli, tier):
     def run_commands():
@@ -275,7 +275,7 @@ def test_rollbacks(cli, node_zygote):
         assert exported_value(cli, root, "--step", 2) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_ancestor_epoch_without_manifests(cli, node_zygote):
     with deploy("single", node_zygote, durable_keep="9") as site:
         site.train(until=2, save=[2])
@@ -318,6 +318,7 @@ def test_disk_with_only_some_shards(cli, node_zygote):
 # ---------------------------------------------------------------- with a daemon
 
 
+@pytest.mark.full
 def test_flag_selects_between_the_daemon_and_another_directory(tier, node_zygote):
     with deploy("single", node_zygote) as site:
         site.train(until=3, save=[2])
@@ -332,7 +333,7 @@ def test_flag_selects_between_the_daemon_and_another_directory(tier, node_zygote
         assert "degraded" in site.cli("list", code=6)  # its slots may hold a newer step
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_commands_are_degraded_while_redis_is_down(cli, node_zygote):
     with Cluster(1, zygote=node_zygote) as cluster:
         site = Deployment(list(cluster.nodes.values()))
@@ -352,7 +353,7 @@ def test_commands_are_degraded_while_redis_is_down(cli, node_zygote):
         assert cli("verify", *daemon)[0] == 4
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_object_store(cli, object_server):
     url = object_server.fresh_url()
     write_steps(ObjectTier(url, node="node-a", endpoint=object_server.endpoint), cli.dirs, 4, 8)
@@ -367,7 +368,7 @@ def test_object_store(cli, object_server):
     assert (code, "there are no jobs under" in err) == (2, True)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_daemon_supplies_the_endpoint_of_its_object_store(cli, object_server, node_zygote, monkeypatch):
     url = object_server.fresh_url()
     write_steps(ObjectTier(url, node="node-a", endpoint=object_server.endpoint), cli.dirs, 4)

@@ -97,6 +97,7 @@ def test_start_status_stop(shell: Shell) -> None:
     assert "Traceback" not in log
 
 
+@pytest.mark.full
 def test_the_terminals_signals_do_not_reach_it(shell: Shell) -> None:
     assert shell("start").returncode == 0
     pid = shell.status()["pid"]
@@ -105,6 +106,7 @@ def test_the_terminals_signals_do_not_reach_it(shell: Shell) -> None:
     assert shell.status()["pid"] == pid
 
 
+@pytest.mark.full
 def test_json_log(shell: Shell) -> None:
     assert shell("start", "--log-format", "json", "--log-level", "debug").returncode == 0
     assert shell("stop").returncode == 0
@@ -126,6 +128,7 @@ def test_a_daemon_killed_leaves_nothing_in_the_way(shell: Shell) -> None:
     assert shell.status()["pid"] != first
 
 
+@pytest.mark.full
 def test_a_start_that_fails_says_why(shell: Shell) -> None:
     shell.dirs.shm.chmod(0o700)
     done = shell("start", shm_dir=str(shell.dirs.base / "missing" / "shm"))
@@ -135,6 +138,7 @@ def test_a_start_that_fails_says_why(shell: Shell) -> None:
     assert processes_with("BAFTD_RUN_DIR", str(shell.dirs.run)) == []
 
 
+@pytest.mark.full
 def test_a_start_with_a_wrong_setting_starts_nothing(shell: Shell) -> None:
     (shell.cwd / "baftd.toml").write_text('durable_every = "10 parsecs"\n')
     done = shell("start")
@@ -143,6 +147,7 @@ def test_a_start_with_a_wrong_setting_starts_nothing(shell: Shell) -> None:
     assert not (shell.dirs.run / "baftd.log").exists()
 
 
+@pytest.mark.full
 def test_settings_of_the_working_directory_reach_the_daemon(shell: Shell) -> None:
     (shell.cwd / "baftd.toml").write_text(f'[durable]\ndir = "{shell.dirs.durable}"\n')
     assert shell("start").returncode == 0
@@ -168,6 +173,7 @@ def test_the_log_may_not_be_a_link(shell: Shell) -> None:
     assert victim.read_text() == "kept"
 
 
+@pytest.mark.full
 def test_two_starts_at_once(shell: Shell) -> None:
     command = [sys.executable, "-m", "baftd.cli.main", "start"]
     both = [
@@ -183,6 +189,7 @@ def test_two_starts_at_once(shell: Shell) -> None:
     )
 
 
+@pytest.mark.full
 def test_a_hanging_daemon_is_named(daemon: Daemon) -> None:
     shell = Shell(daemon.dirs)
     daemon.freeze()
@@ -194,6 +201,7 @@ def test_a_hanging_daemon_is_named(daemon: Daemon) -> None:
         os.kill(daemon.pid, signal.SIGCONT)
 
 
+@pytest.mark.full
 def test_foreground_ends_with_sigterm_and_with_stop(run_dirs: RunDirs) -> None:
     first = Daemon(run_dirs).start()
     assert first.terminate() == 0
@@ -204,6 +212,7 @@ def test_foreground_ends_with_sigterm_and_with_stop(run_dirs: RunDirs) -> None:
     assert "Traceback" not in first.log + second.log
 
 
+@pytest.mark.full
 def test_doctor_knows_the_daemon(daemon: Daemon) -> None:
     done = Shell(daemon.dirs)("doctor", "--json", **daemon.more)
     found = {finding["name"]: finding for finding in json.loads(done.stdout)["findings"]}
@@ -219,6 +228,7 @@ def test_doctor_knows_the_daemon(daemon: Daemon) -> None:
     assert "exit_wait" not in finding_text, "that is for training processes"
 
 
+@pytest.mark.full
 def test_a_shm_dir_that_is_not_there_is_not_made_on_a_disk(shell: Shell) -> None:
     """What is meant is a tmpfs, which may not be mounted."""
     missing = shell.dirs.base / "not" / "mounted"

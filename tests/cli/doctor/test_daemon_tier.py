@@ -16,6 +16,7 @@ def test_tier_that_only_the_daemon_knows(daemon, cli):
     assert not any("baftd stop" in finding["advice"] for finding in found.values())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("arguments", [(), ("--durable-dir", "off")])
 def test_restart_advice_keeps_the_tier(daemon, cli, monkeypatch, arguments):
     monkeypatch.setenv("BAFTD_MEMORY_RETENTION", "5 min")
@@ -25,12 +26,14 @@ def test_restart_advice_keeps_the_tier(daemon, cli, monkeypatch, arguments):
     assert "--memory-retention" not in advice
 
 
+@pytest.mark.full
 def test_another_tier_is_checked_too(daemon, cli, tmp_path):
     found = findings(cli, "--durable-dir", str(tmp_path))
     assert {f"durable tier ({daemon.dirs.durable})", f"durable tier ({tmp_path})"} <= found.keys()
     assert f"--durable-dir {tmp_path}" in found["daemon settings"]["advice"]
 
 
+@pytest.mark.full
 def test_second_start_names_the_tier_to_keep(daemon, cli):
     code, _, err = cli("start")
     assert (code, f"Pass --durable-dir {daemon.dirs.durable}" in err) == (5, True)

@@ -32,6 +32,7 @@ def make_daemon(dirs: RunDirs, url: str) -> Daemon:
     return Daemon(dirs, redis=url, listen=f"127.0.0.1:{free_port()}", bulk_listen=f"127.0.0.1:{free_port()}")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("database", [0, 1])
 @pytest.mark.parametrize("mode", EXPECTED)
 def test_doctor_and_daemon_refuse(mode: str, database: int, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,6 +53,7 @@ def test_doctor_and_daemon_refuse(mode: str, database: int, cli: Cli, monkeypatc
         assert "Traceback" not in daemon.log
 
 
+@pytest.mark.full
 def test_running_daemon_reports_a_cluster_and_recovers_with_a_standalone_server(run_dirs: RunDirs) -> None:
     with contextlib.closing(make_server("cluster")) as cluster, make_daemon(run_dirs, cluster.url) as daemon:
         cluster.start()

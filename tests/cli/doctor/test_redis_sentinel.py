@@ -64,6 +64,7 @@ def secured(tmp_path: Path) -> Iterator[dict[str, str]]:
             }
 
 
+@pytest.mark.full
 def test_passwords_and_configuration_errors(run_dirs: RunDirs, secured: dict[str, str], tmp_path: Path) -> None:
     url, server_file, sentinel_file = secured.values()
     (tmp_path / "watcher").write_text("watcher-secret")
@@ -93,6 +94,7 @@ def test_passwords_and_configuration_errors(run_dirs: RunDirs, secured: dict[str
             assert "-secret" not in f"{finding} {raised.value}"
 
 
+@pytest.mark.full
 def test_adopt(cli: Cli, secured: dict[str, str]) -> None:
     with Daemon(cli.dirs):
         trainer = TrainerProcess(cli.dirs, steps=3, job="moved")
@@ -105,6 +107,7 @@ def test_adopt(cli: Cli, secured: dict[str, str]) -> None:
     assert (code, "moved" in output) == (0, True), output + errors
 
 
+@pytest.mark.full
 def test_tls_over_ipv6(run_dirs: RunDirs, tmp_path: Path) -> None:
     if shutil.which("openssl") is None:
         pytest.skip("openssl is not installed")

@@ -77,6 +77,7 @@ def test_every_command_of_the_scripts_is_tried() -> None:
     assert used <= {command[0] for command in COMMANDS}
 
 
+@pytest.mark.full
 def test_the_advice_gives_a_user_all_it_needs(run_dirs: RunDirs) -> None:
     with RedisServer(tcp=True) as server, server.client() as client:
         client.execute_command("ACL", "SETUSER", "baft", "on", ">secret", "-@all", "+info", "+unlink", "~baft:*")

@@ -20,6 +20,7 @@ def test_a_directory_passes_and_is_left_as_it_was(run_dirs, object_process, sett
     assert os.listdir(run_dirs.durable) == ["doctor"]
 
 
+@pytest.mark.full
 def test_an_object_store_passes_and_is_left_empty(run_dirs, object_server):
     url = object_server.fresh_url()
     finding = check_shard_write(run_dirs.settings(durable_url=url, durable_endpoint=object_server.endpoint))
@@ -33,6 +34,7 @@ def test_a_missing_directory_is_not_created(run_dirs):
     assert not (run_dirs.base / "missing").exists()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "code", "advice"),

@@ -30,6 +30,7 @@ def count_calls(cli: Cli, *arguments: str) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("shards", "options"),

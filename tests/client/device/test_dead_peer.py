@@ -46,9 +46,9 @@ def get_stuck(new_job: NewJob, mode: str = "pinned", **settings: str) -> DeviceJ
     return job
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("after_barrier", [False, True])
-@pytest.mark.sample(4)
 def test_the_step_is_saved_and_survives_a_late_release(new_job: NewJob, mode: str, after_barrier: bool) -> None:
     job = get_stuck(new_job, mode)
     if after_barrier:
@@ -81,9 +81,9 @@ def test_a_step_that_the_device_never_computed_is_not_saved(new_job: NewJob) -> 
     assert job.restore() == 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("vendor", ["cuda"])
 @pytest.mark.parametrize("after_barrier", [False, True])
-@pytest.mark.slow
 def test_each_call_of_the_emergency_snapshot_may_fail(new_job: NewJob, after_barrier: bool) -> None:
     counts = {"cudaStreamCreateWithFlags": 1, "cudaMemcpyAsync": 5, "cudaEventRecord": 1, "cudaEventQuery": 3}
     for function, index in [(function, index) for function, count in counts.items() for index in range(count)]:
@@ -104,6 +104,7 @@ def test_each_call_of_the_emergency_snapshot_may_fail(new_job: NewJob, after_bar
         assert job.restore() == job.sealed[-1]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("vendor", ["cuda"])
 def test_closing_does_not_wait_for_a_stuck_device_to_unpin(new_job: NewJob) -> None:
     job = new_job(settings={"exit_wait": "0.05 s"}).start()
@@ -115,9 +116,9 @@ def test_closing_does_not_wait_for_a_stuck_device_to_unpin(new_job: NewJob) -> N
     assert job.restore() == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before", "after", "queue"])
-@pytest.mark.sample(2)
 def test_sigterm_saves_the_step_and_ends_the_process(
     new_job: NewJob, shared_daemon: Daemon, vendor: str, moment: str
 ) -> None:

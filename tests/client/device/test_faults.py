@@ -81,6 +81,7 @@ def test_a_process_that_attaches_again_resumes_from_a_seal_that_the_daemon_misse
     assert job.restore() == job.sealed[-1] == 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("vendor", ["cuda"])
 def test_a_process_that_attaches_again_keeps_the_slots_of_its_stuck_session(new_job, monkeypatch):
     job = create(new_job, "pinned", seed=2).start()
@@ -134,9 +135,8 @@ def sticky(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> b
     return request.param == "sticky"
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("vendor", "sticky"), [("cuda", "transient"), ("ascend", "sticky")], indirect=["sticky"])
-@pytest.mark.sample(1)
 def test_each_call_of_a_job_may_fail(new_job: NewJob, sticky: bool) -> None:
     fail_each_call(new_job, "pinned", sticky=sticky, context_calls=False)
 

@@ -52,6 +52,7 @@ def train_ahead(job: DeviceJob, lead: int) -> tuple[list[int], set[int]]:
     return missed, committed
 
 
+@pytest.mark.sample("cuda-2-1", "ascend-3-2")
 @pytest.mark.parametrize(("lead", "spares"), [(1, 0), (2, 1), (3, 2)])
 def test_a_host_that_is_ahead_gets_spare_slots_and_then_commits_every_step(
     new_job: Callable[..., DeviceJob], lead: int, spares: int

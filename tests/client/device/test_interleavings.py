@@ -25,8 +25,8 @@ def no_spare_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spare_slots, "MAX_SPARE_SLOTS", 0)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.sample(3)
 def test_random_schedules(new_job: NewJob, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copy, "MAX_GRACE", 0.002)
     rng = random.Random(seed)
@@ -97,6 +97,7 @@ def test_a_step_that_another_rank_skips_keeps_its_slot_while_the_device_writes_t
         assert slow.session.wait_for_copies(TIMEOUT)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_another_thread_may_hurry_at_any_moment(new_job: NewJob, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copy, "MAX_GRACE", 0.0005)  # healthy streams are often taken for stuck ones

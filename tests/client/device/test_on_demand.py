@@ -167,6 +167,7 @@ def test_a_buffer_with_queued_copies_is_not_freed(node: Daemon, monkeypatch: pyt
         sim.assert_clean(released=False)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("phase", ["staging", "promotion"])
 def test_any_device_call_may_fail(node: Daemon, phase: str) -> None:
     for skip in range(100):

@@ -88,6 +88,7 @@ def test_a_forked_child_has_no_engine_and_the_parent_goes_on(slow: Rig) -> None:
     assert image.shape == slow.image.shape
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 def test_forks_at_any_moment(tmp_path: Path, name: Name) -> None:
     """Twenty children born while blocks are copied; each can make an engine of its own."""
@@ -132,6 +133,7 @@ def test_a_fork_that_python_does_not_see(tmp_path: Path) -> None:
         rig.close()
 
 
+@pytest.mark.full
 def test_a_subprocess_and_its_parent(slow: Rig) -> None:
     assert subprocess.run([sys.executable, "-c", "print(1)"], capture_output=True, timeout=20).stdout == b"1\n"
     assert slow.engine.flush(20.0)
@@ -180,6 +182,7 @@ def run_script(tmp_path: Path, body: str, name: Name) -> subprocess.CompletedPro
     )  # fmt: skip
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "code"),
@@ -195,13 +198,13 @@ def run_script(tmp_path: Path, body: str, name: Name) -> subprocess.CompletedPro
     ],
     ids=["end", "exit", "bare exit", "exception", "flushing thread", "thread", "globals gone", "at once"],
 )
-@pytest.mark.sample(5)
 def test_the_interpreter_exits_in_the_middle_of_a_copy(tmp_path: Path, name: Name, body: str, code: int) -> None:
     done = run_script(tmp_path, body, name)
     assert done.returncode == code, done.stderr
     assert "Fatal" not in done.stderr
 
 
+@pytest.mark.sample(1)
 def test_a_forked_child_that_exits_as_usual(tmp_path: Path, name: Name) -> None:
     """The child runs the atexit handlers it inherited; the parent's copy must not notice."""
     done = run_script(

@@ -151,7 +151,7 @@ def test_a_childs_session_is_inert(where: Places, daemon: ScriptedDaemon) -> Non
         assert daemon.wait_for(Seal)[0].step == 1
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_forks_at_any_moment_deadlock_nobody(where: Places, daemon: ScriptedDaemon) -> None:
     with Trainer(where, size=50_000) as trainer:
         trainer.join()

@@ -46,6 +46,7 @@ def resume(daemon: Daemon) -> int:
     return step
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("event", "phase", "handler", "code", "durable", "resumed"),
     [
@@ -59,7 +60,6 @@ def resume(daemon: Daemon) -> int:
         ("error", "update", "none", 1, None, 1),
     ],
 )
-@pytest.mark.sample(3)
 def test_the_last_finished_step_is_saved(
     daemon: Daemon, event: str, phase: str, handler: str, code: int, durable: int | None, resumed: int
 ) -> None:

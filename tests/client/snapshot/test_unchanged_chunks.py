@@ -139,6 +139,7 @@ def test_only_a_granted_slot_is_prefaulted() -> None:
         assert backed_after_grant(5) < MIB, "the grant has ended"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_any_history_equals_a_plain_copy(rank: Rank, seed: int) -> None:

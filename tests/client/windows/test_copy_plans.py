@@ -15,6 +15,7 @@ from scripts.harness.daemon import Daemon, RunDirs, wait_until
 NBYTES = 1 << 20
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("windows", [True, False])
 def test_a_loop_is_planned_for_and_goes_on(run_dirs: RunDirs, windows: bool) -> None:
     """What is watched is the machinery, not the time: how much fits is the machine's affair."""

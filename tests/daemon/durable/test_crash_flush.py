@@ -108,6 +108,7 @@ def test_step_on_a_stopped_node_is_not_abandoned(node_zygote):
         assert cluster.committed("node-a", tier="durable") == step
 
 
+@pytest.mark.full
 def test_unfinished_directory_is_not_listed_as_the_path(node_zygote):
     with Cluster(2, zygote=node_zygote, node_lease="2 s") as cluster:
         node = cluster["node-a"]

@@ -32,6 +32,7 @@ def test_a_write_waits_for_what_retention_is_deleting(run_dirs: RunDirs, tmp_pat
         wait_until(lambda: kept(disk) == ["step-40.e1"], lambda: f"only the last step: {kept(disk)}")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("tier", ["directory", "incremental", "objects"])
 def test_the_remains_of_a_failed_write_do_not_block_the_next(
     run_dirs: RunDirs, tmp_path: Path, node_zygote: Zygote, tier: str
@@ -53,6 +54,7 @@ def test_the_remains_of_a_failed_write_do_not_block_the_next(
             assert not list(disk.glob("fault/step-1.e1/*"))
 
 
+@pytest.mark.full
 def test_a_full_disk_applies_the_retention_that_no_commit_has_triggered(
     run_dirs: RunDirs, tmp_path: Path, node_zygote: Zygote
 ) -> None:

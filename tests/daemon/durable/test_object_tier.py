@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from baftd.errors import Degraded
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
@@ -41,6 +43,7 @@ def test_memory_lost_the_step_comes_from_the_store(
         assert daemon.status().durable_dir == url
 
 
+@pytest.mark.full
 def test_a_store_that_hangs_stops_nothing(run_dirs: RunDirs, object_server: ObjectServer, node_zygote: Zygote) -> None:
     """Neither a step, nor `save`, nor a start, nor `finish`; and it is used again when it answers."""
     url = object_server.fresh_url()

@@ -126,6 +126,7 @@ def test_kill_resume_and_reshard(run_dirs: RunDirs, zygote: Zygote) -> None:
         assert "event=not_divided" not in daemon.log
 
 
+@pytest.mark.full
 def test_a_daemon_that_is_killed_and_trees_that_change(run_dirs: RunDirs, zygote: Zygote) -> None:
     """What was divided stays so without the daemon that did it. Another room, then another tree, are divided anew."""
     with Daemon(run_dirs, redundancy="none") as daemon:
@@ -158,6 +159,7 @@ def test_a_daemon_that_is_killed_and_trees_that_change(run_dirs: RunDirs, zygote
         assert plans[-2] == plans[-1], "the next start has the tree that the last one ended with"
 
 
+@pytest.mark.full
 def test_ranges_that_do_not_fit_together(run_dirs: RunDirs, zygote: Zygote) -> None:
     """Who may save what cannot be told: all save what they hold, and it is said."""
     with Daemon(run_dirs, redundancy="none") as daemon:
@@ -169,6 +171,7 @@ def test_ranges_that_do_not_fit_together(run_dirs: RunDirs, zygote: Zygote) -> N
         assert "event=divided " not in daemon.log
 
 
+@pytest.mark.full
 def test_another_setting_for_a_job_that_runs(run_dirs: RunDirs, zygote: Zygote) -> None:
     """A daemon that divides no more, and then one that divides again: as soon as one rank lays out anew all do."""
     with Daemon(run_dirs) as daemon:

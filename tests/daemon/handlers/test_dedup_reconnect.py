@@ -54,6 +54,7 @@ def test_another_tree_was_declared_meanwhile(run_dirs: RunDirs) -> None:
         assert divided(ranks, everywhere(5000, 300)) not in (b"", before)
 
 
+@pytest.mark.full
 def test_a_daemon_that_divides_no_more_came_meanwhile(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, redundancy="none") as daemon, start_of(run_dirs, 2, A) as ranks:
         together(ranks, WireRank.restored)

@@ -140,6 +140,7 @@ with baft_client.attach_arrays("job", {"w": weights}) as ckpt:
 """
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("when", ["during", "after"])
 @pytest.mark.parametrize("release", [None, *(pytest.param(old, marks=pytest.mark.full) for old in RELEASES)], ids=str)

@@ -80,10 +80,10 @@ def sent_alone(rank: WireRank, message: Message) -> None:
     rank.request(Ping(), Pong)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("far", FAR)
 @pytest.mark.parametrize("name", LIES)
-@pytest.mark.sample(4)
 def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, far: str) -> None:
     lie, error, counted = LIES[name]
     with Daemon(run_dirs) as daemon, start_of(run_dirs, 2, A) as ranks:
@@ -105,6 +105,7 @@ def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, fa
         assert honest.request(Ping(), Pong).id
 
 
+@pytest.mark.full
 def test_timings_of_an_unregistered_rank_count_as_progress_unless_their_step_is_impossible(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs) as daemon, start_of(run_dirs, 1, A) as ranks:
         together(ranks, WireRank.restored)
@@ -119,6 +120,7 @@ def logged_once(daemon: Daemon) -> str:
     return line
 
 
+@pytest.mark.full
 def test_a_job_that_begins_where_nothing_is_known_is_refused_one_message(run_dirs: RunDirs) -> None:
     """Its first snapshot is committed all the same: the header in the slot says the same step."""
     with Daemon(run_dirs) as daemon, start_of(run_dirs, 1, A) as ranks:

@@ -36,6 +36,7 @@ def test_the_checkpoint_of_a_crashed_job_survives_an_emptied_shm_dir(run_dirs):
             assert [(rank.plan.step, rank.plan.tier) for rank in ranks] == [(3, "memory")] * 2
 
 
+@pytest.mark.full
 def test_a_running_job_continues_after_all_three_directories_are_removed(run_dirs):
     w = np.zeros(1000)
     with Daemon(run_dirs) as daemon:
@@ -58,6 +59,7 @@ def test_a_running_job_continues_after_all_three_directories_are_removed(run_dir
             assert (ckpt.resume(), restored.tolist()) == (2, w.tolist())
 
 
+@pytest.mark.full
 def test_a_second_daemon_gets_no_slot_of_the_first(run_dirs):
     other = RunDirs(shm_dir=str(run_dirs.shm))
     try:

@@ -37,6 +37,7 @@ def wait_for_job(url: str, **expected: object) -> dict[str, Any]:
     return jobs[0]
 
 
+@pytest.mark.full
 def test_nothing_is_imported_while_http_listen_is_off(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs).start(env={"PYTHONPROFILEIMPORTTIME": "1"}) as daemon:
         assert daemon.status().http_url == ""
@@ -46,7 +47,7 @@ def test_nothing_is_imported_while_http_listen_is_off(run_dirs: RunDirs) -> None
     assert not [name for name in ("tornado", "prometheus_client", "baftd.daemon.http") if name in imports]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_commands_print_the_url_and_explain_a_port_in_use(run_dirs: RunDirs) -> None:
     address = f"127.0.0.1:{free_port()}"
 
@@ -65,6 +66,7 @@ def test_commands_print_the_url_and_explain_a_port_in_use(run_dirs: RunDirs) -> 
         assert baftd("stop").returncode == 0
 
 
+@pytest.mark.full
 def test_commits_continue_with_many_slow_clients(run_dirs: RunDirs, node_zygote: Zygote) -> None:
     with Daemon(run_dirs, zygote=node_zygote, http_listen=f"127.0.0.1:{free_port()}") as daemon:
         url = daemon.status().http_url

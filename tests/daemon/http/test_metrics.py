@@ -74,6 +74,7 @@ def test_a_job_that_was_killed_twice_is_reported_after_it_has_finished(daemon):
     assert metrics.value("job_work_at_risk_steps", tier="memory") == metrics.value("job_shared_memory_bytes") == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("handler", [None, "exit"])
 def test_a_sigterm_save_is_a_failure_only_after_a_hang(daemon, handler):
     with trainer(daemon, wait_at=7, handler=handler) as rank:
@@ -88,6 +89,7 @@ def test_a_sigterm_save_is_a_failure_only_after_a_hang(daemon, handler):
     assert in_state(daemon, "failed").value("job_failures_total") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("error", "state"),
     [(None, "stopped"), (KeyboardInterrupt(), "stopped"), (RuntimeError("bug"), "failed"), (SystemExit(1), "failed")],
@@ -143,6 +145,7 @@ def test_ages_and_outcomes_survive_a_restart_and_a_reboot(daemon):
     assert metrics.value("job_checkpoint_step", training_job="gpt", tier="memory") is None
 
 
+@pytest.mark.full
 def test_freeing_a_failed_job_ends_its_failure(daemon):
     with trainer(daemon, kill={"step": 3}) as rank:
         rank.wait()
@@ -151,6 +154,7 @@ def test_freeing_a_failed_job_ends_its_failure(daemon):
     in_state(daemon, "inactive")
 
 
+@pytest.mark.full
 def test_ended_jobs_are_bounded_in_number_and_time(run_dirs, node_zygote):
     def finished(name, ago):
         at = time.time() - ago
@@ -166,6 +170,7 @@ def test_ended_jobs_are_bounded_in_number_and_time(run_dirs, node_zygote):
     assert metrics.value("omitted_jobs") == 5
 
 
+@pytest.mark.full
 def test_damaged_records_and_odd_accept_headers_do_not_break_a_scrape(run_dirs, node_zygote):
     run_dirs.state.mkdir(mode=0o700)
     (run_dirs.state / FILE_NAME).write_text('[{"name": "gp')
@@ -178,6 +183,7 @@ def test_damaged_records_and_odd_accept_headers_do_not_break_a_scrape(run_dirs, 
         assert "event=activity_unreadable" in daemon.log
 
 
+@pytest.mark.full
 def test_a_restarted_daemon_is_ready_once_its_trainers_have_reconnected(daemon):
     with trainer(daemon, wait_at=3) as rank:
         rank.wait_for("waiting")
@@ -189,7 +195,7 @@ def test_a_restarted_daemon_is_ready_once_its_trainers_have_reconnected(daemon):
         in_state(daemon, "training")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_cluster_reports_a_frozen_redis_a_lost_node_and_a_moved_job(node_zygote):
     with Cluster(2, zygote=node_zygote, node_lease="2 s", **HTTP) as cluster:
         first, second = cluster["node-a"].daemon, cluster["node-b"].daemon

@@ -44,6 +44,7 @@ def forget_memory(dirs: RunDirs) -> None:
         path.unlink() if path.is_file() else path.rmdir()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["flipped", "truncated"])
 def test_a_damaged_slot_is_found_and_an_older_step_restored(run_dirs: RunDirs, how: str) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="3 steps") as daemon:
@@ -59,9 +60,9 @@ def test_a_damaged_slot_is_found_and_an_older_step_restored(run_dirs: RunDirs, h
         assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["flipped", "truncated"])
 @pytest.mark.parametrize("name", ["rank-00000.safetensors", "rank-00000.manifest", "MANIFEST"])
-@pytest.mark.sample(2)
 def test_a_damaged_durable_file_is_passed_over(run_dirs: RunDirs, name: str, how: str) -> None:
     settings = {"durable_dir": str(run_dirs.durable), "durable_every": "2 steps"}
     with Daemon(run_dirs, **settings) as daemon:
@@ -80,9 +81,9 @@ def test_a_damaged_durable_file_is_passed_over(run_dirs: RunDirs, name: str, how
         assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("what", ["journal", "history", "manifest"])
 @pytest.mark.parametrize("how", ["flipped", "truncated"])
-@pytest.mark.sample(2)
 def test_damaged_records_are_reported_and_lose_nothing(run_dirs: RunDirs, daemon: Daemon, what: str, how: str) -> None:
     with TrainerProcess(run_dirs, steps=9, kill={"step": 6}) as trainer:
         trainer.wait()
@@ -157,6 +158,7 @@ def test_a_step_that_one_rank_skips_is_dead_for_all(run_dirs: RunDirs) -> None:
                 trainer.close()
 
 
+@pytest.mark.full
 def test_slots_past_their_retention_are_swept_at_the_start(run_dirs: RunDirs, daemon: Daemon) -> None:
     with TrainerProcess(run_dirs, steps=9, kill={"step": 4}) as trainer:
         trainer.wait()
@@ -168,6 +170,7 @@ def test_slots_past_their_retention_are_swept_at_the_start(run_dirs: RunDirs, da
     wait_until(lambda: "event=swept job=fault" in daemon.log, "the removal is logged")
 
 
+@pytest.mark.full
 def test_garbage_in_the_arena_is_left_alone_and_named(run_dirs: RunDirs, daemon: Daemon) -> None:
     with TrainerProcess(run_dirs, steps=9, kill={"step": 4}) as trainer:
         trainer.wait()
@@ -181,9 +184,9 @@ def test_garbage_in_the_arena_is_left_alone_and_named(run_dirs: RunDirs, daemon:
     assert sorted(path.name for path in directory.iterdir()) == ["notes.txt"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("running", [False, True], ids=["before a start", "under a running daemon"])
 @pytest.mark.parametrize("where", [0, 8, 16, 200], ids=["magic", "state", "checksum", "fields"])
-@pytest.mark.sample(3)
 def test_a_slot_with_a_damaged_header_is_used_again(run_dirs: RunDirs, where: int, running: bool) -> None:
     """All slots: a header that stayed damaged would refuse every snapshot from then on, and training would not know."""
     with Daemon(run_dirs) as daemon:

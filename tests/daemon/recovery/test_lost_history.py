@@ -80,6 +80,7 @@ def test_rollback_and_its_undo_survive(node_zygote):
         assert site.train().value == 4
 
 
+@pytest.mark.full
 def test_undo_that_abandons_nothing_survives(node_zygote):
     with deploy("single", node_zygote) as site:
         site.train(until=4, save=[2, 4])
@@ -89,6 +90,7 @@ def test_undo_that_abandons_nothing_survives(node_zygote):
         assert site.train().value == 4
 
 
+@pytest.mark.full
 def test_selection_that_was_only_in_memory_falls_back_to_its_durable_ancestor(node_zygote):
     with deploy("single", node_zygote) as site:
         site.train(until=4, save=[2, 4])
@@ -121,6 +123,7 @@ def test_damaged_lineage_tag_requires_an_explicit_choice(node_zygote):
         assert site.train().value == 2
 
 
+@pytest.mark.full
 def test_restore_reports_a_selection_that_it_cannot_record(node_zygote):
     with deploy("single", node_zygote) as site:
         site.train(until=2)
@@ -128,7 +131,7 @@ def test_restore_reports_a_selection_that_it_cannot_record(node_zygote):
         assert "skipped: recording this selection in the durable tier" in site.cli("restore")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_lineage_is_recorded_on_every_disk(node_zygote):
     with deploy("own_disks", node_zygote) as site:
         site.train(until=4, save=[2, 4])
@@ -138,6 +141,7 @@ def test_lineage_is_recorded_on_every_disk(node_zygote):
             assert StoredLineage.from_tags([tag]) == StoredLineage(2, {1: 2})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["memory", "single"])
 def test_nothing_restorable_names_the_tier(node_zygote, kind):
     with deploy(kind, node_zygote) as site:

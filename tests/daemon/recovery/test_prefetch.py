@@ -62,12 +62,14 @@ def test_damage_after_a_prefetch_costs_only_another_fetch(cluster: Cluster) -> N
     assert not any("event=bad_source" in node.daemon.log for node in cluster.nodes.values())
 
 
+@pytest.mark.full
 def test_a_wrong_guess_is_removed(cluster: Cluster) -> None:
     path = prefetch(cluster[C].daemon)
     assert cluster.launch([C, A], steps=5, stuck_at=4).resumed() == 3
     assert not path.exists()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_prefetch_from_the_durable_tier(run_dirs: RunDirs, is_damaged: bool) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="2 steps") as daemon:
@@ -95,6 +97,7 @@ def test_prefetch_from_the_durable_tier(run_dirs: RunDirs, is_damaged: bool) -> 
         assert not look_for(run_dirs.shm, "*.partial")
 
 
+@pytest.mark.full
 def test_prefetch_creates_no_job(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable)) as daemon:
         assert isinstance(daemon.request(PrefetchRequest(job="new")), Ack)

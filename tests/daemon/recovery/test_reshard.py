@@ -139,6 +139,7 @@ def test_two_ranks_saved_and_four_go_on_from_the_durable_tier(run_dirs: RunDirs,
     assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.full
 def test_another_layout_in_an_equal_world_is_given_all_images(run_dirs: RunDirs, daemon: Daemon) -> None:
     saved_by(run_dirs, 2)
     with start_of(run_dirs, 2, B, reshard=True) as ranks:
@@ -157,6 +158,7 @@ def test_another_layout_in_an_equal_world_is_given_all_images(run_dirs: RunDirs,
         assert all(plan.source is not None and plan.step == 5 for plan in plans(ranks))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("moment", "world"), [("before loading", 2), ("after loading", 4), ("declared", 2), ("declared", 4)]
 )
@@ -182,6 +184,7 @@ def test_the_daemon_dies_in_the_middle_of_a_start(run_dirs: RunDirs, daemon: Dae
     assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.full
 def test_a_process_goes_on_with_the_daemon_that_came_back(run_dirs: RunDirs, daemon: Daemon) -> None:
     saved_by(run_dirs, 3)
     with start_of(run_dirs, 2, B, reshard=True) as ranks:
@@ -196,6 +199,7 @@ def test_a_process_goes_on_with_the_daemon_that_came_back(run_dirs: RunDirs, dae
         assert [plan.step for plan in plans(ranks)] == [5, 5]
 
 
+@pytest.mark.full
 def test_a_start_that_made_no_step_can_be_followed_by_one_of_the_old_world(run_dirs: RunDirs, daemon: Daemon) -> None:
     saved_by(run_dirs, 4)
     with start_of(run_dirs, 2, B, reshard=True) as ranks:
@@ -265,6 +269,7 @@ def test_an_operator_s_restore_and_then_another_world(run_dirs: RunDirs, started
     assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.full
 def test_a_rank_dies_while_the_others_load(run_dirs: RunDirs, daemon: Daemon) -> None:
     saved_by(run_dirs, 4)
     with start_of(run_dirs, 2, B, reshard=True) as ranks:
@@ -276,6 +281,7 @@ def test_a_rank_dies_while_the_others_load(run_dirs: RunDirs, daemon: Daemon) ->
         checked(plans(ranks)[0], 4, 3)
 
 
+@pytest.mark.full
 def test_one_rank_that_asks_to_reshard_asks_for_all(run_dirs: RunDirs, daemon: Daemon) -> None:
     saved_by(run_dirs, 1)
     ranks = [WireRank(run_dirs, rank, 2, B) for rank in range(2)]
@@ -309,6 +315,7 @@ def test_both_generations_are_counted_before_anything_is_made(run_dirs: RunDirs,
     assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", [0, 1])
 def test_slots_of_the_former_layout_make_room(run_dirs: RunDirs, started: Started, first: int) -> None:
     """Four slots for all, and then for the halves beside one of them: no more fits. Whoever declares first."""
@@ -336,6 +343,7 @@ def test_slots_of_the_former_layout_make_room(run_dirs: RunDirs, started: Starte
         assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.full
 def test_what_must_be_fetched_is_counted_before_the_first_byte(run_dirs: RunDirs, started: Started) -> None:
     daemon = started(durable_every="3 steps")
     saved_by(run_dirs, 3)
@@ -350,6 +358,7 @@ def test_what_must_be_fetched_is_counted_before_the_first_byte(run_dirs: RunDirs
     assert look_for(run_dirs.shm, "*.slot-*") == []
 
 
+@pytest.mark.full
 def test_the_layout_of_a_running_job(run_dirs: RunDirs, daemon: Daemon) -> None:
     with pytest.raises(UsageError, match=f"no rank of job {JOB} has registered"):
         daemon.request(LayoutRequest(job=JOB))

@@ -381,7 +381,7 @@ def test_node_without_a_key_neither_abandons_a_step_nor_blocks_the_others(node_z
         assert site.train().value == 2
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_damaged_slot_is_not_blamed_on_its_nodes_durable_copy(node_zygote):
     with deploy("own_disks", node_zygote, redundancy="none") as site:
         site.train(until=2, save=[2], size=5000)

@@ -23,6 +23,7 @@ from tests.support.parity_nodes import Group, parity_group
 MIB = 1 << 20
 
 
+@pytest.mark.sample("3")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes",

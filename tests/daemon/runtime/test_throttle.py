@@ -317,6 +317,7 @@ print(time.clock_gettime(other) - used, flush=True)
 """
 
 
+@pytest.mark.full
 def test_a_lowered_thread_leaves_the_core_to_one_that_is_not() -> None:
     """Both want the same core, and whoever trains gets nearly all of it. CPU time is counted: load changes nothing."""
     core = str(min(os.sched_getaffinity(0)))
@@ -388,10 +389,10 @@ def assert_starved_work_finishes(pool: str, *, within: float | None, hurried: bo
         workers.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["background", "durable"])
 @pytest.mark.parametrize("hurried", [True, False])
-@pytest.mark.sample(2)
 def test_a_thread_that_finds_no_core_is_raised_by_others(one_core: int, pool: str, hurried: bool) -> None:
     """When somebody waits for its work, and when that is late. Beside two busy processes it then gets a third of the
     core; a lowered thread gets a thousandth."""

@@ -67,6 +67,7 @@ def test_staging_is_planned_and_the_interval_is_announced_ahead_of_the_host(run_
         assert (status.staged, pacing.step_seconds) == (plan.staged, pytest.approx(2.0))
 
 
+@pytest.mark.full
 def test_status_and_the_lead_of_a_new_interval_include_the_stall(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, interval="auto") as daemon, paced(run_dirs, 1) as (rank,):
         register(rank, 0)
@@ -80,6 +81,7 @@ def test_status_and_the_lead_of_a_new_interval_include_the_stall(run_dirs: RunDi
         assert (job.held_ms_median, job.pacing.expected) == pytest.approx((40, 2.0), rel=0.01)
 
 
+@pytest.mark.full
 def test_a_host_rank_without_a_gate_blocks(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, interval="auto"), paced(run_dirs, 1) as (rank,):
         entries = [wire_entry(entry) for entry in rank.entries]
@@ -99,6 +101,7 @@ def test_a_host_rank_without_a_gate_blocks(run_dirs: RunDirs) -> None:
         wait_until(planned, lambda: f"a blocking plan: {rank.copy_plan}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("host_memory", "rung"), [("pinned", "overlap"), ("pageable", "fence")])
 def test_a_stall_suggests_staging_only_if_that_can_help(run_dirs: RunDirs, host_memory: str, rung: str) -> None:
     with Daemon(run_dirs, interval="auto"), paced(run_dirs, 1) as (rank,):

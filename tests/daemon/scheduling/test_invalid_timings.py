@@ -116,8 +116,8 @@ def served(dirs: RunDirs) -> Iterator[Daemon]:
         yield running
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", LIES)
-@pytest.mark.sample(4)
 def test_what_one_rank_says_of_itself_takes_nothing_from_the_others(dirs: RunDirs, served: Daemon, name: str) -> None:
     errors = served.status().counters["internal_errors"]
     with paced(dirs, 2, machine=MACHINE, nbytes=NBYTES, job=name) as (liar, honest):
@@ -146,6 +146,7 @@ def test_what_one_rank_says_of_itself_takes_nothing_from_the_others(dirs: RunDir
         assert served.status().counters["internal_errors"] == errors
 
 
+@pytest.mark.full
 def test_a_jump_counts_once_a_next_step_confirms_it(run_dirs: RunDirs) -> None:
     """A job that begins where the daemon does not know of: one refused step, then all is as ever."""
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 2) as ranks:

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 AUTO = {"interval": "auto", "overhead_probe": "off"}
 
 
+@pytest.mark.full
 def test_durable_steps_are_found_where_not_every_step_is_committed(run_dirs: RunDirs) -> None:
     """Every 10 steps durable, every third in memory: the next committed one is taken, not none, and the last one."""
     with (
@@ -69,6 +70,7 @@ def test_four_ranks_of_a_pipeline_copy_in_their_windows_and_the_report_foretells
     assert any(span.what == "commit" for span in trace.spans)
 
 
+@pytest.mark.full
 def test_failures_are_counted_once_each_and_kept_and_give_youngs_and_dalys_interval(run_dirs: RunDirs) -> None:
     durable = {"durable_dir": str(run_dirs.durable), "durable_every": "5 steps"}
     with Daemon(run_dirs, **AUTO, **durable) as daemon:
@@ -102,6 +104,7 @@ def test_failures_are_counted_once_each_and_kept_and_give_youngs_and_dalys_inter
             assert pacing.failures == 2
 
 
+@pytest.mark.full
 def test_state_that_is_too_large_for_its_steps_makes_the_interval_longer(run_dirs: RunDirs) -> None:
     """64 MB in steps of a millisecond: no machine copies that every time for a hundredth of a step."""
     with (

@@ -36,7 +36,7 @@ def test_a_rank_that_lost_the_word_of_an_interval_takes_the_same_steps_again(run
         until(ranks, step, agreed, lambda: f"{deaf.cadences[-1]}, not {heard.cadences[-1]}: {job_of(daemon)}")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_ranks_that_heard_everything_are_told_nothing_twice(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 2, machine=SLOW) as ranks:
         until(ranks, 1, lambda: ranks[0].cadences[-1].every > 1, lambda: f"{job_of(daemon)}")

@@ -58,6 +58,7 @@ def test_windows_that_hold_a_snapshot_get_it_and_status_says_so(run_dirs: RunDir
         assert job.counters["left_out"] == job.counters["probes"] == 0
 
 
+@pytest.mark.full
 def test_plans_are_made_anew_when_windows_have_drifted(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 1) as ranks:
         (rank,) = ranks
@@ -94,6 +95,7 @@ def test_a_rank_that_breaks_the_budget_makes_the_interval_longer_and_is_named(ru
         assert "level=info room=daemon event=interval job=gpt every=" in daemon.log
 
 
+@pytest.mark.full
 def test_status_reports_the_interval_in_effect_through_changes_and_a_restart(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon:
         with paced(run_dirs, 1, machine=SLOW) as (rank,):
@@ -115,6 +117,7 @@ def test_status_reports_the_interval_in_effect_through_changes_and_a_restart(run
             assert pacing_of(daemon).interval == every
 
 
+@pytest.mark.full
 def test_an_interval_in_seconds_becomes_steps_of_the_measured_length(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **{**AUTO, "interval": "0.5 s"}) as daemon, paced(run_dirs, 1) as ranks:
         until(ranks, 1, lambda: ranks[0].cadences[-1].every > 1, lambda: f"{job_of(daemon)}")
@@ -142,6 +145,7 @@ def test_probes_are_counted_and_tell_what_snapshots_cost(run_dirs: RunDirs) -> N
         assert job.counters["probes"] + job.counters["left_out"] > 0
 
 
+@pytest.mark.full
 def test_what_cannot_be_is_answered_and_counted_and_changes_nothing(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 1) as ranks:
         (rank,) = ranks
@@ -181,6 +185,7 @@ def test_what_cannot_be_is_answered_and_counted_and_changes_nothing(run_dirs: Ru
         assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.full
 def test_garbage_in_events_hurts_nobody(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 2) as ranks:
         step = until(ranks, 1, lambda: all(r.copy_plan for r in ranks), lambda: "no plans")
@@ -200,6 +205,7 @@ def test_garbage_in_events_hurts_nobody(run_dirs: RunDirs) -> None:
         assert isinstance(daemon.request(BubblesRequest(job="gpt")), BubblesReply)
 
 
+@pytest.mark.full
 def test_another_ranks_or_starts_timings_count_for_nothing(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 2) as ranks:
         train(ranks, 1, 5)
@@ -218,6 +224,7 @@ def test_another_ranks_or_starts_timings_count_for_nothing(run_dirs: RunDirs) ->
             assert job_of(daemon).counters["timings"] == 8 + 6
 
 
+@pytest.mark.full
 def test_steps_that_the_interval_leaves_out_count_as_reached(run_dirs: RunDirs) -> None:
     """What a crash costs is counted from the last step that was trained, not from the last one that was snapshot."""
     with Daemon(run_dirs, interval="100 steps") as daemon:
@@ -227,6 +234,7 @@ def test_steps_that_the_interval_leaves_out_count_as_reached(run_dirs: RunDirs) 
         assert job_of(daemon).highest_step == 18
 
 
+@pytest.mark.full
 def test_repeated_timings_count_once(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 1) as ranks:
         (rank,) = ranks

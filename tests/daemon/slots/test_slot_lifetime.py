@@ -44,6 +44,7 @@ def test_newest_step_survives_consecutive_rollbacks(run_dirs: RunDirs, node_zygo
         assert len(slot_files(run_dirs, "job")) == 3
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("nbytes", [MIB, 2 * MIB])
 def test_fresh_start_keeps_the_old_branch_until_it_commits(run_dirs: RunDirs, node_zygote: Zygote, nbytes: int) -> None:
     with start_daemon(run_dirs, node_zygote, durable=False) as daemon:
@@ -67,6 +68,7 @@ def test_fresh_start_can_be_undone_from_memory(run_dirs: RunDirs, node_zygote: Z
         assert len(slot_files(run_dirs, "job")) == 3
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("size", "nbytes"), [("8m", MIB), ("11m", 2 * MIB)])
 def test_old_branch_yields_only_if_that_lets_training_start(
     run_dirs: RunDirs, node_zygote: Zygote, size: str, nbytes: int
@@ -80,6 +82,7 @@ def test_old_branch_yields_only_if_that_lets_training_start(
         assert in_memory(run_dirs) == {"step-4.e3"}
 
 
+@pytest.mark.full
 def test_process_that_exits_during_allocation_gets_no_slot(run_dirs: RunDirs, node_zygote: Zygote) -> None:
     with start_daemon(run_dirs, node_zygote, durable=False), attempt(run_dirs, "job", leave=False) as rank:
         assert rank.token is not None
@@ -91,6 +94,7 @@ def test_process_that_exits_during_allocation_gets_no_slot(run_dirs: RunDirs, no
         assert not slot_files(run_dirs, "job")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kill", [True, False], ids=["killed", "finished"])
 def test_restarts_do_not_add_slots(run_dirs: RunDirs, node_zygote: Zygote, kill: bool) -> None:
     with start_daemon(run_dirs, node_zygote, durable=False):

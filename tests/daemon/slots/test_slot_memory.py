@@ -81,6 +81,7 @@ def test_two_slots_in_steady_state(run_dirs: RunDirs, node_zygote: Zygote) -> No
         assert len(status.clients[0].slots) == 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("strict", [False, True])
 def test_save_right_after_registration(run_dirs: RunDirs, daemon: Daemon, strict: bool) -> None:
     with trainer(run_dirs, strict=strict) as rank:
@@ -129,6 +130,7 @@ def test_memory_limit_covers_all_jobs(run_dirs: RunDirs, node_zygote: Zygote) ->
         commit_next(daemon, first)
 
 
+@pytest.mark.full
 def test_plan_of_a_running_job_uses_the_limit_of_its_daemon(
     run_dirs: RunDirs, node_zygote: Zygote, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -154,6 +156,7 @@ def test_trainer_without_sparse_slots_gets_only_backed_ones(run_dirs: RunDirs, n
         assert len(slot_files(run_dirs, "job")) == backed(run_dirs) == 2
 
 
+@pytest.mark.full
 def test_new_layout_inherits_the_memory_of_the_old_one(run_dirs: RunDirs, node_zygote: Zygote) -> None:
     weights = np.zeros(STATE, dtype=np.uint8)
     extra = {"padding": b""}
@@ -264,6 +267,7 @@ def test_reserved_memory_is_not_promised_twice(run_dirs: RunDirs) -> None:
     assert budget.available("second") > 7 * MIB
 
 
+@pytest.mark.full
 def test_released_slots_of_an_old_trainer_stay_unbacked_after_a_restart(run_dirs: RunDirs, node_zygote: Zygote) -> None:
     """A trainer without sparse slots must never be given a slot that was released while its job was idle."""
     with Daemon(run_dirs, zygote=node_zygote, memory_limit="160 MiB") as daemon:

@@ -94,7 +94,7 @@ with baft_client.attach_arrays("j", {"w": np.zeros(8)}) as ckpt:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("outcome", "last_line"),
     [

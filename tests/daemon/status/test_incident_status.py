@@ -112,7 +112,7 @@ def test_all_views_agree(node_zygote):
         assert json.loads(second.baftd("nodes", "--json").output)["jobs"]["job"]["incident"] == shown
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_evidence_passes_between_nodes_that_answer(node_zygote):
     with Cluster(3, zygote=node_zygote) as cluster:
         first, second = cluster["node-a"].daemon, cluster["node-b"].daemon

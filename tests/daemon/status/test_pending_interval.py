@@ -29,6 +29,7 @@ def test_a_pending_change_is_reported_with_its_step_and_cost(run_dirs: RunDirs) 
         assert found.expected > found.budget
 
 
+@pytest.mark.full
 def test_an_interval_that_is_set_has_no_change_ahead(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **{**AUTO, "interval": "3 steps"}) as daemon, paced(run_dirs, 1, machine=SLOW) as ranks:
         train(ranks, 1, 40)

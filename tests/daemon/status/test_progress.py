@@ -171,6 +171,7 @@ raise ValueError("<b>bad</b> `loss`\\nat \\x1b[2J \\udc80")
 """
 
 
+@pytest.mark.full
 def test_the_exception_that_ended_an_attempt_is_shown_after_a_daemon_restart(run_dirs, node_zygote, cli):
     with Daemon(run_dirs, zygote=node_zygote, http_listen="127.0.0.1:0") as daemon:
         assert subprocess.run([sys.executable, "-c", SCRIPT], env=daemon.environ(), capture_output=True).returncode == 1

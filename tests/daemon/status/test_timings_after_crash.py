@@ -72,6 +72,7 @@ def test_the_last_start_is_shown_until_a_next_one_has_declared(run_dirs: RunDirs
         assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.full
 def test_where_nothing_was_told_the_sentence_is_true(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon:
         for request in (BubblesRequest(job="gpt"), TraceRequest(job="gpt")):

@@ -18,6 +18,7 @@ CHECKS = re.findall(r"^def check_(\w+)", (ROOT / f"tests/support/programs/{PROGR
 INTERVALS = {"steps_without_a_snapshot_never_wait": "100 steps", "default_settings_wait_only_for_audits": "auto"}
 
 
+@pytest.mark.sample("mixed_state_is_saved_and_restored", "a_failed_launch_reaches_the_training_loop")
 @pytest.mark.parametrize("name", CHECKS)
 def test_check(name: str, run_dirs: RunDirs, launcher: Launcher, tmp_path: Path) -> None:
     with Daemon(run_dirs, interval=INTERVALS.get(name, "1 step")) as daemon:

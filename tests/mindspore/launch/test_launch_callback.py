@@ -120,6 +120,7 @@ def test_resume_after_a_kill_is_bit_exact(job: Job, kind: str) -> None:
     assert losses(job.out, "2", 0) == expected
 
 
+@pytest.mark.full
 def test_a_graph_that_was_compiled_too_early_gets_blocking_copies(job: Job) -> None:
     output = job.run("late").check().outputs[0]
     result = job.result()
@@ -128,6 +129,7 @@ def test_a_graph_that_was_compiled_too_early_gets_blocking_copies(job: Job) -> N
     assert "before any graph is compiled" in output
 
 
+@pytest.mark.full
 def test_without_a_compiler_model_train_keeps_its_graph_operator(job: Job, tmp_path: Path) -> None:
     job.env |= {"XDG_CACHE_HOME": str(tmp_path), "CXX": "missing-compiler"}
     output = job.run("model").check().outputs[0]

@@ -17,8 +17,8 @@ pytestmark = pytest.mark.slow
 MAX_STEPS = 200
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", ["graph", "jit"])
-@pytest.mark.sample(1)
 def test_copies_use_the_bubbles_and_a_silent_gate_commits_nothing(
     mode: str, daemon: Daemon, launcher: Launcher, tmp_path: Path
 ) -> None:

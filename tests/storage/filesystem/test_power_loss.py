@@ -228,6 +228,7 @@ def restarted(
     return cutter
 
 
+@pytest.mark.sample("other bytes-sampled")
 @pytest.mark.slow
 @pytest.mark.parametrize("thorough", [False, pytest.param(True, marks=pytest.mark.full)], ids=["sampled", "all"])
 @pytest.mark.parametrize("again", [0, 1], ids=["same bytes", "other bytes"])

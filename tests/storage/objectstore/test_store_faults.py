@@ -58,7 +58,7 @@ def test_a_connection_that_breaks_in_a_part_costs_nothing(
     assert object_server.uploads(url) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_store_that_hangs_is_given_up(
     wire: BadWire, object_server: ObjectServer, shm: Path, small_parts: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,7 +79,7 @@ def test_a_store_that_hangs_is_given_up(
     save(tier, [slot])  # the next one is tried, and works
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_conditional_write_is_repeated_after_one_attempt_times_out(
     wire: BadWire, object_server: ObjectServer
 ) -> None:
@@ -96,6 +96,7 @@ def test_a_conditional_write_is_repeated_after_one_attempt_times_out(
     assert store.read("fence", 100) == b"mine"
 
 
+@pytest.mark.full
 def test_a_store_that_is_too_slow_is_given_up(
     wire: BadWire, object_server: ObjectServer, shm: Path, small_parts: None
 ) -> None:
@@ -108,6 +109,7 @@ def test_a_store_that_is_too_slow_is_given_up(
     assert tier.list("gpt") == []
 
 
+@pytest.mark.full
 def test_a_cancelled_upload_takes_its_parts_back(object_server: ObjectServer, shm: Path, small_parts: None) -> None:
     url = object_server.fresh_url()
     tier = ObjectTier(url, node="n0", endpoint=object_server.endpoint)
@@ -231,6 +233,7 @@ def test_a_sweep_removes_what_nobody_can_complete(object_server: ObjectServer, s
     assert tier.list("gpt")[0].parts == (half,)
 
 
+@pytest.mark.full
 @pytest.mark.leaks("the library lets go of a connection that had no keys when it is used again, or never")
 def test_refusals_are_one_sentence_without_keys(
     object_server: ObjectServer, shm: Path, monkeypatch: pytest.MonkeyPatch

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -26,8 +26,8 @@ on_cpu = pytest.mark.skipif(IS_TORCH_2_6, reason="FSDP1 on the CPU is tested wit
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM) as running:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -40,6 +40,7 @@ def attempts(zygote: Zygote, *configs: dict[str, Any]) -> Run:
         return jobs.run(**configs[-1]).check()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("config", "kill"),
     [

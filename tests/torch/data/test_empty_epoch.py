@@ -40,6 +40,7 @@ def train(daemon: Daemon, job: str, loop: str, summarize: Callable[[list[Any]], 
     return weights(model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("loop", "summarize", "error"),
     [
@@ -59,6 +60,7 @@ def test_the_edit_resumes_the_same_job(daemon: Daemon, loop: str, summarize: Any
     assert "if loss is not None:" in warning
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("loop", "stop", "error"),
     [("batches", 2, NameError), ("batches", 3, NameError), ("batches", 3, OSError), ("plain", 3, RuntimeError)],

@@ -58,6 +58,7 @@ def train(daemon: Daemon, job: str, style: str, stop: int = -1) -> Any:
     return weights(model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("style", "event"),
     [("break", "epoch_not_finished"), ("from_zero", "epoch_loop_not_resumable"), ("save_first", "changed_after_save")],
@@ -78,6 +79,7 @@ def test_repeated_work_warns_after_a_resume(daemon: Daemon, caplog: pytest.LogCa
     assert events(caplog) == {"epoch_work_repeated"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("style", ["save_last", "short_loader", "own_counter", "no_work"])
 def test_exact_loop_does_not_warn(daemon: Daemon, style: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -128,9 +128,9 @@ def run_batches(
 WIDER = ("list", "generator", "distributed", "workers", "stateful_weighted", "accelerate_stream", "accelerate_seedable")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [pytest.param(k, marks=[pytest.mark.full] if k in WIDER else []) for k in LOADERS])
-@pytest.mark.sample(4)
 def test_batches_resume_exactly(daemon: Daemon, job: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     expected = run_batches(daemon, f"{job}-reference", LOADERS[kind], ("epochs", EPOCHS))
     assert [position for position, _ in expected[0]] == [divmod(step, 4) for step in range(12)]
@@ -143,9 +143,9 @@ def test_batches_resume_exactly(daemon: Daemon, job: str, kind: str, caplog: pyt
     assert "dataloader_inexact" not in caplog.text
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["shuffle", "stateful"])
 @pytest.mark.parametrize(("accumulate", "stop"), [(3, ("after_step", 2)), (2, ("after_fetch", 2)), (1, ("epochs", 3))])
-@pytest.mark.sample(2)
 def test_accumulation_and_late_saves(daemon: Daemon, job: str, kind: str, accumulate: int, stop: Any) -> None:
     expected = run_batches(daemon, f"{job}-reference", LOADERS[kind], ("epochs", EPOCHS), accumulate=accumulate)
     first, _ = run_batches(daemon, job, LOADERS[kind], stop, accumulate=accumulate)
@@ -185,6 +185,7 @@ def test_batches_per_epoch_match_a_loop_without_baftd(daemon: Daemon, job: str, 
     assert run(1, -1) == weights(model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("changed", "remaining", "message"),
     [(DataLoader(DATA + 1, 2), 2, "did not reproduce"), (DataLoader(DATA, 4), 1, "had 4 batches and now has 2")],
@@ -244,11 +245,11 @@ def run_manual(daemon: Daemon, job: str, style: str, stop: int) -> Any:
         return ckpt.steps, weights(model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "style", ["divide", "workers", "accumulate", "accelerate", "saved_epoch", "last_step", "drain"]
 )
-@pytest.mark.sample(2)
 def test_manual_epoch_loops(daemon: Daemon, job: str, style: str) -> None:
     expected = run_manual(daemon, f"{job}-reference", style, -1)
     for stop in (3, 4, 5):

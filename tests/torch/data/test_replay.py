@@ -105,6 +105,7 @@ def test_a_complete_state_is_loaded_without_a_replay() -> None:
     assert run.loader.dataset.reads == SIZE - 129 + 2  # and two tries of the probe
 
 
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("buffered_from", "stops", "workers"),

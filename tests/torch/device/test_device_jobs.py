@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -26,9 +26,9 @@ SLOW_LINK = {"to_host_rate": 2e6}
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
     build_backend()  # outside the timeout of the first job
-    with Zygote(PROGRAM) as running:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -55,11 +55,13 @@ def test_a_killed_job_resumes_exactly_on_another_device(jobs: Jobs, flavor: str,
     assert killed.reports[0]["host_memory"] in (("",) if flavor == "other" else ("pinned", "bounce"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("flavor", ASYNCHRONOUS)
 def test_ddp_resumes_with_a_backend_that_serves_only_the_device(jobs: Jobs, flavor: str) -> None:
     crash_and_resume(jobs, SLOW_LINK, {"first_device": 1, "reshard": True}, flavor=flavor, ddp=True, world=2)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("flavor", "memory"), [("cuda", "bounce"), ("cuda", "pageable"), ("npu", "bounce")])
 def test_slots_that_cannot_be_pinned(jobs: Jobs, flavor: str, memory: str) -> None:
     simulator = {"refuse_pinning": True, "refuse_host_alloc": memory == "pageable"}
@@ -68,6 +70,7 @@ def test_slots_that_cannot_be_pinned(jobs: Jobs, flavor: str, memory: str) -> No
     assert killed.output.count("not_registered") == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("flavor", "ranks"), [("cuda", {}), ("npu", {}), ("cuda", {"ddp": True, "world": 2})])
 def test_an_exception_saves_the_last_step(
     zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, flavor: str, ranks: dict[str, Any]
@@ -87,6 +90,7 @@ def test_a_step_is_not_saved_after_a_failed_collective(zygote: Zygote, node_zygo
     assert run.output.count("standby_dropped") == 4
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("device", ["cpu", "cuda", pytest.param("npu", marks=pytest.mark.full)])
 def test_freed_storages_are_neither_read_nor_reallocated(
     zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, device: str
@@ -98,6 +102,7 @@ def test_freed_storages_are_neither_read_nor_reallocated(
     assert run.output.count("this job will never be saved") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("device", [pytest.param("cpu", marks=pytest.mark.full), "cuda"])
 def test_freeing_a_storage_withdraws_the_standby_snapshot(
     zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, device: str
@@ -107,6 +112,7 @@ def test_freeing_a_storage_withdraws_the_standby_snapshot(
         Jobs(zygote, OFFLOAD_PROGRAM, run_dirs).run(scenarios=["freed_on_standby"], device=device).check()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("world", [2, pytest.param(3, marks=pytest.mark.full)])
 def test_fsdp2_with_cpu_offload_resumes(zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, world: int) -> None:
     def rows(run: Run) -> list[Any]:
@@ -123,6 +129,7 @@ def test_fsdp2_with_cpu_offload_resumes(zygote: Zygote, node_zygote: Zygote, run
     assert found == expected if world == 2 else np.allclose(found, expected, atol=1e-5)  # a mean of 3 is rounded
 
 
+@pytest.mark.full
 def test_paged_optimizer_state_is_device_memory(zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, zygote=node_zygote):
         Jobs(zygote, OFFLOAD_PROGRAM, run_dirs).run(scenarios=["paged_state"], device="cuda").check()
@@ -135,6 +142,7 @@ def test_the_offloading_optimizer_of_torchao_resumes(daemon: Daemon) -> None:
     assert unexpected_warnings(run.output) == []
 
 
+@pytest.mark.full
 def test_default_settings_with_a_host_that_runs_ahead(zygote: Zygote, run_dirs: RunDirs) -> None:
     run_dirs.more["interval"] = "auto"
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable)):
@@ -143,13 +151,14 @@ def test_default_settings_with_a_host_that_runs_ahead(zygote: Zygote, run_dirs: 
         assert jobs.run(scenario="load", flavor="cuda").check().reports == trained.reports
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("flavor", ASYNCHRONOUS)
-@pytest.mark.sample(1)
 def test_dtensors_and_a_tensor_learning_rate_are_resharded(jobs: Jobs, flavor: str) -> None:
     jobs.run(scenario="sharded", flavor=flavor, first=0, world=2).check()
     jobs.run(scenario="sharded", flavor=flavor, first=2, world=3).check()
 
 
+@pytest.mark.full
 def test_a_pipeline_schedule_never_waits_for_the_device(jobs: Jobs) -> None:
     jobs.run(scenario="pipeline", flavor="cuda", world=2).check()
 
@@ -158,6 +167,14 @@ def test_only_waits_of_the_compute_stream_open_windows(jobs: Jobs) -> None:
     jobs.run(scenario="windows", flavor="cuda", world=2).check()
 
 
+@pytest.mark.sample(
+    "steady_state-cuda",
+    "steady_state-npu",
+    "graph_capture-cuda",
+    "unannounced_write-cuda",
+    "private_format-npu",
+    "dcp_round_trip-cuda",
+)
 @pytest.mark.parametrize(
     ("scenario", "flavor"),
     [
@@ -173,5 +190,6 @@ def test_scenario(jobs: Jobs, scenario: str, flavor: str) -> None:
     assert "Traceback" not in jobs.run(scenario=scenario, flavor=flavor).check().output
 
 
+@pytest.mark.full
 def test_frozen_weights_are_not_transferred_again(jobs: Jobs) -> None:
     jobs.run(scenario="frozen_weights", flavor="cuda").check()

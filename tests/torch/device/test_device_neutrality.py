@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -20,9 +20,9 @@ TRAINING = "tests.support.programs.torch_device_job"
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
     build_backend()  # outside the timeout of the first job
-    with Zygote(PROGRAM) as running:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -32,12 +32,13 @@ def jobs(zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs) -> Iterator[Job
         yield Jobs(zygote, PROGRAM, run_dirs)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("where", ["window", "update", "state_dict", "silent_state_dict", "boundary", "synchronize"])
-@pytest.mark.sample(2)
 def test_a_failed_launch_reaches_the_script_and_ends_the_snapshots(jobs: Jobs, where: str) -> None:
     jobs.run(scenario="failed_launch", flavor="npu", where=where).check()
 
 
+@pytest.mark.full
 def test_a_pending_cuda_error_reaches_the_script(jobs: Jobs) -> None:
     jobs.run(scenario="unchecked_launch", flavor="cuda").check()
 
@@ -58,16 +59,19 @@ def test_a_step_is_rescued_behind_a_stuck_task_queue(zygote: Zygote, jobs: Jobs,
     assert training.run(scenario="resume", flavor="npu").check().reports == expected
 
 
+@pytest.mark.full
 def test_draining_the_task_queue_does_not_wait_for_a_shared_stream(jobs: Jobs) -> None:
     jobs.run(scenario="shared_stream", flavor="npu").check()
 
 
+@pytest.mark.full
 def test_recurrent_dropout_is_reported_once(jobs: Jobs) -> None:
     output = jobs.run(scenario="cudnn_dropout", flavor="cuda").check().output
     (line,) = (line for line in output.splitlines() if "dropout state" in line)
     assert "(LSTM)" in line
 
 
+@pytest.mark.full
 def test_random_operations_on_dtensors_resume_exactly(jobs: Jobs) -> None:
     def run(job: str, steps: int) -> list[object]:
         return jobs.run(scenario="dtensor_dropout", flavor="cuda", world=2, job=job, steps=steps).check().reports
@@ -76,5 +80,6 @@ def test_random_operations_on_dtensors_resume_exactly(jobs: Jobs) -> None:
     assert run("resumed", 4) == run("uninterrupted", 4)
 
 
+@pytest.mark.full
 def test_the_dtensor_tracker_of_older_torch_is_restored(jobs: Jobs) -> None:
     jobs.run(scenario="old_dtensor_tracker", flavor="cuda").check()

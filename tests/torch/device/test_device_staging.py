@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -19,9 +19,9 @@ PLAIN_PROGRAM = "tests.support.programs.torch_device_job"
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
     build_backend()  # outside the timeout of the first job
-    with Zygote(STAGING_PROGRAM) as running:
+    with make_torch_zygote(STAGING_PROGRAM) as running:
         yield running
 
 

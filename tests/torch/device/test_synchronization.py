@@ -40,6 +40,7 @@ def stalls_for_the_copy(step: dict[str, float]) -> bool:
     return step["stall"] >= 0.99 * step["copy"] > 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("flavor", ["cuda", pytest.param("npu", marks=pytest.mark.full)])
 def test_each_way_to_synchronize_the_device_counts_as_stall(jobs: Jobs, flavor: str) -> None:
     run = jobs.run(scenario="script", flavor=flavor).check()
@@ -53,6 +54,7 @@ def test_each_way_to_synchronize_the_device_counts_as_stall(jobs: Jobs, flavor: 
     assert re.search(rf"torch.{flavor}.synchronize\(\) at \S+/synchronizing_device_job.py:\d+ ", warning)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("more", [{}, pytest.param({"old_timer": True}, marks=pytest.mark.full)])
 def test_deepspeeds_timer_does_not_wait_for_the_copy(jobs: Jobs, more: dict[str, Any]) -> None:
     run = jobs.run(scenario="deepspeed", flavor="cuda", zero={"stage": 1}, **more).check()

@@ -30,6 +30,7 @@ def test_ranges_of_real_ranks_are_what_torch_gathers_and_redistributes(tmp_path:
     assert len(re.findall("compared 40 wholes and 16 redistributions", "\n".join(ended.outputs))) == 8
 
 
+@pytest.mark.full
 def test_attach_reads_the_degrees_from_settings_and_tells_where_the_rank_stands(daemon: Daemon) -> None:
     model = holder(w=torch.nn.Parameter(torch.ones(3)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -49,6 +50,7 @@ def test_attach_reads_the_degrees_from_settings_and_tells_where_the_rank_stands(
         assert ckpt._state.items[0].entry.ranges is None
 
 
+@pytest.mark.full
 def test_attach_says_once_what_stays_with_its_rank(caplog: pytest.LogCaptureFixture, daemon: Daemon) -> None:
     settings = daemon.dirs.settings(**daemon.more)
     with fake_ranks() as be:

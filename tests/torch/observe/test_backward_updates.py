@@ -157,6 +157,7 @@ def test_the_barrier_precedes_the_update(daemon: Daemon, set_up: Callable[[Train
     assert resumes_exactly(daemon, set_up)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("compiled_autograd", [False, pytest.param(True, marks=pytest.mark.full)])
 @pytest.mark.parametrize("set_up", [decay_in_a_hook, pytest.param(ordinary, marks=pytest.mark.full)])
 def test_a_compiled_step(

@@ -114,6 +114,7 @@ def test_a_scaler_that_skips_the_update_fires_no_hook() -> None:
         hooks.remove()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("what", ["step", "whole", "made before the hooks"])

@@ -153,6 +153,7 @@ class Whole:
         return any(hasattr(value, "__wrapped__") for value in values)
 
 
+@pytest.mark.full
 @needs_pipelining_on_gloo
 def test_checkpointers_come_and_go_one_after_another_and_two_at_once(daemon: Daemon, group: None) -> None:
     first, second = Whole(), Whole()

@@ -12,10 +12,10 @@ from tests.support.rank_launch import Launcher
 from tests.support.torch_versions import needs_pipelining_on_gloo
 
 
+@pytest.mark.sample(1)
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", CHUNKS)
 @needs_pipelining_on_gloo
-@pytest.mark.sample(2)
 def test_every_operation_and_every_wait_of_a_schedule_is_seen(
     name: str, torch_launcher: Launcher, tmp_path: Path
 ) -> None:
@@ -25,19 +25,18 @@ def test_every_operation_and_every_wait_of_a_schedule_is_seen(
     assert all(f"compared {name}" in text for text in ended.outputs)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", ["Schedule1F1B", "ScheduleZBVZeroBubble", "ScheduleDualPipeV"])
 @needs_pipelining_on_gloo
-@pytest.mark.sample(1)
 def test_four_ranks(name: str, torch_launcher: Launcher, tmp_path: Path) -> None:
     torch_launcher.run(name, 4, 0, tmp_path, env={}, program="torch_observe_job").check()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("what", CHECKS)
 @needs_pipelining_on_gloo
-@pytest.mark.sample(2)
 def test_what_else_a_schedule_may_meet(what: str, torch_launcher: Launcher, tmp_path: Path) -> None:
     ended = torch_launcher.run(what, 2, 0, tmp_path, env={}, program="torch_observe_job").check()
     if what == "faults":

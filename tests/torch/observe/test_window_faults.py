@@ -64,9 +64,9 @@ def check(result: Result) -> None:
         assert told == 0 or period["copied"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.sample(2)
 def test_no_snapshot_is_torn_and_every_one_is_counted(
     kind: str, torch_launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
 ) -> None:
@@ -96,9 +96,9 @@ def test_no_snapshot_is_torn_and_every_one_is_counted(
             assert counted["overruns"], "a window that does not come is an overrun"
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("kind", ["vanish", "unclosed"])
-@pytest.mark.sample(1)
 def test_no_fence_waits_for_longer_than_the_budget(
     kind: str, torch_launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
 ) -> None:

@@ -54,6 +54,7 @@ def test_ddp_waits_for_its_last_bucket_in_the_tail(torch_launcher: Launcher, run
         assert tail.ms > WAITED, step
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)
 def test_a_pass_without_reduction_has_a_tail_that_the_next_forward_ends(
     torch_launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
@@ -79,6 +80,7 @@ def test_fsdp2_waits_in_windows_and_so_does_the_norm_of_its_gradients(
         assert within, "the norm of sharded gradients waits for the other rank"
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)
 def test_a_pipeline_of_another_maker_has_its_receives(
     torch_launcher: Launcher, run_dirs: RunDirs, tmp_path: Path

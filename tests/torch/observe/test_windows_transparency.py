@@ -101,6 +101,7 @@ def reduces_functionally(t: torch.Tensor) -> torch.Tensor:
     return functional.wait_tensor(functional.all_reduce(t * 2, "sum", [0])) + 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("function", [reduces, waits_itself, reduces_functionally], ids=lambda each: each.__name__)

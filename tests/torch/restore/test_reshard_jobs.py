@@ -87,6 +87,7 @@ def test_ddp_goes_on_as_fsdp2_and_as_ddp_again(torch_launcher: Launcher, daemon:
     assert not_carried(chain.go("plain", 1, loader="")) == {"dataloader", "extra.rank", "rng.torch"}
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(IS_TORCH_2_6, reason="DCP, the reference, cannot load this optimizer state in torch 2.6")
 def test_ddp_of_which_each_byte_was_saved_once_goes_on_as_it_is_and_alone(
@@ -111,6 +112,7 @@ def test_a_pipeline_of_four_stages_goes_on_with_two(torch_launcher: Launcher, da
     assert not_carried(chain.go("plain", 1, loader="")) == {"extra.rank", "rng.torch"}
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)
 @needs_fsdp2_on_cpu
 def test_what_does_not_fit_is_named_by_every_rank_and_nothing_is_lost(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -36,9 +36,9 @@ def daemon() -> Iterator[Daemon]:
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
+def zygote(make_torch_zygote: Callable[..., Zygote]) -> Iterator[Zygote]:
     build_backend()
-    with Zygote(PROGRAM) as running:
+    with make_torch_zygote(PROGRAM) as running:
         yield running
 
 
@@ -77,6 +77,7 @@ def test_a_nested_optimizer_is_refused(daemon: Daemon) -> None:
         attach(daemon, "refused", model, SGD(model.parameters()), extra={"x": {"other": SGD(model.parameters())}})
 
 
+@pytest.mark.full
 def test_a_growing_tensor_does_not_reallocate_the_slots_at_every_step(daemon: Daemon) -> None:
     model, history = make_model(), Holder(torch.zeros(ELEMENTS // 4))
     optimizer = SGD(model.parameters())
@@ -93,6 +94,7 @@ def test_a_growing_tensor_does_not_reallocate_the_slots_at_every_step(daemon: Da
     assert history.value[-5:].tolist() == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.sample("hidden")
 @pytest.mark.parametrize("write", ["none", "visible", "hidden"])
 def test_finish_after_a_break_with_tensors_that_are_too_large_to_keep(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, write: str
@@ -142,6 +144,7 @@ def test_an_adapter_may_pass_its_own_converters() -> None:
     assert value == {"n": 2}
 
 
+@pytest.mark.full
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_averaged_weights_are_exported(daemon: Daemon, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model, ema = make_model(0), make_model(1)

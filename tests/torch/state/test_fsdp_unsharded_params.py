@@ -87,6 +87,7 @@ def test_an_evaluation_before_training_changes_nothing(daemon: Daemon, alone: No
     ckpt.close()
 
 
+@pytest.mark.full
 def test_names_are_those_of_shards(alone: None) -> None:
     model, _ = sharded(0)
     evaluate(model)

@@ -81,6 +81,7 @@ def await_problem(daemon: Daemon, job: str, text: str) -> None:
     wait_until(is_listed, "the problem in `baftd status`")
 
 
+@pytest.mark.sample(1)
 def test_first_step_raises_and_the_corrected_script_starts(daemon, job, unsavable):
     make, error, text = unsavable
     model, optimizer = build()
@@ -93,6 +94,7 @@ def test_first_step_raises_and_the_corrected_script_starts(daemon, job, unsavabl
         assert ckpt.resume() == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 def test_later_step_reports_it_before_a_snapshot_is_due(daemon, job, unsavable, caplog):
     make, _, text = unsavable
@@ -108,6 +110,7 @@ def test_later_step_reports_it_before_a_snapshot_is_due(daemon, job, unsavable, 
         wait_until(lambda: not ckpt._session._state.problems(), "the end of the problem")
 
 
+@pytest.mark.sample(1)
 def test_auto_attach_reports_it_and_trains_on(daemon, job, auto, unsavable, caplog):
     make, _, text = unsavable
     model, optimizer = build()
