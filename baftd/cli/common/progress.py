@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -18,16 +19,21 @@ if TYPE_CHECKING:
 
 __all__ = ["ProgressLine"]
 
+PLAIN_INTERVAL = 10.0
+"""Seconds between the lines that replace a bar if stderr is not a terminal."""
+
 
 class ProgressLine:
     """A progress bar on a terminal, which is erased when it is closed. Thread-safe.
 
     If stderr is not a terminal, there is no bar: a phase with nothing to count, such as a wait, prints one plain line.
+    Any other phase prints one now and then.
     """
 
     def __init__(self, *, silent: bool = False) -> None:
         self._silent = silent
         self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
+        self._next_line_at = time.monotonic() + PLAIN_INTERVAL
         self._lock = threading.Lock()
         self._bar: rich.progress.Progress | None = None
         self._phase: tuple[str, bool] | None = None
@@ -49,6 +55,10 @@ class ProgressLine:
             if not self._is_terminal:
                 if is_new and not total:
                     print(printable(what), file=sys.stderr, flush=True)
+                elif total and time.monotonic() >= self._next_line_at:
+                    self._next_line_at = time.monotonic() + PLAIN_INTERVAL
+                    line = f"{printable(what)}: {done / total:.0%} {_amount(done, total, unit)}"
+                    print(line.rstrip(), file=sys.stderr, flush=True)
                 return
             if self._bar is None or is_new:
                 self._stop()

@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from unittest.mock import Mock
 
 import pytest
 
@@ -44,6 +45,16 @@ def test_pipe_gets_only_waits(capsys, monkeypatch):
         line.show("waiting\x1b[2J", 0, 0)
     line.close()
     assert capsys.readouterr() == ("", "waiting�[2J\n")
+
+
+def test_pipe_gets_a_line_now_and_then(capsys, monkeypatch):
+    clock = Mock(**{"monotonic.return_value": 0})
+    monkeypatch.setattr("baftd.cli.common.progress.time", clock)
+    line = ProgressLine()
+    for second in range(25):
+        clock.monotonic.return_value = second
+        line.show("verifying", second, 25)
+    assert capsys.readouterr().err == "verifying: 40%\nverifying: 80%\n"
 
 
 def test_finished_writes_count_until_the_last_one_ends():
