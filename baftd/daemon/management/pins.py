@@ -115,7 +115,7 @@ def _not_durable(catalog: Catalog, checkpoint: CheckpointId) -> Degraded:
     hint = "Choose the newest step" + (f" or a durable one ({', '.join(steps[:8])})." if steps else ".")
     if catalog.offline:
         hint = f"Start the daemon on {', '.join(catalog.offline[:8])} and try again."
-        hint += f" If a node is gone for good, run `baftd restore --job {catalog.job}` first to load its replicas."
+        hint += f" If a node is gone for good, run `baftd restore --job {catalog.job}` first to use its replicas."
     entries = catalog.entries(checkpoint, "durable").values()
     if entries:
         problem = next((entry.problem for entry in entries if entry.problem), "some of its shards are unavailable")

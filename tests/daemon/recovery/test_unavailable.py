@@ -8,15 +8,17 @@ import shutil
 import threading
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon import service
 from baftd.daemon.recovery import retry
+from baftd.daemon.recovery.shard_loader import ShardLoader
 from baftd.daemon.service import ServiceHooks
 from baftd.daemon.slots.files import SlotFiles
-from baftd.errors import FormatError, NothingRestorable, TryAgain
+from baftd.errors import FormatError, NoRoom, NothingRestorable, TryAgain
 from baftd.inspection import reader
 from baftd.storage.io import file_ops
 from scripts.harness.cluster import Cluster
@@ -254,7 +256,7 @@ def test_direct_read_of_a_hung_file_ends(rebooted, monkeypatch):
     assert (code, "BAD" in out, "its file system is hung" in out + err) == (5, False, True)
 
 
-def test_unreadable_tier_blocks_only_if_it_has_a_newer_step(site):
+def test_unreadable_tier_blocks_only_if_it_has_a_newer_step(site, monkeypatch):
     with site.daemon():
         site.train(4)
         site.disk.fail("EPOCH-")
@@ -264,7 +266,12 @@ def test_unreadable_tier_blocks_only_if_it_has_a_newer_step(site):
     with site.daemon():
         assert site.cli("restore", "--job", "gpt", "--step", "2")[0] == 0
         site.disk.fail(of_step(4, SHARD))
-        assert site.cli("restore", "--job", "gpt", "--step", "4")[0] == 75  # Memory keeps step 2.
+        assert site.cli("restore", "--job", "gpt", "--step", "4")[0] == 75
+        assert site.states()[4] == "abandoned"
+        site.disk.repair()
+        with monkeypatch.context() as patch:  # Memory keeps step 2.
+            patch.setattr(ShardLoader, "load", AsyncMock(side_effect=NoRoom("the node is full.")))
+            assert site.cli("restore", "--job", "gpt", "--step", "4")[0] == 0
         site.disk.fail("EPOCH-")
         assert "the durable tier could not be read" in site.refusal()
         site.disk.repair()
