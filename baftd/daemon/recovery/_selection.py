@@ -22,6 +22,7 @@ from baftd.checkpoint.recovery.planner import RestorePlan, restorable
 from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._oversized import find_oversized
 from baftd.daemon.recovery._preserve import Abandoned, find_abandoned, preserve
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
@@ -188,12 +189,7 @@ class Selection(Restore):
     async def _hand_over(self, token: FencingToken) -> None:
         """Notify the job's nodes, and have them load what they should hold. The next `resume()` needs neither."""
         context, job = self._context, self._job
-        holders = {}
-        for rank, held in self.plan.sources.items():
-            if held.source.tier == "durable" and not context.coordinator.is_multi_node:  # All ranks will run here.
-                holders[rank] = context.node
-            elif held.source.tier == "peer" and self._operation.has_outdated_nodes:  # They save only from slots.
-                holders[rank] = held.source.node
+        holders = await self._choose_holders()
         stored = (held for inventory in self.survey.inventories for held in inventory.shards)
         nodes = {context.node, *(held.source.node for held in stored if held.source.tier != "durable")}
         request = LoadShardsRequest(node=context.node, job=job.name, token=wire_token(token), plan=b"")
@@ -207,6 +203,16 @@ class Selection(Restore):
             problems = [error.message]
         if problems:
             job.log.info("not_prefetched", step=self.plan.step, why=problems[0])
+
+    async def _choose_holders(self) -> dict[int, str]:
+        """Map the ranks whose shards are loaded into slots now to their nodes."""
+        context, sources = self._context, self.plan.sources
+        if self._operation.has_outdated_nodes:  # They can save a step only from slots.
+            return {rank: held.source.node for rank, held in sources.items() if held.source.tier == "peer"}
+        if context.coordinator.is_multi_node or await find_oversized(context, self._job.name, sources):
+            return {}
+        # All ranks will run on this node.
+        return {rank: context.node for rank, held in sources.items() if held.source.tier == "durable"}
 
 
 def _check_not_training(job: str, survey: JobSurvey) -> None:
