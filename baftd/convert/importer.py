@@ -184,9 +184,8 @@ def import_checkpoint(
 
     is_new_job = tier.newest_token(job) is None and not tier.list(job) and not tier.tags(job)
     try:
-        run_niced(
-            1, write_shards
-        )  # A signal then cancels an upload between two parts, which lets it delete the others.
+        # In a thread, a signal cancels an upload between two parts, which lets it delete the others.
+        run_niced(1, write_shards)
         if inexact:
             tier.put_tag(job, inexact_tag(inexact))
         plan = plan_digest([record.tree_digest for record in records])

@@ -65,7 +65,6 @@ from baftd.wire.codec import error_reply
 from baftd.wire.messages import Ack, ErrorReply, Saved
 from baftd.wire.messages.nodes import FinalizeRequest
 
-NO_FILE = -1
 STALL_TIMEOUT = 20.0
 """Seconds without progress after which a write is reported as stalled."""
 RETRY_DELAY = 1.0
@@ -130,8 +129,6 @@ def describe_write(job: WritingJob, shard: ShardMetadata, chunks: ChunkTable, di
         checkpoint=shard.checkpoint,
         rank=shard.rank,
         world=shard.world,
-        fd=NO_FILE,
-        offset=0,
         length=shard.image_length,
         chunks=chunks,
         digests=digests,

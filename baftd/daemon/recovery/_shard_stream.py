@@ -23,6 +23,7 @@ from baftd.daemon.slots.replica_store import LocalShard
 from baftd.errors import Degraded, VerificationFailed
 from baftd.memory.copy_files import StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
+from baftd.storage.base._stream import BlockReader
 from baftd.storage.io.reader import chunk_runs
 
 RUNS_PER_TRANSFER = 8
@@ -62,22 +63,8 @@ class ShardStream:
     @contextmanager
     def reader(self) -> Iterator[Callable[[memoryview], None]]:
         """Yield a `ShardWrite.stream`."""
-        rest = memoryview(b"")
-
-        def read_into(buffer: memoryview) -> None:
-            nonlocal rest
-            filled = 0
-            while filled < len(buffer):
-                rest = rest or memoryview(next(chunks, b""))
-                if not rest:
-                    raise VerificationFailed(f"the copy of rank {self.shard.rank} is truncated.")
-                size = min(len(rest), len(buffer) - filled)
-                buffer[filled : filled + size] = rest[:size]
-                rest = rest[size:]
-                filled += size
-
         with closing(self.chunks()) as chunks:
-            yield read_into
+            yield BlockReader(map(memoryview, chunks)).fill
 
 
 def open_stream(job: LocalJob, held: StoredShard, stop: threading.Event, holds: ExitStack) -> ShardStream:

@@ -21,9 +21,11 @@ class BlockReader:
         self._rest = memoryview(b"")
 
     def fill(self, buffer: memoryview) -> None:
-        """Fill `buffer` with the next bytes, which must exist."""
+        """Fill `buffer` with the next bytes. Raise `VerificationFailed` if there are too few."""
         while buffer:
-            rest = self._rest or next(self._blocks)
+            rest = self._rest or next(self._blocks, None)
+            if rest is None:
+                raise VerificationFailed("the data of a shard is truncated.")
             size = min(len(buffer), len(rest))
             buffer[:size] = rest[:size]
             buffer = buffer[size:]
