@@ -47,7 +47,10 @@ def run(arguments: argparse.Namespace) -> int:
 
     label = "" if arguments.pin is None else check_pin_label(arguments.pin)
     request = SaveRequest(arguments.job, arguments.timeout, arguments.memory, label, arguments.follows_progress)
-    reply = send(arguments, request, SaveReply)
+    advice = f"`baftd list --job {request.job}` shows the result."
+    if label:
+        advice += f" The label {label} then moves to that step, and `baftd pin` moves it back."
+    reply = send(arguments, request, SaveReply, change=f"saving job {request.job}", advice=advice)
     if arguments.json:
         print_json("save", reply_fields(reply))
         return 0

@@ -25,6 +25,7 @@ from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import Fenced, Unreachable, UsageError
 from baftd.wire.messages import (
+    Ack,
     ForkRequest,
     ManagementRequest,
     PartialForkRequest,
@@ -36,7 +37,7 @@ from baftd.wire.messages import (
     SaveRequest,
     UnpinRequest,
 )
-from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply, NodeSnapshotRequest
+from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply, NodeSnapshotRequest, PersistNewest
 from baftd.wire.server import Peer
 
 __all__ = ["CheckpointManager"]
@@ -58,7 +59,7 @@ class CheckpointManager:
         requester: SnapshotRequester,
         flush_lost: Callable[[str], Awaitable[None]],
     ) -> None:
-        self.saver = JobSaver(context, requester, self._recover_shards)
+        self.saver = JobSaver(context, requester)
         self._flush_lost = flush_lost
         self._requester = requester
         self._context = context
@@ -84,7 +85,7 @@ class CheckpointManager:
         self._context.server.send(peer, structs.replace(task.result(), id=request.id))
 
     async def _recover_shards(self, name: str) -> None:
-        """Load the shards of lost nodes from their replicas. Raises `TryAgain` while another node is doing that."""
+        """Persist a job that has lost nodes from its replicas. Raises `TryAgain` while another node prepares that."""
         await self._flush_lost(name)
         view = await self._context.coordinator.view(name)
         if view.token is not None and view.token.is_provisional and view.restored != view.durable:
@@ -104,6 +105,9 @@ class CheckpointManager:
         """Answer a request from a daemon."""
         if isinstance(message, NodeSnapshotRequest):
             return self._requester.handle(message)
+        if isinstance(message, PersistNewest) and message.only_after_loss:
+            await self._recover_shards(message.job)
+            return Ack()
         if not isinstance(message, ForwardedPin):
             return await self._local.handle(message)
         # All ranks send the same pin at about the same time; they share one operation.
@@ -162,7 +166,8 @@ class CheckpointManager:
                 )
         reply = await self.saver.save(request)
         if request.pin:
-            await self._forward_pin(PinRequest(request.job, reply.step, reply.epoch, request.pin), None)
+            with noting_on_error(f"Step {reply.step} was saved all the same."):
+                await self._forward_pin(PinRequest(request.job, reply.step, reply.epoch, request.pin), None)
         self._context.log.info("saved", job=reply.job, step=reply.step, tier=reply.tier, path=reply.path or None)
         return structs.replace(reply, pin=request.pin, fallback=await self.saver.describe_fallback(reply))
 

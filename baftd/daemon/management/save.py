@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import FIRST_RELEASE, running_nodes
@@ -36,10 +36,7 @@ _Replies = Mapping[str, NodeSnapshotReply]
 class JobSaver:
     """Coordinates saves: requests a snapshot from all ranks, waits for its commit and makes it durable."""
 
-    def __init__(
-        self, context: DaemonContext, requester: SnapshotRequester, recover_shards: Callable[[str], Awaitable[None]]
-    ) -> None:
-        self._recover_shards = recover_shards
+    def __init__(self, context: DaemonContext, requester: SnapshotRequester) -> None:
         self._context = context
         self._requester = requester
         self._signaled: dict[tuple[str, FencingToken], int] = {}
@@ -166,8 +163,8 @@ class JobSaver:
     async def _save_stopped(self, request: SaveRequest) -> SaveReply:
         """Persist the newest checkpoint of a job without trainers, unless it is durable already."""
         context, name = self._context, request.job
-        if not request.memory:
-            await self._recover_shards(name)
+        if not request.memory and context.coordinator.is_multi_node:
+            await self._persist_after_loss(name)
         catalog = await read_catalog(context, name)  # waits for snapshots that are being verified or salvaged
         view, history = await context.coordinator.view(name), await context.coordinator.history(name)
         valid = [one for one in catalog.checkpoints if not history.is_abandoned(one) and one not in view.quarantined]
@@ -188,7 +185,23 @@ class JobSaver:
         reply.divergence = str(history.divergence(CheckpointId(reply.epoch, reply.step)) or "")[:4000]
         return reply
 
+    async def _persist_after_loss(self, name: str) -> None:
+        """Have a node of the job write its newest restorable step, if shards were lost. This node may be a new one."""
+        context = self._context
+        catalog = await read_catalog(context, name)
+        in_memory = (catalog.entries(checkpoint, "memory") for checkpoint in sorted(catalog.checkpoints, reverse=True))
+        holders = [node for entries in in_memory for node in sorted(entries)]
+        if holders:
+            await self._ask_holder(
+                context.node if context.node in holders else holders[0],
+                PersistNewest(node=context.node, job=name, only_after_loss=True),
+            )
+
     # ------------------------------------------------------------------ durable tier
+
+    async def _ask_holder(self, holder: str, request: PersistNewest) -> None:
+        timeout = self._context.settings.durable_timeout + METADATA_TIMEOUT
+        await ask_node(self._context, holder, request, Ack, timeout, follow=WRITES)
 
     async def _persist(self, request: SaveRequest, view: JobView, checkpoint: CheckpointId, holder: str) -> SaveReply:
         """Make `checkpoint` or a later one durable through `holder`, a node that has the job in memory."""
@@ -197,8 +210,7 @@ class JobSaver:
             note = "" if request.memory else "no durable tier is configured (set durable_dir or durable_url)"
             return SaveReply(name, checkpoint.step, checkpoint.epoch, "memory", note=note)
         if view.durable is None or view.durable < checkpoint:
-            timeout = context.settings.durable_timeout + METADATA_TIMEOUT
-            await ask_node(context, holder, PersistNewest(node=context.node, job=name), Ack, timeout, follow=WRITES)
+            await self._ask_holder(holder, PersistNewest(node=context.node, job=name))
             view = await required_view(context, name)
         if view.durable is None or view.durable < checkpoint:
             raise Degraded(

@@ -727,6 +727,8 @@ class PersistNewest(NodeMessage, tag="persist_newest"):
     """Make the newest checkpoint in memory durable, and wait for the write. Reply: `Ack`."""
 
     job: Job
+    only_after_loss: bool = False
+    """Instead, write the newest restorable step, if the job has crashed and lost a node. Ignored before 0.6.0."""
 
 
 # ---------------------------------------------------------------- interim coordination

@@ -248,3 +248,13 @@ def restart_does_not_wait_for_a_write_in_place(site):
     Attempt(site, site.nodes)
     assert site.wait_for_resume(within=12).step == step
     site.wait_until(lambda: site.committed["durable"] >= step, "the write that the restart has fenced", within=120)
+
+
+@scenario(nodes=[3], **SMALL, settings=EVERY_STEP, full=True)
+def new_node_saves_a_step_from_replicas(site):
+    attempt = start(site)
+    step = lose_node_of_hanging_job(site, attempt)
+    (new,) = boot(site, 1)
+    site.send(signal.SIGKILL, *attempt.ranks)
+    site.sleep(1)
+    assert new.save().step == step == relaunch(site).step
