@@ -17,6 +17,7 @@ FOREVER = 1_000_000
 PLACES = ["node-a", "node-b"]
 
 
+@pytest.mark.full
 def test_all_memory_is_lost(node_zygote: Zygote, object_server: ObjectServer) -> None:
     url = object_server.fresh_url()
 

@@ -29,6 +29,7 @@ def has_copied(cluster: Cluster, job: str) -> bool:
         return page.get("bytes_copied") == page.get("bytes_total")
 
 
+@pytest.mark.full
 def test_an_exit_loses_a_step_only_if_a_partial_snapshot_has_no_replica(node_zygote: Zygote, rows: list[Row]) -> None:
     """Each case is a separate job. Surviving ranks get SIGTERM, as they would from a launcher."""
     with Cluster(2, zygote=node_zygote, durable_every="1 h") as cluster:

@@ -16,6 +16,7 @@ SOURCES = Path(baft_client.__file__).parent / "csrc"
 PROGRAM = Path(__file__).with_name("engine_torture.c")
 
 
+@pytest.mark.sample("thread")
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")
 @pytest.mark.parametrize("sanitizer", ["thread", "address,undefined"])
 def test_no_race_and_no_stray_access(tmp_path: Path, sanitizer: str) -> None:
