@@ -65,6 +65,13 @@ prepare_system() {
     find_python || die "Python 3.10 or later was not found; set PYTHON=/path/to/python3"
 }
 
+# Compile the packages of .venv on all cores. pip would use one, and spend half of its time on files that are rarely
+# imported. Like pip, ignore the files that a package ships for other versions of Python.
+compile_packages() {
+    .venv/bin/python -W ignore -m compileall -qq -j 0 \
+        -x 'site-packages/(.*/tests?|transformers/models|moto|selenium)/' .venv/lib || true
+}
+
 # prepare_venv [EXTRAS]: install baftd (editable) and these extras into .venv, pinned by scripts/constraints.txt.
 # pip's configuration and variables apply; for example, PIP_EXTRA_INDEX_URL can select a smaller, CPU-only torch.
 prepare_venv() {
@@ -89,9 +96,10 @@ prepare_venv() {
     if [ "$had_inputs" != "$inputs" ] || ! .venv/bin/python -c 'import baft_client' 2>/dev/null; then
         local wanted="${extras:+[$extras]}"
         say "installing baftd$wanted and its dependencies into .venv (the first run takes a few minutes)"
-        .venv/bin/python -m pip install -qq --disable-pip-version-check --progress-bar off \
+        .venv/bin/python -m pip install -qq --disable-pip-version-check --progress-bar off --no-compile \
             --constraint scripts/constraints.txt --editable ".$wanted" ||
             die "pip could not install baftd$wanted: see above"
+        compile_packages
         printf '%s\n' "$extras" "$inputs" >"$stamp"
         .venv/bin/python -c 'import baft_client._engine' 2>/dev/null ||
             say "the native copy engine was not built (compiler or headers missing); using the Python fallback"
@@ -173,8 +181,9 @@ prepare_mindspore() {
         return
     fi
     say "installing MindSpore into .venv"
-    if .venv/bin/python -m pip install -qq --disable-pip-version-check --progress-bar off \
+    if .venv/bin/python -m pip install -qq --disable-pip-version-check --progress-bar off --no-compile \
         --constraint scripts/constraints.txt mindspore "numpy<2"; then
+        compile_packages
         printf '%s\n' "$inputs" >"$stamp"
     else
         say "MindSpore could not be installed (see above): its tests are skipped"
@@ -194,7 +203,7 @@ prepare_frameworks() {
         fi
         say "installing $name into $target"
         rm -rf "$target"
-        if DS_BUILD_OPS=0 .venv/bin/python -m pip install -qq --disable-pip-version-check --progress-bar off \
+        if DS_BUILD_OPS=0 .venv/bin/python -m pip install -qq --disable-pip-version-check --progress-bar off --no-compile \
             --no-deps --target "$target" --requirement "$list"; then
             cp "$list" "$target/.installed"
         elif [ -n "${CI:-}" ]; then

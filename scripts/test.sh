@@ -42,9 +42,11 @@ prepare_devices
 prepare_mindspore
 prepare_frameworks scripts/frameworks/jax.txt
 if selects_slow_tests "$@"; then
+    trap wait EXIT
+    prepare_frameworks scripts/frameworks/*.txt &
     prepare_prometheus
     prepare_browser
-    prepare_frameworks scripts/frameworks/*.txt
+    wait $!
 fi
 if [[ " $* " == *" --full "* ]]; then
     prepare_frameworks scripts/frameworks/full/*.txt
