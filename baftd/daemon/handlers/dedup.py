@@ -176,7 +176,9 @@ class DedupHandler:
             else:
                 if current.missing:
                     shards = current.estimated_bytes
-                    current.paced = self._policy(current).is_paced(available, shards, shards)
+                    policy = self._policy(current)
+                    available = self._expected_memory(job, policy, available, shards, shards)
+                    current.paced = policy.is_paced(available, shards, shards)
                 else:
                     current.since_step = job.planner.latest_step
                     sizes = await context.workers.urgent(node_sizes, current.entries, current.aux_capacity)
@@ -308,9 +310,21 @@ class DedupHandler:
         shards = current.estimated_bytes
         return self._policy(current).peak_bytes(shards, shards) > available
 
+    def _expected_memory(self, job: LocalJob, policy: MemoryPolicy, available: int, shards: int, unique: int) -> int:
+        """Add the memory of idle jobs if this job cannot do without it, because its allocations then free that.
+
+        It would otherwise not be paced, and its third slots would take the freed memory that its replicas need.
+        """
+        if policy.slots_within(available, shards, unique) >= policy.slots.minimum:
+            return available
+        root = self._context.root
+        active = {client.job for client in job.clients if client.alive and not client.has_ended}
+        return available + sum(root.job(name).usage() for name in set(root.jobs()) - active - {job.name})
+
     def _report_shortage(self, job: LocalJob, current: _Round, available: int, shards: int, unique: int) -> None:
         """Record the memory that replicas need, and report if the peak number of slots does not fit beside them."""
         policy = self._policy(current)
+        available = self._expected_memory(job, policy, available, shards, unique)
         current.paced = policy.is_paced(available, shards, unique)
         slots = max(0 if current.paced else policy.unpaced_slots, policy.slots_within(available, shards, unique))
         current.shortage, current.replica_bytes = "", policy.replica_bytes(shards, unique)
