@@ -27,7 +27,7 @@ def main() -> None:
     large = restore_seconds("restore_of_a_durable_step")
     how = f"simulated: {large:g} s on 16 nodes, and {small:g} s on 4"
     report = Report("restore_scale")
-    report.add("restore_ratio", large / small, unit="", goal=GOAL, better="lower", how=how)
+    report.add("restore_ratio", (large / small, 0.0), unit="", goal=GOAL, better="lower", how=how)
     report.print(as_json=options.json)
 
 
