@@ -75,13 +75,13 @@ def _check(settings: Settings, scratch: str) -> Finding:
 
 def _round_trip(tier: Tier) -> str:
     """Save, list, read and delete one checkpoint, and describe the result. Raise the tier's error if a step fails."""
+    data = os.urandom(SHARD_BYTES)
 
     def fill(index: int, offset: int, buffer: memoryview) -> None:
-        buffer[:] = os.urandom(len(buffer))
+        buffer[:] = data[offset : offset + len(buffer)]
 
     token = FencingToken(_CHECKPOINT.epoch, secrets.token_hex(16))
     shard = ForeignShard([TensorEntry("data", "U8", (SHARD_BYTES,), SHARD_BYTES)], fill, b"")
-    tier.open_epoch(_JOB, token)
     saved = import_checkpoint(tier, _JOB, _CHECKPOINT, [shard], token=token, parent=None, progress=lambda done: None)
     if [found.state for found in tier.list(_JOB)] != ["complete"]:
         raise VerificationFailed(f"{saved.path} was written, but is not listed as complete.")
