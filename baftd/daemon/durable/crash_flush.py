@@ -58,12 +58,10 @@ class CrashFlusher:
             await asyncio.sleep(STATUS_GRACE)
 
     async def flush_before_save(self, job: LocalJob) -> None:
-        """Persist a crashed job at once if it has lost a node."""
-        roster = self._context.roster(job.name)
-        has_lost_node = job.end.has_lost_node or (roster is not None and bool(roster.lost))
-        if has_lost_node and self._has_crashed(job) and job.name not in self._tasks:
-            self._start_flush(job)
-        if job.name in self._tasks and (has_lost_node or (job.token is not None and job.token.is_provisional)):
+        """Persist a crashed job at once if it has lost a node. A silent node is awaited until its lease expires."""
+        if self._has_crashed(job) and job.name not in self._tasks:
+            self._start_flush(job, only_replicas=not job.end.has_lost_node)
+        if job.name in self._tasks:
             await asyncio.wait([self._tasks[job.name]])
 
     def is_due(self, job: LocalJob) -> bool:

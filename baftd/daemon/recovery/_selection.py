@@ -78,15 +78,16 @@ class Selection(Restore):
         if not self._spec.takeover:
             _check_not_training(job.name, await self._planner.survey(job.name, shards=False))
         async with self._operation.running():
-            epoch, _ = await self._choose()
-            current = (await self._context.coordinator.history(job.name)).token
-            assert current is not None  # The survey has taught the coordinator the checkpoint's epoch.
             try:
+                epoch, _ = await self._choose()
+                current = (await self._context.coordinator.history(job.name)).token
+                assert current is not None  # The survey has taught the coordinator the checkpoint's epoch.
                 await self._read_with_fallback(current)
                 await self._preserve_newest()
                 await self._confirm()
             except BaftError as error:
-                error.hint = f"{error.hint} The job was neither fenced nor rolled back.".lstrip()
+                if self._spec.takeover or self._phase:
+                    error.hint = f"{error.hint} The job was neither fenced nor rolled back.".lstrip()
                 raise
             await self._check_command()
             token = await self._apply(epoch)

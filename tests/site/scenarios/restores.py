@@ -258,3 +258,15 @@ def new_node_saves_a_step_from_replicas(site):
     site.send(signal.SIGKILL, *attempt.ranks)
     site.sleep(1)
     assert new.save().step == step == relaunch(site).step
+
+
+@scenario(nodes=[3], **SMALL, settings=EVERY_STEP)
+def save_begins_before_the_loss_is_known(site):
+    attempt = start(site)
+    site.wait_until(lambda: site.committed["memory"] > site.committed["peer"], "a step without replicas")
+    site.send(signal.SIGKILL, site.nodes[1].daemon, *attempt.ranks)
+    site.sleep(0.5)
+    step = site.committed["peer"]
+    assert site.nodes[0].save().step == step
+    site.lose(site.nodes[1])
+    assert relaunch(site).step == step
