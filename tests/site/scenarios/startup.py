@@ -15,7 +15,11 @@ def pinning_neither_stalls_nor_splits_ranks(site):
     trained = site.log.elapsed - site.log.find("restored")[0].time
     assert trained - site.step * site.spec.step_seconds < 10
     sealed, committed = ({event.fields["step"] for event in site.log.find(name)} for name in ("sealed", "committed"))
-    assert sealed - {max(sealed)} <= committed
+    # Once all four slots are pinned and in use, a replication may free one between two ranks' ends of a step.
+    out_of_slots = {
+        event.fields["step"] for event in site.log.find("dead") if event.fields["why"].count(": step ") == 4
+    }
+    assert sealed - {max(sealed)} - out_of_slots <= committed
 
 
 @scenario(nodes=[1], **FEW_RANKS, compile_seconds=70, full=True)
