@@ -106,7 +106,7 @@ def _request_restore(arguments: argparse.Namespace, source: CheckpointSource, ro
         epoch=arguments.epoch,
         command=secrets.token_hex(8),
     )
-    progress = ProgressLine(silent=arguments.json)
+    progress = ProgressLine(silent=arguments.json, logs_amounts=True)
     if request.dry_run:
         return route.ask(request, RestoreReply, timeout=120, progress=progress)
     # The outer text is for a second interrupt, which ends the wait for the daemon's answer.

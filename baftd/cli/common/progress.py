@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from math import inf
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.render import printable
@@ -27,13 +28,13 @@ class ProgressLine:
     """A progress bar on a terminal, which is erased when it is closed. Thread-safe.
 
     If stderr is not a terminal, there is no bar: a phase with nothing to count, such as a wait, prints one plain line.
-    Any other phase prints one now and then.
+    With `logs_amounts`, any other phase prints one now and then.
     """
 
-    def __init__(self, *, silent: bool = False) -> None:
+    def __init__(self, *, silent: bool = False, logs_amounts: bool = False) -> None:
         self._silent = silent
         self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
-        self._next_line_at = time.monotonic() + PLAIN_INTERVAL
+        self._next_line_at = time.monotonic() + PLAIN_INTERVAL if logs_amounts else inf
         self._lock = threading.Lock()
         self._bar: rich.progress.Progress | None = None
         self._phase: tuple[str, bool] | None = None

@@ -50,7 +50,7 @@ def test_pipe_gets_only_waits(capsys, monkeypatch):
 def test_pipe_gets_a_line_now_and_then(capsys, monkeypatch):
     clock = Mock(**{"monotonic.return_value": 0})
     monkeypatch.setattr("baftd.cli.common.progress.time", clock)
-    line = ProgressLine()
+    line = ProgressLine(logs_amounts=True)
     for second in range(25):
         clock.monotonic.return_value = second
         line.show("verifying", second, 25)
