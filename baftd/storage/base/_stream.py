@@ -23,7 +23,7 @@ class BlockReader:
     def fill(self, buffer: memoryview) -> None:
         """Fill `buffer` with the next bytes. Raise `VerificationFailed` if there are too few."""
         while buffer:
-            rest = self._rest or next(self._blocks, None)
+            rest = self._rest if self._rest else next(self._blocks, None)
             if rest is None:
                 raise VerificationFailed("the data of a shard is truncated.")
             size = min(len(buffer), len(rest))
