@@ -117,7 +117,9 @@ def restart_is_no_failure(site):
     recover(site, 3, within=30)
     assert kinds(site) == ["restart"] * 2
     assert not any(map(diagnoses, site.nodes))
-    assert site.account.totals["restart"].steps_lost == 0
+    # Ranks train on until the requested step is committed. Without a roster, the signal then coincides with the end
+    # of the next step, which is saved only if every rank has finished it first.
+    assert site.account.totals["restart"].steps_lost <= (0 if site.spec.nnodes else 1)
 
 
 @variants("roster gloo", "plain gloo", ci="roster gloo")
