@@ -75,6 +75,8 @@ FIELDS: dict[str, dict[str, Any]] = {
     "interim_probe": {"token": TOKEN, "sender": b"\x80"},
     "interim_invitation": {"token": TOKEN, "view": b"\x80"},
     "interim_call": {"store": f"{1:032x}"},
+    "operation": {"operation": "restore"},
+    "shard_work": {"operation": "restore", "plan": b"\x80", "write_as": TOKEN},
 }
 """What each request about a job needs; one that is new must be tried here as well."""
 FIELDS["commit_fork"] = {"manifest": FinalizeRequest(node="node-x", job="copy", **FIELDS["name_checkpoint"])}
