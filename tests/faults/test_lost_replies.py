@@ -60,6 +60,12 @@ def test_every_request_between_daemons_can_be_repeated(nodes: int, redundancy: s
             wait_for("memory", job.step + 5)
             cluster["node-a"].baftd("status")  # its exit code may still reflect the outage
         wait_until(pin_newest, "a pin on the last commit", timeout=TIMEOUT)
+        with train() as job:
+            pinned = job.resumed()
+            wait_for("memory", pinned + 3)
+            run(f"restore --job job --step {pinned} --force")
+        with train() as job:
+            assert job.resumed() == pinned
         paths = [path for node in cluster.nodes.values() for path in node.dirs.base.glob("daemon-*.log")]
         logs = "".join(path.read_text() for path in paths)
     assert "Traceback" not in logs
