@@ -89,7 +89,7 @@ class Restore:
     """The current plan. After `run`, it is the one that was executed."""
 
     def __init__(self, job: LocalJob, spec: RestoreSpec, chosen: tuple[JobSurvey, RestorePlan] | None = None) -> None:
-        """With a plan that is already `chosen`, call `open_epoch` and `fence_durable` instead of `run`."""
+        """With a plan that is already `chosen`, call `open_epoch`, then `load` or `fence_durable`, not `run`."""
         if chosen is not None:
             self.survey, self.plan = chosen
         self.highest_step = job.highest_step
@@ -128,7 +128,7 @@ class Restore:
             token = own.token if own is not None else await self.open_epoch(epoch)
             if own is not None and self.plan.checkpoint != own.parent:
                 await self._reparent(token, own.parent)
-        await self._load(token)
+        await self.load(token)
         return token
 
     # ------------------------------------------------------------------ choosing
@@ -237,7 +237,7 @@ class Restore:
 
     # ------------------------------------------------------------------ loading
 
-    async def _load(self, token: FencingToken) -> None:
+    async def load(self, token: FencingToken) -> None:
         """Execute `plan` in the epoch of `token`, and fence older tokens in the durable tier if it is readable."""
         # Fence concurrently, so that a directory that is slow to sync does not delay the load.
         fencing = asyncio.ensure_future(self.fence_durable(token))

@@ -49,9 +49,13 @@ def bring(tier: Tier) -> RestorePlan:
         tier.bringing.set()
         return LoadShardsReply()
 
+    async def history(job: str) -> Any:
+        return SimpleNamespace(rollback=None)
+
     async def run() -> RestorePlan:
         workers = WorkerPools()
-        context: Any = SimpleNamespace(node="node-a", tier=tier, workers=workers, ask=ask)
+        coordinator = SimpleNamespace(history=history)
+        context: Any = SimpleNamespace(node="node-a", tier=tier, workers=workers, ask=ask, coordinator=coordinator)
         job: Any = SimpleNamespace(name="job", context=context, highest_step=0)
         restore = Restore(job, RestoreSpec(TOKEN.incarnation, 1, {0: "node-a"}), (JobSurvey((), {}, {}), AFRESH))
         try:
