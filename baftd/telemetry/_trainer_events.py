@@ -526,7 +526,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "fenced": Entry(
             "A newer attempt has taken over the job, so this process can no longer save.",
-            "Stop it, unless `baftd restore` has said that the job restarts. Give each run its own job name.",
+            "Stop it, unless `baftd restore` reported an automatic restart. Give each run its own job name.",
             lead="another attempt has replaced this one",
             logs_remedy=True,
         ),

@@ -106,7 +106,9 @@ class SavedShards:
     def of_one_rank(cls, rank: int, image: ShardReader) -> SavedShards:
         """Wrap one rank's open shard, to read the tensor ranges that it contains."""
         shards = cls.__new__(cls)
-        shards.bytes_read, shards._window, shards._images = 0, None, {rank: image}
+        shards.bytes_read = 0
+        shards._window = None
+        shards._images = {rank: image}
         return shards
 
     @property
