@@ -8,14 +8,14 @@ from baftd.checkpoint.model._rollback import Rollback
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 
-__all__ = ["Selection", "next_rollback"]
+__all__ = ["ChosenBy", "next_rollback"]
 
-Selection: TypeAlias = Literal["newest", "operator", "fresh", "provisional"]
+ChosenBy: TypeAlias = Literal["newest", "operator", "fresh", "provisional"]
 """How an epoch's parent was selected: as the newest usable one, by its step, by `fresh=True`, or only to persist it."""
 
 
 def next_rollback(
-    history: History, parent: CheckpointId | None, selection: Selection, highest_step: int
+    history: History, parent: CheckpointId | None, chosen_by: ChosenBy, highest_step: int
 ) -> Rollback | None:
     """Return the record for the next epoch, which resumes from `parent`.
 
@@ -24,10 +24,10 @@ def next_rollback(
     """
     earlier = history.rollback
     epoch = history.epoch + 1
-    if selection == "fresh":
+    if chosen_by == "fresh":
         return None if earlier is None else Rollback(epoch, shared_step=None)
     highest_step = max(highest_step, history.highest_step)
-    is_rollback = selection == "operator" or (selection == "newest" and _skips_divergence(history, parent))
+    is_rollback = chosen_by == "operator" or (chosen_by == "newest" and _skips_divergence(history, parent))
     if not is_rollback:
         return None if earlier is None else earlier.with_progress(highest_step)
     shared_step = _shared_step(history, parent)

@@ -11,7 +11,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job._durable_write import required_view
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
-from baftd.daemon.management.catalog import METADATA_TIMEOUT, read_catalog
+from baftd.daemon.management.catalog import METADATA_TIMEOUT, Catalog, read_catalog
 from baftd.daemon.runtime._fanout import ask_node, idle_seconds
 from baftd.daemon.runtime._progress import ALL_WORK, WRITES
 from baftd.daemon.runtime.context import DaemonContext
@@ -70,7 +70,7 @@ class JobSaver:
                 f"job {name} is starting, or its trainers have not reconnected to their daemons yet.",
                 hint=f"Repeat the command when `baftd status --job {name}` shows that it is training.",
             )
-        return await self._save_stopped(request)
+        return await self._save_stopped(request, catalog)
 
     def on_signal(self, name: str, token: FencingToken, step: int) -> None:
         """Save `step` or a later one in the background. The notices of all local ranks share one save."""
@@ -108,7 +108,7 @@ class JobSaver:
             raise TryAgain(f"job {name} was restarted while it was being saved.", hint="Repeat the command.")
         holder = next((node for node, reply in replies.items() if reply.ranks), None)
         if holder is None:
-            return await self._save_stopped(request)
+            return await self._save_stopped(request, await read_catalog(context, name))
         if view.committed is not None and view.committed.step >= step:
             return await self._persist(request, view, view.committed, holder)
         error: BaftError
@@ -160,11 +160,11 @@ class JobSaver:
 
     # ------------------------------------------------------------------ stopped jobs
 
-    async def _save_stopped(self, request: SaveRequest) -> SaveReply:
+    async def _save_stopped(self, request: SaveRequest, catalog: Catalog) -> SaveReply:
         """Persist the newest checkpoint of a job without trainers, unless it is durable already."""
         context, name = self._context, request.job
         if not request.memory and context.coordinator.is_multi_node:
-            await self._persist_after_loss(name)
+            await self._persist_after_loss(catalog)
         catalog = await read_catalog(context, name)  # waits for snapshots that are being verified or salvaged
         view, history = await context.coordinator.view(name), await context.coordinator.history(name)
         valid = [one for one in catalog.checkpoints if not history.is_abandoned(one) and one not in view.quarantined]
@@ -185,16 +185,15 @@ class JobSaver:
         reply.divergence = str(history.divergence(CheckpointId(reply.epoch, reply.step)) or "")[:4000]
         return reply
 
-    async def _persist_after_loss(self, name: str) -> None:
+    async def _persist_after_loss(self, catalog: Catalog) -> None:
         """Have a node of the job write its newest restorable step, if shards were lost. This node may be a new one."""
         context = self._context
-        catalog = await read_catalog(context, name)
         in_memory = (catalog.entries(checkpoint, "memory") for checkpoint in sorted(catalog.checkpoints, reverse=True))
         holders = [node for entries in in_memory for node in sorted(entries)]
         if holders:
             await self._ask_holder(
                 context.node if context.node in holders else holders[0],
-                PersistNewest(node=context.node, job=name, only_after_loss=True),
+                PersistNewest(node=context.node, job=catalog.job, only_after_loss=True),
             )
 
     # ------------------------------------------------------------------ durable tier

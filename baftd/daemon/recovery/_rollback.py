@@ -1,58 +1,36 @@
-"""Keep a job's `Rollback` up to date: when an epoch opens, in the durable tier, and when the ranks have loaded."""
+"""Keep a job's `Rollback` up to date: when an epoch opens, and when the ranks have loaded."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable
 from dataclasses import replace
 
 from msgspec import structs
 
 from baftd.checkpoint.model._rollback import choose_checkpoint
-from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, FencingToken
-from baftd.checkpoint.recovery._rollback import Selection, next_rollback
+from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX
+from baftd.checkpoint.recovery._rollback import ChosenBy, next_rollback
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.survey import SURVEY_TIMEOUT
-from baftd.daemon.runtime._fanout import gather_from_live_nodes
 from baftd.errors import UsageError
-from baftd.storage.base._rollback import rollback_tag
 from baftd.wire.messages import Restored
-from baftd.wire.messages.nodes import UpdateTags, WireTag
 
-__all__ = ["find_undone_rollback", "record_own_checkpoints", "store_rollback", "with_rollback"]
+__all__ = ["find_undone_rollback", "record_own_checkpoints", "with_rollback"]
 
 
 async def with_rollback(job: LocalJob, spec: RestoreSpec, plan: RestorePlan, highest_step: int) -> RestorePlan:
     """Add the record that the plan's epoch opens with."""
     history = await job.context.coordinator.history(job.name)
     highest_step = max(highest_step, plan.highest_step, job.highest_step)
-    return replace(plan, rollback=next_rollback(history, plan.checkpoint, _selection(spec), highest_step))
+    return replace(plan, rollback=next_rollback(history, plan.checkpoint, _chosen_by(spec), highest_step))
 
 
-def _selection(spec: RestoreSpec) -> Selection:
+def _chosen_by(spec: RestoreSpec) -> ChosenBy:
     if spec.attempt_id.endswith(PROVISIONAL_SUFFIX):
         return "provisional"
     if spec.fresh:
         return "fresh"
     return "newest" if spec.step is None and spec.at_most is None else "operator"
-
-
-async def store_rollback(job: LocalJob, token: FencingToken, stores: Iterable[str]) -> None:
-    """Have the nodes in `stores` write the job's record, if it has one. Every restore thus repeats a failed write."""
-    context = job.context
-    history = await context.coordinator.history(job.name)
-    rollback = history.rollback
-    if rollback is None or history.token != token or token.is_provisional:
-        return
-    tag = rollback_tag(rollback, time.time())
-    wire_tag = WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), tag.detail)
-    request = UpdateTags(node=context.node, job=job.name, put=[wire_tag])
-    writes = {node: context.ask(node, request, timeout=SURVEY_TIMEOUT) for node in stores}
-    for result in (await gather_from_live_nodes(context, writes)).values():
-        if isinstance(result, BaseException):
-            raise result
 
 
 def find_undone_rollback(job: LocalJob, message: Restored) -> UsageError | None:

@@ -33,7 +33,7 @@ Chunks: TypeAlias = Generator[bytes, None, None]
 
 
 @dataclass(frozen=True)
-class ShardStream:
+class StreamedShard:
     """A shard that can be read in order, any number of times. Reading blocks."""
 
     shard: ShardMetadata
@@ -67,19 +67,19 @@ class ShardStream:
             yield BlockReader(map(memoryview, chunks)).fill
 
 
-def open_stream(job: LocalJob, held: StoredShard, stop: threading.Event, holds: ExitStack) -> ShardStream:
+def open_stream(job: LocalJob, held: StoredShard, stop: threading.Event, holds: ExitStack) -> StreamedShard:
     """Open a shard that is not in a slot here, and add what it needs to `holds`. Raises `Degraded` if it is gone."""
     shard = held.shard
     if (rebuild := ParityRebuild.from_source(held.source)) is not None:
         chunks = partial(stream_from_parity, job, shard, rebuild, stop)
-        return ShardStream(shard, chunks, stop, _chunks_in_parity(job, shard, rebuild))
+        return StreamedShard(shard, chunks, stop, _chunks_in_parity(job, shard, rebuild))
     if held.source.node != job.context.node:
-        return ShardStream(shard, partial(_fetch_chunks, job, held, stop), stop)
+        return StreamedShard(shard, partial(_fetch_chunks, job, held, stop), stop)
     replica = job.replicas.find(shard.rank, shard.checkpoint, shard.root_digest)
     if replica is None:
         raise Degraded(f"node {job.context.node} no longer holds rank {shard.rank} of step {shard.step}.")
     chunks = partial(_read_replica, job, replica, hold_replica(job, replica, holds))
-    return ShardStream(shard, chunks, stop, FetchedChunks.from_lengths(replica.lengths, replica.shard.digests))
+    return StreamedShard(shard, chunks, stop, FetchedChunks.from_lengths(replica.lengths, replica.shard.digests))
 
 
 def _chunks_in_parity(job: LocalJob, shard: ShardMetadata, rebuild: ParityRebuild) -> FetchedChunks | None:

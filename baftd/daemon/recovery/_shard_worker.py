@@ -19,7 +19,7 @@ from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.daemon.job._durable_write import DurableWriter, describe_slot_write, describe_write
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._shard_stream import ShardStream, open_stream
+from baftd.daemon.recovery._shard_stream import StreamedShard, open_stream
 from baftd.daemon.recovery.shard_loader import describe_bad_shard
 from baftd.daemon.recovery.sources import is_locally_readable, read_durable_shard
 from baftd.daemon.replication.patches import held_slot
@@ -186,7 +186,7 @@ def _slot_write(job: LocalJob, index: int, shard: ShardMetadata) -> Iterator[Sha
 
 
 @contextmanager
-def _streamed_write(job: LocalJob, stream: ShardStream) -> Iterator[ShardWrite]:
+def _streamed_write(job: LocalJob, stream: StreamedShard) -> Iterator[ShardWrite]:
     chunks = stream.known or stream.verify(lambda done: job.context.workers.progress.record(job.name, "write"))
     with stream.reader() as read_into:
         yield replace(describe_write(job, stream.shard, *chunks), stream=read_into)

@@ -27,7 +27,7 @@ from dataclasses import replace
 import msgpack
 from msgspec import structs
 
-from baftd.checkpoint.model.history import BadSource
+from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, StoredShard
 from baftd.checkpoint.recovery.availability import RestoreRefused
@@ -45,7 +45,7 @@ from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery._preserve import find_abandoned, preserve
-from baftd.daemon.recovery._rollback import store_rollback, with_rollback
+from baftd.daemon.recovery._rollback import with_rollback
 from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
@@ -61,8 +61,10 @@ from baftd.errors import (
     Unreachable,
     UsageError,
 )
+from baftd.storage.base._rollback import rollback_tag
 from baftd.storage.base.lineage import StoredLineage
 from baftd.storage.base.recovery import NO_INSTANCE_ID
+from baftd.storage.base.tags import Tag
 from baftd.wire.messages.nodes import (
     BadShard,
     LoadShardsReply,
@@ -414,8 +416,7 @@ class Restore:
             return own.durable_problem
         try:
             await workers.query_storage(tier.open_epoch, job.name, token)
-            await self._record_lineage(token)
-            await store_rollback(job, token, self.survey.stores)
+            await self._record_history(token)
             await workers.query_storage(tier.sweep, job.name)
         except Fenced:
             raise
@@ -424,24 +425,34 @@ class Restore:
             return str(error)
         return ""
 
-    async def _record_lineage(self, token: FencingToken) -> None:
-        """Write the lineage tag to every store, unless the newest checkpoint is the right one to resume from anyway.
-
-        A manual restore always writes it, because it may undo the rollback that the present tag records. A provisional
-        epoch leaves the lineage as it is.
-        """
-        context, job, survey = self._context, self._job, self.survey
-        if not survey.inventories or token.is_provisional:
+    async def _record_history(self, token: FencingToken) -> None:
+        """Write the tags of the lineage and of the rollback to every store. A provisional epoch changes neither."""
+        if token.is_provisional:
             return
-        history = await context.coordinator.history(job.name)
+        history = await self._context.coordinator.history(self._job.name)
         if history.token != token:
             return
-        if not self._spec.is_manual and not any(map(history.is_abandoned, restorable(history, survey.inventories))):
-            return
-        saved_epochs = {held.shard.token.epoch for one in survey.inventories for held in one.shards}
-        tag = StoredLineage.from_history(history, saved_epochs).to_tag(time.time())
+        if self._needs_lineage_tag(history):
+            saved_epochs = {
+                held.shard.token.epoch for inventory in self.survey.inventories for held in inventory.shards
+            }
+            await self._store_tag(StoredLineage.from_history(history, saved_epochs).to_tag(time.time()))
+        if history.rollback is not None:  # every restore writes it, and so repeats a failed write
+            await self._store_tag(rollback_tag(history.rollback, time.time()))
+
+    def _needs_lineage_tag(self, history: History) -> bool:
+        """Return False if the newest stored checkpoint is the right one to resume from anyway."""
+        inventories = self.survey.inventories
+        if not inventories:
+            return False
+        if self._spec.is_manual:  # it may undo the rollback that the present tag records
+            return True
+        return any(map(history.is_abandoned, restorable(history, inventories)))
+
+    async def _store_tag(self, tag: Tag) -> None:
+        context, survey = self._context, self.survey
         wire_tag = WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), tag.detail)
-        request = UpdateTags(node=context.node, job=job.name, put=[wire_tag])
+        request = UpdateTags(node=context.node, job=self._job.name, put=[wire_tag])
         writes = {node: context.ask(node, request, timeout=SURVEY_TIMEOUT) for node in survey.stores}
         for result in (await gather_from_live_nodes(context, writes)).values():
             if isinstance(result, BaseException):
