@@ -42,7 +42,7 @@ PER_ATTEMPT_VARIABLES = frozenset(
     {
         "BAFT_RESTART_COUNT", "BAFT_RUN_DIR", "BAFTD_INCARNATION", "BAFT_AUTO_ATTACH_ATTEMPT", "MASTER_ADDR",
         "MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE",
-        "TORCHELASTIC_TIMER_FILE", "MS_SCHED_PORT", "BAFT_RESUME_JOB",
+        "TORCHELASTIC_TIMER_FILE", "MS_SCHED_PORT", "BAFT_RESUME_JOB", "MS_BAFT_RUN_ID",
     }
 )  # fmt: skip
 """These may differ between a parked process and the attempt that uses it, unless an import has read them."""
@@ -55,6 +55,9 @@ PLACEMENT_VARIABLES = frozenset(
     }
 ) | PER_ATTEMPT_VARIABLES  # fmt: skip
 """The same under `--nnodes`."""
+COMPILER_DIRECTORY_VARIABLES = frozenset({"TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"})
+"""These also depend on the node rank, but a spare's imports may read them. They then name directories of its own, and
+the compilers read them again whenever they compile."""
 
 _importlib: Any = sys.modules["_frozen_importlib"]
 

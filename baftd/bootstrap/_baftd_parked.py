@@ -231,16 +231,19 @@ class _Parked(imports.ImportWatcher):
         """Note which per-attempt variables the imports look up, and return the original class of `os.environ`."""
         original: Any = type(os.environ)
         read = self._read
+        watched = imports.PLACEMENT_VARIABLES
+        if not self._is_predicted:
+            watched |= imports.COMPILER_DIRECTORY_VARIABLES
 
         class Watched(original):  # type: ignore[misc]
             def __getitem__(self, name: str) -> Any:
                 # Copies of the whole environment iterate over it, and are passed to child processes.
-                if name in imports.PLACEMENT_VARIABLES and not isinstance(name, Listed):
+                if name in watched and not isinstance(name, Listed):
                     read.add(name)
                 return super().__getitem__(name)
 
             def __iter__(self) -> Any:
-                return (Listed(name) if name in imports.PLACEMENT_VARIABLES else name for name in super().__iter__())
+                return (Listed(name) if name in watched else name for name in super().__iter__())
 
         class Listed(str):
             pass

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from baftd.checkpoint.model._account import END, Exit
 from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, Failure, History, Incident, Request
 from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Launch, Roster, RunReport
+from baftd.coordination._roster_cache import plan_cache
 from baftd.coordination._roster_notifiers import name_notifiers
 from baftd.coordination._roster_size import growth, observe_size, reconsider_size, undo_resize
 from baftd.coordination._roster_spares import by_preference, update_availability
@@ -435,7 +436,7 @@ class _Turn:
         roster, reports, previous = self._roster, self._seen.reports, self._node_ranks().items()
         if roster.request is not None and roster.attempts:
             on_operator_restart(roster.history, roster.account.progress)
-        roster.members, roster.request = sorted(ranks, key=ranks.__getitem__), None
+        roster.members = sorted(ranks, key=ranks.__getitem__)
         changes = [f"{node} takes node rank {rank}" for node, rank in sorted(ranks.items() - set(previous))]
         details = f": {join_limited(changes if roster.attempts else roster.members)}".rstrip(": ")
         roster.phase, roster.lost, roster.started_at = "running", {}, self._seen.now
@@ -445,6 +446,8 @@ class _Turn:
         roster.hosts = [reports[node].host for node in roster.members]
         roster.host, roster.port = roster.hosts[0], reports[roster.members[0]].port
         roster.attempt_id = hashlib.sha256(f"{roster.tag}{self._seen.now}{roster.nodes}".encode()).hexdigest()[:32]
+        roster.cache = plan_cache(roster, {node: reports[node] for node in roster.members})
+        roster.request = None
         self._members = set(ranks)
         size = pluralize(len(ranks), "node")
         self._log(f"attempt {roster.attempts} starts on {size}{details}.")

@@ -1,4 +1,12 @@
-"""Decide whether an attempt uses the `compile_cache` directory, and point the frameworks' compilers at it."""
+"""Check the `compile_cache` directory, and point the frameworks' compilers at it.
+
+Each part of a job's directory has one writing host, because concurrent writers can crash on a network file system:
+
+    jax/                  written by JAX's process 0
+    mindspore/            one file for each rank
+    nodes/rank-N/         Triton and Inductor of a node rank, which a spare takes over
+    nodes/host-NAME/      the same for a host that has no node rank
+"""
 
 from __future__ import annotations
 
@@ -13,14 +21,16 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from baftd.checkpoint.model._roster import CachePlan
 from baftd.deadline import call_with_deadline, probe_write, start_call
-from baftd.supervision._environment import GRAPH_CACHE_VARIABLE
+from baftd.launch._launchers import Assignment
+from baftd.supervision._environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
 
 TIMEOUT = 5.0
 """Seconds for which the directory may delay an attempt."""
 MIN_FREE_BYTES = 256 << 20
 RETENTION = 14 * 86400.0
-"""Seconds after which the cache of a job that no longer runs is removed."""
+"""Seconds after which the cache of a job or a node that no longer runs is removed."""
 MAINTENANCE_INTERVAL = 3600.0
 MARKER = ".baftd-last-used"
 
@@ -28,35 +38,62 @@ MARKER = ".baftd-last-used"
 class CompileCache:
     """One job's subdirectory of `root`. Without a job name, the command identifies it.
 
+    `has_unknown_peers` means that the job may have other nodes, with which this one cannot agree on a `CachePlan`.
+
     Attributes:
         is_used: Whether the latest `variables` point at it.
     """
 
-    def __init__(self, root: Path, job: str | None, command: Sequence[str], report: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        root: Path,
+        job: str | None,
+        command: Sequence[str],
+        report: Callable[[str], None],
+        *,
+        host: str,
+        has_unknown_peers: bool = False,
+    ) -> None:
         name = f"job-{job}" if job else f"command-{hashlib.sha256(ascii(command).encode()).hexdigest()[:16]}"
         self._root, self._path, self._report = root, root / name, report
+        self._host = host
+        self._has_unknown_peers = has_unknown_peers
+        self._node_path = self._choose_node_path(None)
         self._maintain_at = 0.0
+        self._has_cleaned_nodes = False
         self.is_used = False
 
-    def variables(self, environment: Mapping[str, str], failures: int) -> dict[str, str]:
-        """Return what to add to the environment of an attempt that follows so many `failures` without progress."""
+    def find_problem(self, failures: int) -> str:
+        """Return why this node cannot use the cache after so many `failures` without progress, or ""."""
+        if failures:
+            return "the last attempt made no progress"
         try:
-            problem = "the last attempt made no progress" if failures else self._call(self._probe)
+            return self._call(self._probe)
         except OSError as error:
-            problem = f"{error.strerror}. Check its file system and permissions"
+            return f"{error.strerror}. Check its file system and permissions"
+
+    def variables(
+        self, environment: Mapping[str, str], failures: int, plan: CachePlan, assignment: Assignment | None = None
+    ) -> dict[str, str]:
+        """Return what to add to the environment of an attempt that follows so many `failures` without progress."""
+        problem = self.find_problem(failures) if plan.problem is None else plan.problem
         self.is_used = not problem
         if problem:
             self._report(f"running without the compile cache {self._root}: {problem}.")
             return {}
-        found = {"JAX_COMPILATION_CACHE_DIR": self._path / "jax", GRAPH_CACHE_VARIABLE: self._path / "mindspore"}
-        added = {name: str(path) for name, path in found.items()}
+        self._node_path = self._choose_node_path(assignment)
+        added = {GRAPH_CACHE_VARIABLE: str(self._path / "mindspore")}
+        if not self._has_unknown_peers:  # XLA's autotuner hangs if only some processes compile
+            added["JAX_COMPILATION_CACHE_DIR"] = str(self._path / "jax")
         if "TRITON_HOME" not in environment:
-            added["TRITON_CACHE_DIR"] = str(self._path / "triton")
+            added["TRITON_CACHE_DIR"] = str(self._node_path / "triton")
         if "TORCHINDUCTOR_CACHE_DIR" not in environment:
-            added["TORCHINDUCTOR_CACHE_DIR"] = str(self._path / "inductor")
+            added["TORCHINDUCTOR_CACHE_DIR"] = str(self._node_path / "inductor")
             # Headers always go to TMPDIR, and a spare would precompile them even if it finds every kernel.
             added["TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS"] = "0"
-        return {name: value for name, value in added.items() if name not in environment}
+        added = {name: value for name, value in added.items() if name not in environment}
+        added[RUN_ID_VARIABLE] = plan.run_id or secrets.token_hex(16)
+        return added
 
     def discard(self) -> None:
         """Start afresh after a failure without progress. Inductor never replaces a library that is half written."""
@@ -69,11 +106,19 @@ class CompileCache:
         except OSError as error:
             self._report(f"cannot discard {self._path}, which may be damaged: {error.strerror}. Remove it.")
 
-    def maintain(self) -> None:
+    def maintain(self, *, has_rank_zero: bool = False) -> None:
         """Now and then, mark this cache as in use and remove abandoned ones. Does not block."""
         if self.is_used and time.monotonic() >= self._maintain_at:
             self._maintain_at = float("inf")  # a hung directory holds only one thread
             start_call(self._remove_abandoned, "baftd-compile-cache")
+        if self.is_used and has_rank_zero and not self._has_cleaned_nodes:  # this reads an entry for every node
+            self._has_cleaned_nodes = True
+            start_call(self._remove_former_nodes, "baftd-compile-cache")
+
+    def _choose_node_path(self, assignment: Assignment | None) -> Path:
+        if assignment is None or not assignment.attempt_id:  # a spare's imports may already create it
+            return self._path / "nodes" / f"host-{self._host}"
+        return self._path / "nodes" / f"rank-{assignment.node_rank}"
 
     def _call(self, function: Callable[[], str]) -> str:
         return call_with_deadline(self._root, function, TIMEOUT)
@@ -98,8 +143,20 @@ class CompileCache:
             fcntl.flock(marker, fcntl.LOCK_SH)  # Inductor needs locks, which Lustre and NFS may lack
         return ""
 
+    def _remove_former_nodes(self) -> None:
+        """Remove the directories of hosts that the job has left. Those of node ranks cannot accumulate."""
+        try:
+            oldest = (self._path / MARKER).stat().st_mtime - RETENTION
+            for directory in list(self._path.glob("nodes/host-*")):
+                if directory != self._node_path and directory.stat().st_mtime < oldest:
+                    shutil.rmtree(directory)
+        except OSError as error:
+            self._report(f"cannot clean up the compile cache {self._root}: {error}.")
+
     def _remove_abandoned(self) -> None:
         try:
+            with contextlib.suppress(FileNotFoundError):  # nothing has been compiled
+                os.utime(self._node_path)
             (self._path / MARKER).touch()
             oldest = (self._path / MARKER).stat().st_mtime - RETENTION  # on the file server's clock
             for marker in list(self._root.glob(f"*/{MARKER}")):

@@ -5,6 +5,7 @@ Each node diagnoses an attempt by itself, from the evidence that the daemons pas
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Mapping
 
@@ -12,9 +13,10 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._account import Account, Exit
 from baftd.checkpoint.model._incident import CANCELED_STATUS, Evidence, History, Incident, Progress, Request
+from baftd.checkpoint.model._roster import CachePlan
 from baftd.launch import jobs
 from baftd.launch._incident_link import IncidentLink
-from baftd.launch._membership import Membership, Notify, Save, Start
+from baftd.launch._membership import CheckCache, Membership, Notify, Save, Start
 from baftd.launch._run_record import RunRecord
 from baftd.launch.restart_policy import AttemptResult, RankZeroWait
 from baftd.launch.signals import SignalInbox, signal_name
@@ -49,6 +51,7 @@ class LauncherMembership(Membership):
         self._settings, self._record, self._link, self._signals, self._report = settings, record, link, signals, report
         self._is_warm, self._notify = is_warm, notify
         self._history, self._account = History(), Account()
+        self._run_id = secrets.token_hex(16)
         self._cancellation: Request | None = None
         self._incident: Incident | None = None
         self._attempts = self._failures = self._status = 0
@@ -69,7 +72,9 @@ class LauncherMembership(Membership):
     def own_account(self) -> Account:
         return self._account
 
-    def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:
+    def next_attempt(
+        self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None], check_cache: CheckCache
+    ) -> Start | None:
         if restarts := self._attempts:
             if self._cancellation is None:
                 self._wait_for_restart(delay)
@@ -83,13 +88,14 @@ class LauncherMembership(Membership):
         self._attempts += 1
         self.share(None)
         _account.complete_action(self._account, "restarted")
-        return Start(restarts, self._failures)
+        return Start(restarts, self._failures, CachePlan(run_id=self._run_id))
 
     def _take_request(self) -> Request | None:
         if (request := self._link.take_request()) is not None and request.kind == "cancel":
             self._cancellation = request
         elif request is not None:
             on_operator_restart(self._history, self._account.progress)
+            self._run_id = secrets.token_hex(16)
         return request
 
     def _wait_for_restart(self, delay: float) -> None:

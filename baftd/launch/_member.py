@@ -19,7 +19,7 @@ from baftd.checkpoint.model._roster import SAVING, Roster, RunReport
 from baftd.display import format_age, join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, Unreachable, UsageError
 from baftd.launch._launchers import Assignment
-from baftd.launch._membership import Membership, Notify, Save, Start
+from baftd.launch._membership import CheckCache, Membership, Notify, Save, Start
 from baftd.launch._preflight import check_health, choose_endpoint, find_devices
 from baftd.launch._roster_link import RosterLink
 from baftd.launch.restart_policy import AttemptResult
@@ -111,7 +111,9 @@ class Member(Membership):
     def was_replaced(self) -> bool:
         return self.roster is None or not self._attempt_id or self.roster.attempt_id != self._attempt_id
 
-    def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:
+    def next_attempt(
+        self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None], check_cache: CheckCache
+    ) -> Start | None:
         """Offer this node until it has a node rank. The health check precedes every attempt."""
         link, checked, recheck_at, self._environment = self._link, None, inf, environment
         offer_at = time.monotonic() + delay
@@ -134,19 +136,19 @@ class Member(Membership):
                     hosts=roster.hosts,
                     nodes=roster.members,
                 )
-                return Start(roster.attempts - 1, roster.failures, assignment)
+                return Start(roster.attempts - 1, roster.failures, roster.cache, assignment)
             is_due = time.monotonic() >= recheck_at and (roster.phase == "running" or link.report.state == "unhealthy")
             if link.node in roster.unavailable:  # a check might disturb the job that has the devices
                 if link.report.state in ("ended", "done"):
                     link.update(state="checking")
             elif _last_ended(roster) != checked or is_due:
                 checked = _last_ended(roster)
-                self._offer(roster)
+                self._offer(roster, check_cache)
                 recheck_at = time.monotonic() + RECHECK_INTERVAL
             on_idle()
         return None
 
-    def _offer(self, roster: Roster) -> None:
+    def _offer(self, roster: Roster, check_cache: CheckCache) -> None:
         """Report this node's health, and that it is ready unless an attempt is running."""
         link, ended, known, self._health = self._link, _last_ended(roster), self._health, None
 
@@ -154,6 +156,7 @@ class Member(Membership):
             return link.roster is not None and _last_ended(link.roster) != ended
 
         problem = known[1] if known is not None and known[0] == ended else self._check_health(is_outdated)
+        cache_problem = check_cache()
         if self._is_over() or self._is_canceled() or is_outdated():
             return
         host, port = choose_endpoint(link.host, roster.port)
@@ -161,7 +164,7 @@ class Member(Membership):
         state = "unhealthy" if problem else "checking" if roster.phase == "running" else "ready"
         link.update(
             state=state, generation=ended[1], detail=problem, host=host, port=port, epoch=0, steps=0, failed_at=None,
-            evidence=None, progress=None,
+            evidence=None, progress=None, cache_problem=cache_problem,
         )  # fmt: skip
 
     def _check_health(self, is_outdated: Callable[[], bool] = lambda: False) -> str:

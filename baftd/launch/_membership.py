@@ -13,11 +13,14 @@ from typing import Protocol
 
 from baftd.checkpoint.model._account import Account, Entry, Exit
 from baftd.checkpoint.model._incident import Evidence, History, Incident, Progress
+from baftd.checkpoint.model._roster import CachePlan
 from baftd.launch._launchers import Assignment
 from baftd.launch.restart_policy import AttemptResult
 
 Save = Callable[[], tuple[str, bool]]
 """Makes the last step durable, and returns what has become of it and whether it is safe."""
+CheckCache = Callable[[], str]
+"""Returns why this node cannot use the compile cache in the next attempt, or ""."""
 Notify = Callable[[str | None, str, Entry], None]
 """Gets the job, this node and an entry of the account. It must not block."""
 
@@ -28,6 +31,7 @@ class Start:
 
     restarts: int
     failures: int
+    cache: CachePlan
     assignment: Assignment | None = None
 
 
@@ -68,7 +72,9 @@ class Membership(Protocol):
         """Whether the job has resumed without this node, which is leaving."""
         return False
 
-    def next_attempt(self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None]) -> Start | None:
+    def next_attempt(
+        self, environment: Mapping[str, str], delay: float, on_idle: Callable[[], None], check_cache: CheckCache
+    ) -> Start | None:
         """Wait for at least `delay` seconds, and until this node is needed. Return None if it is to exit."""
 
     def shared_time(self, monotonic: float) -> float:

@@ -25,6 +25,7 @@ from msgspec import structs
 
 from baftd.checkpoint.model._account import Exit
 from baftd.checkpoint.model._incident import Evidence
+from baftd.checkpoint.model._roster import CachePlan
 from baftd.display import encodable
 from baftd.errors import BaftError, Degraded
 from baftd.launch import jobs
@@ -83,6 +84,8 @@ class RunOptions:
     auto_attach: bool
     start_timeout: float | None = None
     notify: Notify | None = None
+    is_clustered: bool = False
+    """Whether the daemon belongs to a cluster, so that the job may have other nodes."""
 
 
 class _HandedOver(Exception):
@@ -132,7 +135,10 @@ class Supervisor:
             self._auto_attach = AutoAttach(options.job, directory.path() / "auto-attach")
         self._compile_cache = None
         if settings.compile_cache is not None:
-            self._compile_cache = CompileCache(settings.compile_cache, options.job, options.command, report)
+            self._compile_cache = CompileCache(
+                settings.compile_cache, options.job, options.command, report, host=settings.node,
+                has_unknown_peers=options.is_clustered and member is None,
+            )  # fmt: skip
         self._grace = settings.exit_wait + EXIT_MARGIN
         self._new_policy = partial(RestartPolicy, options.max_restarts, options.crash_loop_limit, options.restart_delay)
         self._policy = self._new_policy()
@@ -177,7 +183,7 @@ class Supervisor:
     def _run_attempts(self) -> tuple[int, str, bool]:
         """Return the exit status, the reason if it was decided on this node, and whether the job was canceled."""
         membership, initial, delay = self._membership, self._committed_steps(), 0.0
-        while (start := membership.next_attempt(self._environment, delay, self._on_idle)) is not None:
+        while start := membership.next_attempt(self._environment, delay, self._on_idle, self._check_cache):
             if self._policy.restarts != start.failures:  # the job has had attempts without this node
                 self._policy = self._new_policy()
                 self._policy.restarts = start.failures
@@ -201,14 +207,21 @@ class Supervisor:
     def _on_idle(self) -> None:
         """Park the command's processes while this node is a spare."""
         if self._recipes is not None:
-            self._recipes.on_idle(partial(self._command, 0, Assignment(0, 1, "", 0, "")))
+            placeholder = Start(0, 0, CachePlan(), Assignment(0, 1, "", 0, ""))
+            self._recipes.on_idle(partial(self._command, placeholder))
+
+    def _check_cache(self) -> str:
+        """See `CheckCache`."""
+        if self._compile_cache is None:
+            return "it is off"
+        return _for_report(self._compile_cache.find_problem(self._policy.failures))
 
     def _run_attempt(self, start: Start) -> tuple[Outcome, Evidence]:
         options, membership = self._options, self._membership
         limits = Limits(options.hang_timeout, options.start_timeout, self._settings.unattended, membership.history)
         watch = AttemptWatch(self._settings, limits, self._grace, membership, self._link, self._record, self._report)
         try:
-            with self._start(start.restarts, start.assignment) as monitor:
+            with self._start(start) as monitor:
                 outcome = watch.wait(monitor)
                 membership.on_outcome(outcome.status, watch.evidence())
                 self._end(monitor, outcome, watch)
@@ -226,7 +239,8 @@ class Supervisor:
     # ------------------------------------------------------------ 2. start the command
 
     @contextlib.contextmanager
-    def _start(self, restarts: int, assignment: Assignment | None) -> Iterator[AttemptMonitor]:
+    def _start(self, start: Start) -> Iterator[AttemptMonitor]:
+        restarts, assignment = start.restarts, start.assignment
         if assignment is not None:
             self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
         for job in self._record.expected:
@@ -236,13 +250,13 @@ class Supervisor:
         directory = self._directory.path()
         name = f"attempt-{restarts if assignment is None else assignment.attempt_id}"
         ranks = RankDirectory(self._directory.next_attempt(name), probes=True, audited=self._record.audited)
-        command, environment, ignored = self._command(restarts, assignment)
+        command, environment, ignored = self._command(start)
         environment[DIRECTORY_VARIABLE] = str(ranks.path)
         if restarts and assignment is None and reopen_rendezvous(command, environment):
             self._report("reopened torchrun's rendezvous, which a failed attempt had closed.")
         self._signals.discard()
-        start = Attempt if self._warm is None else self._warm.start
-        attempt = start(command, environment, directory=directory, grace=self._grace, ignored_signals=ignored)
+        spawn = Attempt if self._warm is None else self._warm.start
+        attempt = spawn(command, environment, directory=directory, grace=self._grace, ignored_signals=ignored)
         with contextlib.closing(attempt), contextlib.closing(ranks):
             yield AttemptMonitor(
                 attempt, ranks, self._signals, grace=self._grace, report=self._report, on_ranks=self._on_ranks,
@@ -250,13 +264,14 @@ class Supervisor:
                 is_restart=restarts > 0,
             )  # fmt: skip
 
-    def _command(self, restarts: int, assignment: Assignment | None) -> tuple[Sequence[str], dict[str, str], list[int]]:
+    def _command(self, start: Start) -> tuple[Sequence[str], dict[str, str], list[int]]:
         """Return the arguments, the environment and the ignored signals of an attempt."""
+        restarts, assignment = start.restarts, start.assignment
         environment = {**self._environment, RESTART_VARIABLE: str(restarts), STARTED_VARIABLE: str(self._started)}
         if job := self._membership.history.interrupted:
             environment[RESUME_VARIABLE] = job
         if self._compile_cache is not None:
-            environment |= self._compile_cache.variables(environment, self._policy.failures)
+            environment |= self._compile_cache.variables(environment, self._policy.failures, start.cache, assignment)
         if self._grace > TORCHRUN_GRACE:
             environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(self._grace)))
         if self._auto_attach is not None:
@@ -285,7 +300,7 @@ class Supervisor:
         if self._recipes is not None:
             self._recipes.on_training()
         if self._compile_cache is not None:
-            self._compile_cache.maintain()
+            self._compile_cache.maintain(has_rank_zero=any(rank.rank == 0 for rank in ranks))
         self._report_attachments(is_first)
 
     # ------------------------------------------------------------ 4. end the attempt

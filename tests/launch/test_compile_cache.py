@@ -1,21 +1,27 @@
 """When an attempt uses the `compile_cache` directory, and that the directory never keeps a job from running."""
 
+import contextlib
 import os
 import re
 import sys
 import threading
 import time
+from pathlib import Path
 
 import pytest
 
+from baftd.checkpoint.model._roster import CachePlan
 from baftd.cli.main import main
 from baftd.errors import SettingsError
 from baftd.launch import _compile_cache
 from baftd.launch._compile_cache import MARKER, RETENTION, CompileCache
+from baftd.launch._launchers import Assignment
 from baftd.settings import load_settings
+from baftd.supervision._environment import RUN_ID_VARIABLE
+from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from tests.support.framework_jobs import framework_path
-from tests.support.supervised import trainer
+from tests.support.supervised import SupervisedRun, trainer
 from tests.support.tmpfs import small_tmpfs
 
 POISONED = """
@@ -29,7 +35,7 @@ with baft_client.attach_arrays("demo", {"w": numpy.zeros(64)}) as ckpt:
     ckpt.step()
     ckpt.save(durable=False)
     if attempt == 0:
-        os.mkdir(cache)
+        os.makedirs(cache)
     if attempt < 3:
         os._exit(1)
 """
@@ -46,9 +52,21 @@ print(dict(torch._dynamo.utils.counters["inductor"]))
 """
 
 
-def variables(root, environment=(), job="demo", command=("python",)):
+def variables(root, environment=(), job="demo", command=("python",), host="a", plan=None, assignment=None):
     messages = []
-    return CompileCache(root, job, command, messages.append).variables(dict(environment), 0), "".join(messages)
+    cache = CompileCache(root, job, command, messages.append, host=host)
+    return cache.variables(dict(environment), 0, plan or CachePlan(), assignment), "".join(messages)
+
+
+def wait_for_clean_up():
+    wait_until(lambda: all(thread.name != "baftd-compile-cache" for thread in threading.enumerate()), "the clean-up")
+
+
+def training(run, attempt):
+    """Wait until the node's trainer has trained in its n-th attempt, and return its PID and its environment."""
+    pid = run.wait_for("training", attempt)[attempt - 1]["pid"]
+    entries = Path(f"/proc/{pid}/environ").read_text().split("\0")
+    return pid, dict(entry.partition("=")[::2] for entry in entries)
 
 
 def assert_bypassed(root, why):
@@ -66,10 +84,34 @@ def test_each_job_has_a_private_directory(tmp_path):
 def test_the_variables_of_the_user_are_kept(tmp_path):
     added, _ = variables(tmp_path)
     assert {"TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "JAX_COMPILATION_CACHE_DIR"} < added.keys()
-    for name in added:
+    for name in added.keys() - {RUN_ID_VARIABLE}:
         assert name not in variables(tmp_path, {name: ""})[0]
     rest, _ = variables(tmp_path, {"TORCHINDUCTOR_CACHE_DIR": "/a", "TRITON_HOME": "/b"})
-    assert rest.keys() == {"JAX_COMPILATION_CACHE_DIR", "BAFT_GRAPH_CACHE"}
+    assert rest.keys() == {"JAX_COMPILATION_CACHE_DIR", "BAFT_GRAPH_CACHE", RUN_ID_VARIABLE}
+
+
+def test_a_run_id_is_never_inherited_or_empty(tmp_path):
+    first, second = (variables(tmp_path, {RUN_ID_VARIABLE: "outer"})[0][RUN_ID_VARIABLE] for _ in range(2))
+    assert len({first, second, "outer", ""}) == 4
+
+
+@pytest.mark.parametrize("name", ["TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR"])
+def test_each_directory_has_one_writing_host(tmp_path, name):
+    def directory(host, rank=None, attempt_id="id"):
+        assignment = None if rank is None else Assignment(rank, 2, "", 0, attempt_id)
+        return variables(tmp_path, host=host, assignment=assignment)[0][name]
+
+    assert directory("a") != directory("b")
+    assert len({directory("a", 0), directory("b", 1), directory("waiting", 0, attempt_id="")}) == 3
+    assert directory("spare", 1) == directory("b", 1)
+
+
+def test_a_node_follows_the_plan_without_another_probe(tmp_path, monkeypatch):
+    monkeypatch.setattr(_compile_cache, "MIN_FREE_BYTES", 1 << 80)
+    assert variables(tmp_path, plan=CachePlan(problem=""))[0]
+    added, message = variables(tmp_path, plan=CachePlan(problem="on node b, it is off"))
+    assert not added
+    assert "on node b" in message
 
 
 @pytest.mark.parametrize(("name", "mode"), [("root", 0o770), ("root", 0o1707), ("root/job-demo", 0o777), (".", 0o777)])
@@ -107,16 +149,29 @@ def test_a_hung_directory_is_bypassed_until_it_responds(tmp_path, monkeypatch):
 
 def test_only_abandoned_caches_are_removed(tmp_path):
     messages, old = [], (time.time() - RETENTION - 60,) * 2
-    cache = CompileCache(tmp_path, "running", (), messages.append)
-    cache.variables({}, 0)
+    cache = CompileCache(tmp_path, "running", (), messages.append, host="a")
+    cache.variables({}, 0, CachePlan())
     for job in ("old", "recent"):
-        os.mkdir(variables(tmp_path, job=job)[0]["TRITON_CACHE_DIR"])
+        os.makedirs(variables(tmp_path, job=job)[0]["TRITON_CACHE_DIR"])
     (tmp_path / "foreign").mkdir()
     for name in (f"job-old/{MARKER}", f"job-running/{MARKER}", "foreign"):
         os.utime(tmp_path / name, old)
     cache.maintain()
-    wait_until(lambda: all(one.name != "baftd-compile-cache" for one in threading.enumerate()), "the clean-up")
+    wait_for_clean_up()
     assert (sorted(os.listdir(tmp_path)), messages) == (["foreign", "job-recent", "job-running"], [])
+
+
+def test_the_directories_of_former_hosts_are_removed(tmp_path):
+    caches, messages = {}, []
+    for host in ("first", "former", "second"):
+        caches[host] = CompileCache(tmp_path, "demo", (), messages.append, host=host)
+        directory = Path(caches[host].variables({}, 0, CachePlan())["TRITON_CACHE_DIR"])
+        directory.mkdir(parents=True)
+        os.utime(directory.parent, (time.time() - RETENTION - 60,) * 2)
+    for host in ("second", "first"):
+        caches[host].maintain(has_rank_zero=host == "first")
+        wait_for_clean_up()
+    assert (sorted(os.listdir(directory.parents[1])), messages) == (["host-first", "host-second"], [])
 
 
 @pytest.mark.parametrize("given", [None, "off", "/shared/cache"])
@@ -141,6 +196,63 @@ def test_a_damaged_cache_costs_one_attempt(launch, tmp_path):
     assert run.output.count("the last attempt made no progress") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("flags", [["--nnodes=1"], []], ids=["roster", "launcher"])
+@pytest.mark.sample("roster")
+def test_only_a_failure_keeps_the_run_id(node_zygote, tmp_path, flags):
+    with Cluster(1, zygote=node_zygote) as cluster:
+        node = cluster["node-a"]
+        run = SupervisedRun(node.dirs, trainer(job="j"), "--job=j", f"--compile-cache={tmp_path}", *flags)
+        with contextlib.closing(run):
+            pid, first = training(run, 1)
+            os.kill(pid, 9)
+            run_ids = [training(run, 2)[1][RUN_ID_VARIABLE]]
+            for attempt, command in enumerate([["restart"], ["restore", "--force"]], start=3):
+                result = node.baftd(*command, "--job=j")
+                assert result.code == 0, result.output
+                run_ids.append(training(run, attempt)[1][RUN_ID_VARIABLE])
+    assert run_ids[0] == first[RUN_ID_VARIABLE]
+    assert len(set(run_ids)) == 3
+    assert ("JAX_COMPILATION_CACHE_DIR" in first) == bool(flags)
+
+
+@pytest.mark.full
+def test_a_rollback_between_two_attempts_changes_the_run_id(node_zygote, tmp_path):
+    with Cluster(1, zygote=node_zygote) as cluster:
+        node, hold = cluster["node-a"], tmp_path / "hold"
+        flags = ["--nnodes=1", f"--health-check=while [ -e {hold} ]; do touch {hold}ing; sleep 0.1; done"]
+        run = SupervisedRun(node.dirs, trainer(job="j"), "--job=j", f"--compile-cache={tmp_path}", *flags)
+        with contextlib.closing(run):
+            pid, first = training(run, 1)
+            hold.touch()
+            os.kill(pid, 9)
+            wait_until((tmp_path / "holding").exists, "the health check", timeout=60)
+            assert node.baftd("restore", "--force", "--job=j").code == 0
+            hold.unlink()
+            assert training(run, 2)[1][RUN_ID_VARIABLE] != first[RUN_ID_VARIABLE]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [0o777, 0o700], ids=["unusable", "usable"])
+@pytest.mark.sample("unusable")
+def test_all_nodes_decide_alike(node_zygote, tmp_path, mode):
+    (tmp_path / "node-b").mkdir()
+    (tmp_path / "node-b").chmod(mode)
+    command = ["sh", "-c", "echo uses ${JAX_COMPILATION_CACHE_DIR:+jax}."]
+    with Cluster(2, zygote=node_zygote) as cluster, contextlib.ExitStack() as stack:
+        runs = []
+        for name, node in cluster.nodes.items():
+            runs.append(
+                SupervisedRun(node.dirs, command, "--job=j", "--nnodes=2", f"--compile-cache={tmp_path / name}")
+            )
+            stack.callback(runs[-1].close)
+        for run in runs:
+            assert run.wait() == 0, run.output
+            assert ("uses jax." in run.output) == (mode == 0o700)
+            assert ("on node node-b, other users can" in run.output) == (mode == 0o777)
+
+
 @pytest.mark.full
 def test_a_parked_process_does_not_keep_a_bypassed_cache(launch, tmp_path):
     run = launch(trainer(), "--warm-restart", f"--compile-cache={tmp_path}")
@@ -157,7 +269,7 @@ def test_a_parked_process_does_not_keep_a_bypassed_cache(launch, tmp_path):
 @pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("script", "hit"), [(JAX, "/cache_hits"), (TORCH, "fxgraph_cache_hit")], ids=["jax", "torch"])
-def test_a_spare_finds_the_code_unless_an_argument_has_changed(launch, tmp_path, script, hit):
+def test_a_new_launch_finds_the_code_unless_an_argument_has_changed(launch, tmp_path, script, hit):
     prefix = ["env", "JAX_PLATFORMS=cpu", "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0", "TORCHINDUCTOR_VEC_ISA_OK=0"]
     prefix += [f"PYTHONPATH={framework_path('jax')}"] if script == JAX else []
     for node, factor in enumerate((2, 2, 3)):

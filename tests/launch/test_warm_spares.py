@@ -134,6 +134,22 @@ def test_an_import_never_sees_a_wrong_rank(nodes: list[Node]) -> None:
 
 
 @full
+def test_a_spare_stays_warm_but_no_import_keeps_another_nodes_compile_cache(nodes: list[Node]) -> None:
+    first, spare = nodes
+    name = "TORCHINDUCTOR_CACHE_DIR"
+    body = f"import lib_a; seen['cache'] = [lib_a.CACHE, os.environ['{name}']]"
+    first.write(body, lib_a=f"import os; CACHE = os.environ['{name}']")
+    first.environment |= {name: "rank-0", "MS_BAFT_RUN_ID": "run"}
+    spare.environment |= {name: "host-spare", "MS_BAFT_RUN_ID": "unknown"}
+    first.publish()
+    spare.stand_by()
+    for node, imported_with in [(spare, "host-spare"), (first, "rank-1")]:
+        node.environment |= {name: "rank-1", "MS_BAFT_RUN_ID": "run"}
+        assert node.run(1)["cache"] == [imported_with, "rank-1"]
+        node.stop()
+
+
+@full
 @pytest.mark.parametrize(
     ("line", "reason"),
     [

@@ -2,6 +2,9 @@
 
 MindSpore numbers cached graphs in the order of their compilation, which a resumed run may change, and it writes them
 in place. Its cache is therefore on for this one graph only, in a private directory that is stored as one archive.
+
+No key can cover everything that a graph has read, so only the run that has written an archive loads it. The key is a
+second guard, against changes within a run.
 """
 
 from __future__ import annotations
@@ -25,10 +28,10 @@ from mindspore.communication import get_group_size, get_rank
 from baft_mindspore._state._graph_key import graph_key
 from baft_mindspore._util.framework import graph_api
 from baftd.deadline import call_with_deadline
-from baftd.supervision._environment import GRAPH_CACHE_VARIABLE
+from baftd.supervision._environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
 from baftd.telemetry import get_logger
 
-FORMAT = 1
+FORMAT = 2
 """Part of the key, so an archive of another format is replaced."""
 TIMEOUT = 60.0
 _ENABLE, _PATH = "MS_COMPILER_CACHE_ENABLE", "MS_COMPILER_CACHE_PATH"
@@ -45,7 +48,8 @@ def build(model: Any, dataset: Any, **options: Any) -> None:
         del vars(network)["compile"]
         _compile(partial(network.compile, *batch), network, [(one.dtype, one.shape) for one in batch], directory)
 
-    if not directory or _private or not _is_eligible(network := model.train_network):
+    has_cache = directory and os.environ.get(RUN_ID_VARIABLE)
+    if not has_cache or _private or not _is_eligible(network := model.train_network):
         run()
     elif options["sink_mode"]:  # the name of the data queue is cached too
         _compile(run, network, (str(dataset.output_types()), dataset.output_shapes(), options), directory)
@@ -61,10 +65,11 @@ def _compile(run: Callable[[], None], network: Any, inputs: object, directory: s
     strategy, found = ms.get_auto_parallel_context("strategy_ckpt_save_file"), None
     with _reporting_errors():
         archive = Path(directory, f"rank-{get_rank()}-of-{get_group_size()}.zip")
+        run_id = os.environ[RUN_ID_VARIABLE]
         key = graph_key(FORMAT, archive.name, network, inputs)
         _private.append(tempfile.TemporaryDirectory(prefix="baftd-graph-"))
         work = Path(_private[0].name)
-        found = _unpack(call_with_deadline(directory, partial(_read, archive, key), TIMEOUT), work, strategy)
+        found = _unpack(call_with_deadline(directory, partial(_read, archive, run_id, key), TIMEOUT), work, strategy)
     if found is None:
         run()
         return
@@ -76,7 +81,7 @@ def _compile(run: Callable[[], None], network: Any, inputs: object, directory: s
     else:
         with _reporting_errors():
             files = _collect(network, set().union(*graph_api.cells_compile_cache.values()) - known, work, strategy)
-            call_with_deadline(directory, partial(_write, archive, key, files), TIMEOUT)
+            call_with_deadline(directory, partial(_write, archive, run_id, key, files), TIMEOUT)
     for graphs in work.glob("rank_*/graph_cache"):
         shutil.rmtree(graphs, ignore_errors=True)
 
@@ -153,11 +158,14 @@ def _restore_marks(network: Any, work: Path) -> None:
         one.sliced, one.param_info.is_pipeline_shared_param = marks[name]
 
 
-def _read(archive: Path, key: str) -> dict[str, bytes]:
-    """Return no files if the archive is missing, damaged or of another graph."""
+def _read(archive: Path, run_id: str, key: str) -> dict[str, bytes]:
+    """Return no files if the archive is missing, damaged, or of another run or graph."""
     try:
         with zipfile.ZipFile(archive) as stored:
-            if stored.comment == key.encode():
+            stored_run_id, _, stored_key = stored.comment.partition(b" ")
+            if stored_run_id != run_id.encode():
+                return {}
+            if stored_key == key.encode():
                 return {name: stored.read(name) for name in stored.namelist()}
         why = "the network, its code or its configuration differs from that of the cached one"
     except FileNotFoundError:
@@ -168,10 +176,10 @@ def _read(archive: Path, key: str) -> dict[str, bytes]:
     return {}
 
 
-def _write(archive: Path, key: str, files: dict[str, bytes]) -> None:
+def _write(archive: Path, run_id: str, key: str, files: dict[str, bytes]) -> None:
     archive.parent.mkdir(exist_ok=True)
     with _replacing(archive) as temporary, zipfile.ZipFile(temporary, "w") as stored:
-        stored.comment = key.encode()
+        stored.comment = f"{run_id} {key}".encode()
         for name, data in files.items():
             stored.writestr(name, data)
 

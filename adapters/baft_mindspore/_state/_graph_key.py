@@ -1,7 +1,8 @@
 """Digest what MindSpore compiles into a graph.
 
 MindSpore's own key covers only the script and the files that it imports from its directory. It ignores arguments,
-configuration files, shapes and the parallel layout.
+configuration files, shapes and the parallel layout. This one follows the network's objects and the user's code. It
+stops at the code of installed packages, whose registries and loggers differ in every process.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -23,10 +24,11 @@ import numpy as np
 from mindspore._c_expression import AutoParallelContext, MSContext, ms_ctx_param
 
 from baftd.bootstrap._baftd_imports import PLACEMENT_VARIABLES
+from baftd.bootstrap._baftd_libraries import distributions
 
 TIMEOUT = 30.0
-_LIBRARIES = (sys.stdlib_module_names | {"mindspore", "numpy"}) - {"__main__"}
-"""Packages whose version stands for their code."""
+_LIBRARIES = sys.stdlib_module_names | {"mindspore", "numpy", "mindformers"}
+"""Packages that count as installed wherever they are. MindFormers is usually run from a checkout."""
 _VOLATILE = frozenset({"_create_time", "_exist_objs", "_abc_impl", "__slotnames__"})
 _NODE_VARIABLES = PLACEMENT_VARIABLES | {"MS_WORKER_IP"}
 _PARAMETER_FIELDS = (
@@ -95,13 +97,17 @@ def _parts(value: Any) -> Iterator[object]:
     elif isinstance(value, FunctionType):
         yield value.__qualname__, value.__defaults__, value.__kwdefaults__, vars(value)
         yield [cell.cell_contents for cell in value.__closure__ or () if not repr(cell).endswith("empty>")]
-        if not _is_library(value.__globals__.get("__name__", "")):
+        if _is_library(module := value.__globals__.get("__name__", "")):
+            yield _source_digest(module)
+        else:
             yield from _code_parts(value.__code__, value.__globals__)
     elif isinstance(value, MethodType | staticmethod | classmethod | property | partial):
         yield [getattr(value, name, None) for name in ("__func__", "__self__", "fget", "func", "args", "keywords")]
     elif isinstance(value, type):
         yield value.__module__, value.__qualname__
-        if not _is_library(value.__module__):
+        if _is_library(value.__module__):
+            yield _source_digest(value.__module__), value.__bases__
+        else:
             yield value.__bases__, _attributes(value)
     elif isinstance(value, ModuleType) or inspect.isroutine(value):
         yield getattr(value, "__name__", None), getattr(value, "__wrapped__", None), getattr(value, "func", None)
@@ -132,5 +138,28 @@ def _attributes(value: object) -> list[tuple[str, object]]:
     return [item for item in sorted(vars(value).items()) if item[0] not in _VOLATILE]
 
 
+def _file_of(module: str) -> Path | None:
+    file = inspect.getattr_static(sys.modules.get(module), "__file__", None)
+    return Path(file) if isinstance(file, str) else None
+
+
+@cache
 def _is_library(module: str) -> bool:
-    return module.partition(".")[0] in _LIBRARIES
+    """Return whether a module belongs to an installed package. An editable installation does not count."""
+    if module == "__main__":
+        return False
+    if module.partition(".")[0] in _LIBRARIES:
+        return True
+    if (file := _file_of(module)) is None:
+        return False
+    depth = module.count(".") + (file.stem == "__init__")
+    return depth < len(file.parents) and bool(distributions(str(file.parents[depth])))
+
+
+@cache
+def _source_digest(module: str) -> str:
+    """Return what stands for the code of a library's module."""
+    file = _file_of(module)
+    if file is None or file.suffix != ".py" or not file.is_file():
+        return ""
+    return hashlib.sha256(file.read_bytes()).hexdigest()

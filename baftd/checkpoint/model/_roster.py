@@ -69,6 +69,20 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The other jobs on those devices, if it trains on them too, and if it does not. The daemon adds these."""
     reshards: bool | None = None
     """Whether its ranks have resumed with `reshard=True`. The daemon adds this."""
+    cache_problem: str | None = None
+    """Why it cannot use the compile cache in the next attempt, or "". None up to 0.5.0."""
+    is_restored: bool = False
+    """Whether no attempt has resumed since `baftd restore`. The daemon adds this."""
+
+
+class CachePlan(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How an attempt uses the compile cache. A daemon up to 0.5.0 resets it to the defaults, which are safe."""
+
+    run_id: str = ""
+    """Attempts with the same ID share MindSpore's graphs, unless it is empty. It changes whenever the user expects an
+    edit to take effect: with a new launch, `baftd restart` and `baftd restore`."""
+    problem: str | None = None
+    """Why no node uses the cache, or "" if all do. None if each node has to decide by itself."""
 
 
 class Launch(Struct, kw_only=True, omit_defaults=True):
@@ -191,6 +205,8 @@ class Roster(Struct, kw_only=True):
     """The instance that has yet to run `--on-incident` for an entry."""
     has_end_entry: bool = False
     """Whether the account has the end of this run. That is written as soon as all nodes are leaving."""
+    cache: CachePlan = field(default_factory=CachePlan)
+    """How the newest attempt uses the compile cache."""
 
     @property
     def is_canceled(self) -> bool:

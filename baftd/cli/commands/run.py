@@ -15,6 +15,7 @@ import os
 import re
 import shutil
 import sys
+from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
@@ -161,7 +162,9 @@ def run(arguments: argparse.Namespace) -> int:
         if found is None or signals.termination is not None:
             _report("terminated before the command was started.")
             return 128 + (signals.termination or 0)
-        _describe_daemon(settings, *found)
+        status, has_started = found
+        _describe_daemon(settings, status, has_started)
+        options = replace(options, is_clustered="://" in status.coordinator)
         environment = _command_environment(settings)
         with contextlib.closing(PrivateDirectory(settings)) as directory, contextlib.ExitStack() as stack:
             if hook is not None:

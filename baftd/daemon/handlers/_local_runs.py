@@ -73,6 +73,11 @@ class LocalRuns:
             )
         return RunState(is_running, board.account(job), board.pending(job), trainers)
 
+    def is_restored(self, name: str) -> bool:
+        """Return whether `baftd restore` has opened the job's newest epoch."""
+        job = self._jobs.get(name)
+        return job is not None and job.token is not None and job.token.is_manual
+
     def _watched_epoch(self, job: str) -> int:
         older = [attempt.epoch for attempt in self._older.values() if attempt.job == job]
         return max([self._context.incidents.epoch(job), *older])

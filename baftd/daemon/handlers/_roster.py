@@ -140,7 +140,8 @@ class RosterHandler:
         report = self._claims.annotate(job, report, self._training_jobs())
         if self._clock_offset is not None:
             report = self._local_runs.complete(job, report, self._context.clock() + self._clock_offset)
-        return replace(report, holds=run.holds, reshards=reshards, devices={})
+        is_restored = self._local_runs.is_restored(report.job or job)
+        return replace(report, holds=run.holds, reshards=reshards, is_restored=is_restored, devices={})
 
     async def _local_run(self, message: RosterSync) -> _LocalRun:
         context, run, now = self._context, self._runs.get(message.job), self._context.clock()

@@ -13,7 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from baftd.bootstrap._baftd_imports import PER_ATTEMPT_VARIABLES, PLACEMENT_VARIABLES, stamp
+from baftd.bootstrap._baftd_imports import (
+    COMPILER_DIRECTORY_VARIABLES,
+    PER_ATTEMPT_VARIABLES,
+    PLACEMENT_VARIABLES,
+    stamp,
+)
 from baftd.bootstrap._baftd_warm import PARKED_VARIABLE
 from baftd.display import join_limited
 from baftd.launch._launchers import without_assignment
@@ -153,7 +158,7 @@ class Profile:
         fixed = without_assignment if self.is_placed else list
         if fixed(self.arguments) != fixed(other.arguments):
             found.append("command line")
-        varying = PLACEMENT_VARIABLES if self.is_placed else PER_ATTEMPT_VARIABLES
+        varying = PLACEMENT_VARIABLES | COMPILER_DIRECTORY_VARIABLES if self.is_placed else PER_ATTEMPT_VARIABLES
         found += [name for name in self.changed_variables(other) if name not in varying]
         return join_limited(found) if found else None
 

@@ -4,13 +4,13 @@ import shutil
 
 import pytest
 
-from baftd.supervision._environment import GRAPH_CACHE_VARIABLE
+from baftd.supervision._environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
 from tests.support.auto_parallel import GraphJobs, assert_same_steps, graph_zygote, losses_of, steps_of
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 PROGRAM = "tests.support.programs.mindspore_graph_cache_job"
-CACHE = {GRAPH_CACHE_VARIABLE: "graphs"}
+CACHE = {GRAPH_CACHE_VARIABLE: "graphs", RUN_ID_VARIABLE: "first"}
 SHARDED = {"world": 2, "shards": 2}
 
 
@@ -66,6 +66,14 @@ def test_a_new_job_has_the_same_random_weights_and_checkpoint_files(jobs, layout
     assert saved[0] == saved[1]
 
 
+def test_another_run_compiles_again(jobs):
+    """A `baftd run` of 0.5.0 gives no ID."""
+    for number, (run_id, expected) in enumerate([("first", 0), ("second", 0), ("", 0), ("second", 2)]):
+        run = jobs.run(job=f"job-{number}", env=CACHE | {RUN_ID_VARIABLE: run_id}, **SHARDED).check()
+        assert loaded(run) == expected, run.output
+        assert "graph_not_cached" not in run.output
+
+
 def test_a_stale_or_damaged_graph_is_replaced(jobs):
     first = jobs.run(job="first", env=CACHE, **SHARDED).check()
     stored = files(jobs)
@@ -96,7 +104,7 @@ def test_a_stale_or_damaged_graph_is_replaced(jobs):
     ],
 )
 def test_a_graph_that_cannot_be_stored_still_trains(jobs, variant, directory, why):
-    run = jobs.run(job="job", variant=variant, env={GRAPH_CACHE_VARIABLE: directory}, **SHARDED).check()
+    run = jobs.run(job="job", variant=variant, env=CACHE | {GRAPH_CACHE_VARIABLE: directory}, **SHARDED).check()
     assert why in run.output
     assert not files(jobs)
 

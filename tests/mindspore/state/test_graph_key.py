@@ -1,7 +1,9 @@
 """The key of a cached graph changes with everything that is compiled into it."""
 
+import importlib
 import os
 import sys
+import weakref
 from types import ModuleType
 
 import pytest
@@ -48,6 +50,25 @@ def test_a_change_gives_another_key(name, monkeypatch, tmp_path):
     assert _graph_key.graph_key(net) == key
     CHANGES[name](net, monkeypatch)
     assert _graph_key.graph_key(net) != key
+
+
+def test_the_walk_stops_at_the_code_of_an_installed_package(monkeypatch, tmp_path):
+    (tmp_path / "model_zoo-1.0.dist-info").mkdir()
+    (tmp_path / "model_zoo").mkdir()
+    source = tmp_path / "model_zoo/__init__.py"
+    source.write_text("class Config:\n    registry = []\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    net = Net()
+    net.config = importlib.import_module("model_zoo").Config()
+    key = _graph_key.graph_key(net)
+    net.config.registry.append(weakref.proxy(set()))
+    assert _graph_key.graph_key(net) == key
+
+    net.config.width = 2
+    wider = _graph_key.graph_key(net)
+    source.write_text("# another release")
+    _graph_key._source_digest.cache_clear()
+    assert len({key, wider, _graph_key.graph_key(net)}) == 3
 
 
 def test_the_walk_has_a_deadline(monkeypatch):

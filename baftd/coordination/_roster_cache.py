@@ -1,0 +1,37 @@
+"""Decide for all members how an attempt uses the compile cache. This module has no I/O.
+
+If only some nodes compile, the others wait for them in a collective, and XLA's autotuner waits for the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from baftd.checkpoint.model._roster import CachePlan, Roster, RunReport
+
+
+def plan_cache(roster: Roster, members: Mapping[str, RunReport]) -> CachePlan:
+    """Return the plan for the attempt that is starting. Call this before the roster's `request` is cleared."""
+    run_id = roster.cache.run_id
+    if not run_id or _is_new_launch(roster, members) or _has_operator_acted(roster, members):
+        run_id = roster.attempt_id
+    if any(report.cache_problem is None for report in members.values()):
+        return CachePlan(run_id=run_id)  # an older node would not follow the plan
+    for node, report in members.items():
+        if report.cache_problem:
+            return CachePlan(run_id=run_id, problem=f"on node {node}, {report.cache_problem}")
+    return CachePlan(run_id=run_id, problem="")
+
+
+def _is_new_launch(roster: Roster, members: Mapping[str, RunReport]) -> bool:
+    """Return whether the job was launched again. A spare that is left over keeps the roster's run alive meanwhile."""
+    instances = {report.instance for report in members.values()}
+    has_newcomer = not instances.issubset(roster.launch.commands)
+    has_survivor = not instances.isdisjoint(roster.launch.members)
+    replaces_failed_node = has_survivor and not roster.is_planned
+    return has_newcomer and not replaces_failed_node
+
+
+def _has_operator_acted(roster: Roster, members: Mapping[str, RunReport]) -> bool:
+    is_rolled_back = roster.plan == "rollback" or any(report.is_restored for report in members.values())
+    return is_rolled_back or roster.request is not None

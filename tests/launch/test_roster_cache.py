@@ -1,0 +1,120 @@
+"""The roster decides which attempts use the compile cache, and which of them share MindSpore's graphs."""
+
+import pytest
+
+from baftd.checkpoint.model._incident import Request
+from baftd.checkpoint.model._roster import CachePlan
+from baftd.coordination._roster import drain, submit
+from tests.launch.roster_run import LEASE, Run
+
+
+def running(nodes, size):
+    run = Run(nodes, size)
+    run.turn()
+    return run
+
+
+def crash(run):
+    run.end("a")
+
+
+def lose_a_node(run):
+    run.lose("a")
+    run.end("")
+
+
+def lose_all_members(run):
+    run.lose("ab")
+
+
+def drain_a_node(run):
+    drain(run.roster, "a", run.now, force=False)
+    run.end("")
+
+
+def replace_a_node(run):
+    lose_a_node(run)
+    run.join("e")
+
+
+def restart(run):
+    submit(run.roster, Request(kind="restart"), run.now)
+    run.end("")
+
+
+def restart_between_attempts(run):
+    crash(run)
+    submit(run.roster, Request(kind="restart"), run.now)
+
+
+def roll_back(run):
+    run.end("", request=Request(kind="rollback"))
+
+
+def roll_back_between_attempts(run):
+    crash(run)
+    run.report("b", "ended", is_restored=True)
+
+
+def launch_again(run):
+    run.join("ab")
+
+
+def launch_one_node_again(run):
+    run.report("a", "stopping", is_leaving=True)
+    run.end("")
+    run.join("a")
+
+
+def let_an_older_daemon_decide(run):
+    crash(run)
+    run.roster.cache = CachePlan()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "event", "is_shared"),
+    [
+        ("ab", crash, True),
+        ("abc", lose_a_node, True),
+        ("abcd", lose_all_members, True),
+        ("abc", drain_a_node, True),
+        ("ab", replace_a_node, True),
+        ("ab", restart, False),
+        ("ab", restart_between_attempts, False),
+        ("ab", roll_back, False),
+        ("ab", roll_back_between_attempts, False),
+        ("ab", launch_again, False),
+        ("abc", launch_again, False),
+        ("ab", launch_one_node_again, False),
+        ("ab", let_an_older_daemon_decide, False),
+    ],
+)
+def test_graphs_are_shared_until_the_user_expects_an_edit_to_apply(nodes, event, is_shared):
+    run = running(nodes, 2)
+    first = run.roster.cache.run_id
+    event(run)
+    assert run.start(LEASE)
+    second = run.roster.cache.run_id
+    assert (run.roster.generation, bool(second), second == first) == (2, True, is_shared)
+
+    run.report(run.roster.members, "running", is_restored=False)
+    run.turn()
+    assert run.fail("")
+    assert run.roster.cache.run_id == second
+
+
+@pytest.mark.parametrize(
+    ("problems", "expected"),
+    [
+        ({"a": "", "b": "", "c": "it is hung"}, ""),
+        ({"a": "", "b": "it is hung", "c": ""}, "on node b, it is hung"),
+        ({"a": "it is hung", "b": None, "c": ""}, None),
+    ],
+    ids=["spare", "member", "older-member"],
+)
+def test_all_members_use_the_cache_or_none(problems, expected):
+    run = running("abc", 2)
+    for node, problem in problems.items():
+        run.report(node, run.reports[node].state, cache_problem=problem)
+    assert run.fail("a") == "ab"
+    assert run.roster.cache.problem == expected
