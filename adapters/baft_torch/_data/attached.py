@@ -17,6 +17,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from baft_client.process._data_restore import restoring_data
+from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import (
     USE_BATCHES,
     base_loader,
@@ -176,15 +177,14 @@ class LoaderState:
                 "the data loader was iterated before resume(), so its position cannot be restored.",
                 hint="Call iter(dataloader) after ckpt.resume().",
             )
-        if saved["position"] is not None:
-            self._loader.load_state_dict(from_tree(saved["position"]))
+        continues_pass = saved["position"] is None or library_of(self._loader).load(from_tree(saved["position"]))
         self._yielded = _batches_yielded(getattr(self._base, "next_iter_state", None) or {})
         self._probes, self._saved_workers = dict(saved.get("probes", {})), workers
         self._batches_per_step = saved.get("batches_per_step", 1)
         if "iteration" in saved:
             self._loader.iteration = saved["iteration"]
         restore_rng()
-        if saved["iterated"]:
+        if saved["iterated"] and continues_pass:
             self._install_iter_hook(restore_rng)
 
     def remove_iter_hook(self) -> None:

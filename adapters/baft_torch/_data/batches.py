@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from baft_torch._data.libraries import is_elastic, library_of
 from baft_torch._data.loader import (
     base_loader,
     drop_initial_iterator,
@@ -27,7 +28,7 @@ from baft_torch._data.loader import (
     workers_of,
 )
 from baft_torch._data.loader_pass import LoaderPass, Position
-from baft_torch._data.replay import END, Probes, carry_over
+from baft_torch._data.replay import END, Probes
 from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
@@ -40,7 +41,7 @@ VERSION = 1
 WATCHED_STEPS = 4
 """Number of steps whose batches are counted, to recognize a loop that reads ahead."""
 
-
+_REGROUPED = "from the loader's own state, which divides the remaining samples into other batches"
 _PASS_KEYS = {
     "index": "index",
     "epoch_rng": "iter_rng",
@@ -82,6 +83,8 @@ class BatchCursor:
         """RNG state in the snapshot that the current pass through the loop body took, if any."""
         self.extra_generators: dict[str, torch.Generator] = {}
         """The generators in `extra`. The dataset may draw from them, so a replay must not leave them advanced."""
+        self.move_batch: Callable[[Any], Any] | None = None
+        """Moves each batch to the device, in the place of Fabric's wrapper."""
         self._warn = warn
         self._pass: LoaderPass | None = None
         self._position = _Position()
@@ -197,16 +200,17 @@ class BatchCursor:
     def discard_loader_state(self, layout_change: str) -> None:
         """Continue by the number of batches alone. `layout_change` says why the batches differ now, if they do."""
         position, current = self._position, self._position.current
-        current.loader, position.previous_epoch, current.probes = None, None, {}
+        current.loader = _if_elastic(current.loader)
+        current.probes = {}
+        position.previous_epoch = _if_elastic(position.previous_epoch)
         if layout_change:
             current.seek = {}  # several ranks would get the same random transforms
         if layout_change and position.index:
             current.first_batch, self._is_exact = None, False
-            self._warn(
-                "dataloader_inexact",
-                f"{layout_change}, so epoch {position.epoch} continues without the loader's state, and some "
-                "samples may be repeated or skipped",
-            )
+            effect = "without the loader's state, and some samples may be repeated or skipped"
+            if current.loader is not None:
+                effect = _REGROUPED
+            self._warn("dataloader_inexact", f"{layout_change}, so epoch {position.epoch} continues {effect}")
 
     def start_at(self, epoch: int, index: int) -> None:
         """Continue after `index` batches of `epoch`, which were trained without baftd."""
@@ -285,7 +289,7 @@ class BatchCursor:
             self._in_loop_body = True
             self.saved_rng = None
             try:
-                yield batch
+                yield batch if self.move_batch is None else self.move_batch(batch)
             finally:
                 if self._position is position and position.index == index:  # a later call may have moved on
                     self._in_loop_body = False
@@ -328,7 +332,7 @@ class BatchCursor:
         def prepare() -> None:
             if previous is not None:
                 set_epoch(loader, position.epoch - 1)
-                carry_over(stateful, from_tree(deepcopy(previous)), exhausted=exhausted)
+                library_of(stateful).end_pass(from_tree(deepcopy(previous)), exhausted=exhausted)
             if current.iter_rng:
                 tracker.set_rng(current.iter_rng)
             set_epoch(loader, position.epoch)
@@ -358,7 +362,7 @@ class BatchCursor:
                 f"resume(initial_position=) is after batch {position.index}, but an epoch has {position.length}.",
                 hint="Count the batches from the start of that epoch, not of the job.",
             )
-        if loaded := getattr(self.loader, "next_iter_state", None):  # the script has restored its StatefulDataLoader
+        if loaded := library_of(self.loader).pending_state():
             position.current.loader = to_tree(loaded, "dataloader")
 
     def _rescale(self) -> None:
@@ -366,14 +370,24 @@ class BatchCursor:
         position, length = self._position, length_of(self.loader)
         if position.index and position.length and length is not None and length != position.length:
             index = position.index * length // position.length
+            effect = f"after batch {index} instead of {position.index}, so some samples may be repeated or skipped"
+            if (state := _if_elastic(position.current.loader)) is not None:
+                index = max(index, 1)
+                effect = _REGROUPED
             self._warn(
                 "dataloader_inexact",
                 f"the loader had {position.length} batches and now has {length}. Epoch {position.epoch} continues "
-                f"after batch {index} instead of {position.index}, so some samples may be repeated or skipped",
+                f"{effect}",
             )
             old = position.current
-            position.current = Position(index, iter_rng=old.iter_rng, workers_running=old.workers_running)
-            position.length, position.previous_epoch, self._is_exact = length, None, False
+            position.current = Position(index, iter_rng=old.iter_rng, workers_running=old.workers_running, loader=state)
+            position.length = length
+            position.previous_epoch = _if_elastic(position.previous_epoch)
+            self._is_exact = False
+
+
+def _if_elastic(state: Any) -> Any:
+    return state if is_elastic(state) else None
 
 
 def _stateful_loader(loader: Any) -> Any:

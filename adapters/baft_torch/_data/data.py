@@ -17,6 +17,7 @@ from baft_torch._data.loader import (
     base_loader,
     stream_is_stateless,
     unsaved_sampler,
+    unwrap_fabric,
     watch_loader,
 )
 from baft_torch._data.other_loaders import OtherLoaders
@@ -85,6 +86,7 @@ class DataState:
 
     def batches(self, loader: Any, epochs: int, waits: WaitTracker, pipeline: Any = None) -> Iterator[Any]:
         """Validate the arguments of `ckpt.batches()` and return its iterator."""
+        loader, self.cursor.move_batch = unwrap_fabric(loader)
         self.cursor.validate(loader, epochs)
         saved = None
         if loader is self._loader:

@@ -6,8 +6,10 @@ window opens.
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -30,10 +32,10 @@ if TYPE_CHECKING:
 
 __all__ = [
     "USE_BATCHES", "base_loader", "can_load_position", "components", "drop_initial_iterator", "generators_of",
-    "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_map_style",
-    "is_persistent", "is_reiterable", "is_torch_loader", "length_of", "prepared_loader", "reseed_collator",
-    "set_epoch", "stream_is_stateless", "unsaved_sampler", "watch_loader", "workers_of",
-    "wrapped_loader",
+    "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_instance",
+    "is_map_style", "is_persistent", "is_reiterable", "is_torch_loader", "length_of", "prepared_loader",
+    "reseed_collator", "set_epoch", "stream_is_stateless", "unsaved_sampler", "unwrap_fabric", "watch_loader",
+    "workers_of", "wrapped_loader",
 ]  # fmt: skip
 
 USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
@@ -44,6 +46,22 @@ _STREAM_KEYS = (".dataset_state", ".dataset_iter_state")
 def base_loader(loader: Any) -> Any:
     """Return the DataLoader inside one of Accelerate's loaders, or else `loader` itself."""
     return loader.base_dataloader if hasattr(loader, "end_of_dataloader") else loader
+
+
+def unwrap_fabric(loader: Any) -> tuple[Any, Callable[[Any], Any] | None]:
+    """Return the loader to iterate over, and the function that moves its batches to the device, if any.
+
+    Fabric's wrapper hides `state_dict()`. It only sets the epoch and moves batches, so it is left out in that case.
+    """
+    if type(loader).__name__ != "_FabricDataLoader" or not can_load_position(loader._dataloader):
+        return loader, None
+    move = sys.modules[type(loader).__module__].move_data_to_device
+    return loader._dataloader, None if loader.device is None else partial(move, device=loader.device)
+
+
+def is_instance(value: object, package: str, name: str) -> bool:
+    """Return True if `value` has a class of this name from a package, which need not be installed."""
+    return any(kind.__name__ == name and kind.__module__.startswith(f"{package}.") for kind in type(value).__mro__)
 
 
 def is_torch_loader(loader: Any) -> bool:
@@ -58,7 +76,9 @@ def wrapped_loader(loader: Any, depth: int = _MAX_WRAPPERS) -> Any:
     """Return the next layer toward the one DataLoader that `loader` wraps, or None."""
     if is_torch_loader(loader) or not depth:
         return None
-    parts = {id(each): each for each in getattr(loader, "__dict__", {}).values() if hasattr(type(each), "__iter__")}
+    is_pipeline = is_instance(loader, "webdataset", "DataPipeline")  # a WebLoader's first stage is its DataLoader
+    members = loader.pipeline[:1] if is_pipeline else getattr(loader, "__dict__", {}).values()
+    parts = {id(member): member for member in members if hasattr(type(member), "__iter__")}
     found = [each for each in parts.values() if isinstance(each, DataLoader)]
     found = found or [each for each in parts.values() if wrapped_loader(each, depth - 1) is not None]
     return found[0] if len(found) == 1 else None
@@ -161,6 +181,8 @@ def components(loader: Any) -> dict[str, Any]:
 
 def set_epoch(loader: Any, epoch: int) -> None:
     """Pass the epoch to every component of the loader that takes it."""
+    if is_instance(inner_loader(loader), "litdata", "StreamingDataLoader"):
+        return  # it does that itself, and counts from 1
     for part in components(loader).values():
         if callable(getattr(part, "set_epoch", None)):
             part.set_epoch(epoch)
