@@ -121,6 +121,15 @@ def test_rank_local_can_be_added_between_runs(jobs: Jobs, layout: str) -> None:
 
 
 @pytest.mark.full
+def test_frozen_weights_come_from_the_checkpoint(jobs: Jobs) -> None:
+    layout = LAYOUTS["dp2-overlapped-bf16"]
+    reference = jobs.run(frozen=1.0, **layout).check()
+    jobs.run(job="gpt", kill=3, frozen=1.0, **layout).check_killed()
+    run = jobs.run(job="gpt", frozen=0.0, **layout).check()
+    assert [report["state"] for report in run.reports] == [report["state"] for report in reference.reports]
+
+
+@pytest.mark.full
 def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
     options = {"job": "gpt", "rank_local": ["model.embedding.position_*"], **LAYOUTS["dp2-distributed"]}
     assert "matches attach(rank_local=)" in jobs.run(steps=2, **options).check().output

@@ -159,6 +159,19 @@ def test_saves_what_a_subclass_adds_and_only_the_models_that_change(trainers: Tr
 
 
 @pytest.mark.full
+def test_a_model_that_the_trainer_restores_may_change_before_the_update(trainers: Trainers) -> None:
+    """Its first change may cost the snapshot that is being copied, but no later one."""
+    run = trainers.check_resume([1, 6], trainer="restoring")
+    assert run.reports[0]["models"] == ["trainer.average"]
+
+
+@pytest.mark.full
+def test_warns_if_the_checkpoint_lacks_a_model_that_the_trainer_restores(trainers: Trainers) -> None:
+    trainers.run(trainer="distilling", kill=1).check_killed()
+    assert "the resumed checkpoint lacks trainer.average" in trainers.run(trainer="restoring").check().output
+
+
+@pytest.mark.full
 def test_saves_a_model_in_extra(trainers: Trainers) -> None:
     run = trainers.check_resume([6], trainer="distilling", enable={"teacher": True})
     assert run.reports[0]["models"] == ["teacher", "trainer.average"]

@@ -49,6 +49,7 @@ DEFAULTS = {
     "tp": 1, "pp": 1, "vpp": None, "ep": 1, "distributed": False, "overlap": False, "bucket": 1500,
     "dtype": "float32", "experts": None, "vocabulary": VOCABULARY, "factory": "", "lr": 1e-2, "override": False,
     "layers": 2, "dump": "", "save_own": None, "load_own": False, "refusals": False, "average": False,
+    "frozen": None,
 }  # fmt: skip
 
 
@@ -103,6 +104,8 @@ class Trainer:
         for layer in model.decoder.layers:
             linear = layer.self_attention.linear_qkv
             linear.__class__, linear.calls, linear.factory = CustomLinear, 1000 * layer.layer_number, args["factory"]
+            if args["frozen"] is not None:
+                layer.mlp.linear_fc2.weight.requires_grad_(False).mul_(args["frozen"])
         if self.config.fp16 or self.config.bf16:
             model = Float16Module(self.config, model)
         return DistributedDataParallel(self.config, ddp, model)

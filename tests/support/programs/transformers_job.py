@@ -163,6 +163,14 @@ class DistillingTrainer(Trainer):
             self.baseline = float(Path(checkpoint, "baseline").read_text())
 
 
+class RestoringTrainer(DistillingTrainer):
+    """Restores the average from its own checkpoints, so snapshots have it before it first changes."""
+
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
+        super()._load_from_checkpoint(resume_from_checkpoint, model)
+        self.average.load_state_dict(torch.load(Path(resume_from_checkpoint, "average.pt")))
+
+
 class Script(TrainerCallback):
     """Records the steps of this process and injects the events that the options ask for."""
 
@@ -259,7 +267,7 @@ def build_trainer(config: dict[str, Any], script: Script) -> Any:
         )
     kinds = {
         "custom": CustomTrainer, "small_memory": SmallMemoryTrainer, "custom_loop": CustomLoopTrainer,
-        "distilling": DistillingTrainer,
+        "distilling": DistillingTrainer, "restoring": RestoringTrainer,
     }  # fmt: skip
     collators = {"plain": plain_collate, "seeded": SeededCollator()}
     data = samples(config.get("samples", 28), config.get("data_seed", 1))

@@ -49,7 +49,7 @@ class TitanCheckpointer(Checkpointer):
         given, others = [states["optimizer"]], {}
         for name, value in states.items():
             if isinstance(value, Optimizer):  # torchtitan's EMA is a container of optimizers too
-                given += getattr(value, "optimizers", [value])
+                given += getattr(value, "optimizers", [] if name == "optimizer" else [value])
             elif name not in ("model", "dataloader"):
                 others[name] = nn.ModuleList(value.model) if isinstance(value, ModelWrapper) else value
         optimizers, extra = unwrap_optimizers(given), ExtraState(others)

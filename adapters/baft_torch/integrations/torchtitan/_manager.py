@@ -21,8 +21,9 @@ from baft_client.restore._own_checkpoint import USE_NEW_JOB, OwnCheckpoint
 from baft_client.session import Session
 from baft_torch._data.worker_state import patch_worker_states
 from baft_torch.integrations.dcp import CheckpointStore
-from baft_torch.integrations.torchtitan._releases import CheckpointManager, check_manager, filesystem
+from baft_torch.integrations.torchtitan._releases import CheckpointManager, ModelWrapper, check_manager, filesystem
 from baftd.checkpoint.model.ids import check_job_name
+from baftd.display import join_limited
 from baftd.errors import UsageError
 from baftd.supervision.rank_file import Reporting
 from baftd.telemetry import get_logger
@@ -112,6 +113,7 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         return config._owner if config is not None and getattr(config, "enable", True) else None
 
     def _load_newest(self, step: int) -> bool:
+        self._warn_about_omitted_weights()
         store = self._connect(step)
         own = store._connection.session._own_checkpoint
         own.step = self._folder_step(step)  # the script may have connected before it requested a step
@@ -119,9 +121,35 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
             return bool(super().load(step))
         states = {key: value for key, value in self.states.items() if key not in self._excluded()}
         with torch.no_grad():
+            self._load_base_weights()  # first, because the base also has the initial values of the buffers
             load(states, storage_reader=store.reader())
         self._restart_excluded_ema()
         return True
+
+    def _base_view(self) -> Any:
+        """Return the part of the model that torchtitan 0.5 reads from the base model at every resume, or None."""
+        return getattr(self, "_resume_base_model_view", None)
+
+    def _load_base_weights(self) -> None:
+        if (view := self._base_view()) is not None:
+            path, from_hf = self._resolve_base()
+            is_quantized = from_hf and self.initial_load_in_hf_quantized
+            self._load_checkpoint({"model": view}, path, from_hf=from_hf, from_quantized=is_quantized)
+
+    def _warn_about_omitted_weights(self) -> None:
+        """Name the weights that a resume would load neither from a checkpoint nor from the base model."""
+        saved = self.states.get("model")
+        if not isinstance(saved, ModelWrapper):
+            return
+        omitted = {name for part in saved.model for name in part.state_dict()} - saved.state_dict().keys()
+        if (base := self._base_view()) is not None:
+            omitted -= base.state_dict().keys()
+        if omitted:
+            self._log.warning(
+                NOT_SAVED,
+                reason=f"the manager's `states` omit {join_limited(sorted(omitted))}, so a resume keeps their initial "
+                "values. Load them at every start, or pass background=True, which saves all weights",
+            )
 
     def _excluded(self) -> list[str]:
         if unknown := set(self.exclude_from_loading) - set(self.states):

@@ -57,6 +57,8 @@ class Additions:
         """Search `trainer`, and report whatever is found and cannot be saved."""
         self.models: dict[str, torch.nn.Module] = {}
         """The modules among the additions. The caller saves them."""
+        self.restored_models: list[torch.nn.Module] = []
+        """Those of them that the trainer uses when it loads a checkpoint of its own."""
         self._attributes: dict[str, Attribute] = {}
         self._report = report
         self._has_extra = any(not name.startswith("baftd.") for name in extra)
@@ -102,10 +104,9 @@ class Additions:
         return sorted(failed + absent)
 
     def _search(self, trainer: Any) -> None:
-        for name in (*_LOADERS, *_SAVERS):  # loaders first: what they restore is certainly state
-            methods = [vars(trainer).get(name), *(vars(kind).get(name) for kind in type(trainer).__mro__)]
-            for method in filter(None, methods):
-                self._scan("trainer", trainer, name, method)
+        self._scan_trainer(trainer, _LOADERS)  # loaders first: what they restore is certainly state
+        self.restored_models = list(self.models.values())
+        self._scan_trainer(trainer, _SAVERS)
         for name, callback in named_callbacks(trainer):
             if not has_state(callback):
                 self._scan(name, callback, "on_save", getattr(callback, "on_save", None))
@@ -117,6 +118,12 @@ class Additions:
         for hook in trainer.accelerator._save_model_state_pre_hook.values():
             self._report(hook, callable_name(hook), "baftd does not run the hooks of register_save_state_pre_hook()")
         self.state()
+
+    def _scan_trainer(self, trainer: Any, names: tuple[str, ...]) -> None:
+        for name in names:
+            methods = [vars(trainer).get(name), *(vars(kind).get(name) for kind in type(trainer).__mro__)]
+            for method in filter(None, methods):
+                self._scan("trainer", trainer, name, method)
 
     def _scan(self, prefix: str, owner: Any, name: str, method: Any) -> None:
         usage, loads = find_usage(owner, method, _is_third_party), name in _LOADERS

@@ -15,7 +15,7 @@ from torch.nn.parameter import is_lazy
 
 from baft_torch import Checkpointer
 from baft_torch._device.tensors import is_freed, unwrap_dtensor
-from baft_torch.integrations.transformers._additions import named_callbacks
+from baft_torch.integrations.transformers._additions import Additions, named_callbacks
 
 __all__ = ["OtherModels", "unwrap_engine"]
 
@@ -40,15 +40,16 @@ class _Fingerprint:
 class OtherModels:
     """The modules that the trainer and its callbacks hold in addition to the trained model.
 
-    A frozen model can be larger than the trained one, and the script loads it again anyway, so it is left out.
+    A frozen model can be larger than the trained one, and the script loads it again anyway, so it is left out. One
+    that the trainer restores from its own checkpoints is always saved, because a resume through baftd skips that load.
     """
 
-    def __init__(self, trainer: Any, extra: Mapping[str, Any], additions: Mapping[str, nn.Module]) -> None:
-        """Find the modules. `additions` are those that the trainer's checkpoint methods use."""
+    def __init__(self, trainer: Any, extra: Mapping[str, Any], additions: Additions) -> None:
+        """Find the modules. `additions` has those that the trainer's checkpoint methods use."""
         self.change_early = False
         """True if a saved model changes before the optimizer update, which is what waits for a snapshot's copy."""
         self._trainer = trainer
-        self._additions = additions
+        self._additions = additions.models
         roots = [
             trainer.model_wrapped,
             trainer.model,
@@ -57,6 +58,8 @@ class OtherModels:
         self._attached = {id(each): each for root in roots for each in (*root.modules(), *root.parameters())}
         self._attached.update((id(each), each) for group in trainer.optimizer.param_groups for each in group["params"])
         self.modules = {name: module for name, module in self._find().items() if self._tensors(module)}
+        restored = {id(unwrap_engine(module)) for module in additions.restored_models}
+        self._always_saved = {name for name, module in self.modules.items() if id(module) in restored}
         self._unchanged: dict[str, _Fingerprint] = {}
         self._before_update: dict[str, _Fingerprint] = {}
 
@@ -67,11 +70,21 @@ class OtherModels:
             self.modules = {name: self.modules[name] for name in sorted(common)}
         checkpointer._optional_modules = dict(self.modules)
 
-    def begin(self, checkpointer: Checkpointer, *, change_early: bool) -> None:
-        """Start watching the models that `resume()` did not load. `change_early` is the checkpoint's value."""
+    def begin(self, checkpointer: Checkpointer, *, change_early: bool) -> list[str]:
+        """Start watching the models that are not known to change. `change_early` is the checkpoint's value.
+
+        Return the names of the models that are always saved, but that `resume()` did not load.
+        """
         self.change_early = change_early
-        saved = checkpointer._state.models.extra_modules
-        self._unchanged = {name: self._fingerprint(each) for name, each in self.modules.items() if name not in saved}
+        loaded = set(checkpointer._state.models.extra_modules)
+        changing = loaded - self._always_saved
+        self._unchanged = {
+            name: self._fingerprint(module) for name, module in self.modules.items() if name not in changing
+        }
+        missing = [name for name in self.modules if name in self._always_saved and name not in loaded]
+        for name in missing:
+            checkpointer._add_module(name, self.modules[name])
+        return missing
 
     def covers(self, module: nn.Module) -> bool:
         """Return True if all tensors of `module` are saved or watched."""
@@ -89,7 +102,7 @@ class OtherModels:
         for name, module in self._find().items():
             if self.modules.get(name, module) is not module:  # the attribute was assigned a new model
                 self.modules[name] = module
-                if name not in self._unchanged:
+                if name not in self._unchanged or name in self._always_saved:
                     checkpointer._add_module(name, module)
         if not self._unchanged:
             return []

@@ -165,9 +165,15 @@ class TrainingRun:
         if checkpoint is not None:
             own.offer(trainer.state.global_step, str(checkpoint))
         step = checkpointer.resume(fresh=self._fresh, **self._options.resume)
-        self._models.begin(checkpointer, change_early=self._state.shared.get("models_change_early", False))
+        missing = self._models.begin(checkpointer, change_early=self._state.shared.get("models_change_early", False))
         if self._prefer_snapshot(step, checkpoint, own.choice):
             self._resume()
+            if missing and checkpoint is None:
+                self._warn(
+                    "state_not_loaded",
+                    f"the resumed checkpoint lacks {', '.join(missing)}, which the trainer restores from its own "
+                    "checkpoints. Make sure that the script has built the same weights as before",
+                )
         self._last_step, self._started = trainer.state.global_step, time.monotonic()
         self._epoch_first_step = self._last_step - self._loop.steps
 
@@ -185,7 +191,7 @@ class TrainingRun:
         self.checkpointer = self._session.enter_context(self._attach(trainer.model_wrapped))
         self.checkpointer._saved_elsewhere(lambda: [self._data, *self._state.saved_objects()])
         additions = Additions(trainer, options.extra, lambda *_: None)  # reported after `on_train_begin`
-        self._models = OtherModels(trainer, options.extra, additions.models)
+        self._models = OtherModels(trainer, options.extra, additions)
 
     def _abandon(self) -> None:
         self.is_abandoned, self.checkpointer = True, None
