@@ -16,6 +16,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 BATCHES = 24
 READS = multiprocessing.Value("i", 0)
 """Number of samples read, in all workers."""
+baft_state = {"count_read": "cache"}
 
 
 def global_noise():
@@ -23,9 +24,13 @@ def global_noise():
     return random.random() + np.random.rand() + float(torch.rand(random.randint(1, 3)).sum())
 
 
-def sample(index, noise):
+def count_read():
     with READS.get_lock():
         READS.value += 1
+
+
+def sample(index, noise):
+    count_read()
     return {"x": torch.tensor([index / 50, noise, 1.0], dtype=torch.float32)}
 
 

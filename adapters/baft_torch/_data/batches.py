@@ -27,7 +27,8 @@ from baft_torch._data.loader import (
     unsaved_sampler,
     workers_of,
 )
-from baft_torch._data.loader_pass import LoaderPass, Position
+from baft_torch._data.loader_pass import LoaderPass
+from baft_torch._data.position import Position
 from baft_torch._data.replay import END, Probes
 from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._state import rng as _rng

@@ -1,7 +1,7 @@
 """Record and restore the state that loading a batch changes. This runs where the batch is loaded, often in a worker.
 
 That state consists of a worker's global RNGs, and of the generators and counters that the dataset and the collator
-hold. Other attributes that change may be the keys of a cache, so they are compared but never overwritten.
+hold. Other state is never overwritten. If it changes, a `LoadingWatch` reports that.
 """
 
 from __future__ import annotations
@@ -13,12 +13,13 @@ from functools import partial
 from time import perf_counter
 from typing import Any, NamedTuple
 
-import xxhash
 from torch.utils.data import IterableDataset, _DatasetKind, get_worker_info
 
+from baft_torch._data.changes.watch import LoadingWatch
 from baft_torch._data.digest import quick_digest
-from baft_torch._data.holdings import NUMBERS, Slot, changed_slots, find_slots, is_generator, is_opaque_iterator
+from baft_torch._data.holdings import NUMBERS, Slot, changed_slots, find_slots, is_generator
 from baft_torch._data.loader import has_state
+from baft_torch._data.verdict import Finding
 from baft_torch._data.worker_state import patch_worker_states
 from baft_torch._state import rng as _rng
 from baft_torch._util.patching import patch_attribute
@@ -28,7 +29,7 @@ from baftd.errors import FormatError
 __all__ = ["Loaded", "Record", "RecordingFetcher", "Restore", "patch_fetchers"]
 
 SEARCH_GROWTH = 8
-"""The dataset is searched for new state around its first two batches, and then at counts that grow by this factor."""
+"""The dataset is searched for generators around its first two batches, and then at counts that grow by this factor."""
 
 
 @dataclass
@@ -38,10 +39,12 @@ class Record:
     worker: int
     state: bytes
     digest: int | None
-    """Digest of the batch and of the numbers that loading changes. It is None if the batch cannot be hashed."""
+    """Digest of the batch, or None if it cannot be hashed."""
     seconds: float
-    unsaved: str
-    """The path of something that loading changes and that `state` omits, if any."""
+    findings: dict[str, Finding] = field(default_factory=dict)
+    """What loading has changed and `state` omits, by path."""
+    is_compared: bool = True
+    """False if large state may have changed without being in `findings` yet."""
     has_batch: bool = True
 
 
@@ -59,8 +62,10 @@ class Restore:
     states: Mapping[int, bytes] = field(default_factory=dict)
     delays: Mapping[int, int] = field(default_factory=dict)
     """The number of batches that each worker loads before its state applies."""
+    skipped: int = 0
+    """The number of batches that the sampler skips."""
     with_loader_state: bool = False
-    """The loader's own `load_state_dict()` restores the position, so counters and stateful datasets are left to it."""
+    """The loader's own `load_state_dict()` restores the position, so streams and stateful datasets are left to it."""
 
 
 class RecordingFetcher:
@@ -75,6 +80,8 @@ class RecordingFetcher:
         self.reports_end = False
         """Whether the end of a stream sends a record without a batch."""
         self.keeps_state = True
+        self.watch: LoadingWatch | None = None
+        self.pass_length: int | None = None
         self._saved_elsewhere = list(saved_elsewhere)
         self._worker = self._fetches = 0
         self._next_search = 1
@@ -85,7 +92,7 @@ class RecordingFetcher:
         """The numbers that loading changes, and whether each is a counter."""
         self._is_lazy = False
         """Whether the first fetch in a process sets something up, which could overwrite a restored state."""
-        self._unsaved = ""
+        self._has_restored_numbers = False
 
     def __call__(self, samples: Any) -> Any:
         """Collate without a record, if the loader does not create its fetcher as PyTorch does."""
@@ -109,10 +116,13 @@ class RecordingFetcher:
         self._delay = self.restore.delays.get(self._worker, 0)
         if self._pending and not self._delay:
             self.load_state(self._pending)
+        self._next_index = self.restore.skipped + self._worker
+        if self.watch is not None:
+            self.watch.begin_pass({"dataset": dataset, "collate_fn": self.collate_fn})
         self._numbers_at_start = self._read_numbers()
         self._fetcher = create()
         if self.report is not None:
-            self.report(Record(0, self._pending or self.state(), None, 0.0, "", has_batch=False))
+            self.report(Record(0, self._pending or self.state(), None, 0.0, self.findings(), has_batch=False))
         return self
 
     @property
@@ -145,6 +155,7 @@ class RecordingFetcher:
         if self._pending and not self._delay:
             self._apply_pending(self._pending, indices)
         self._delay -= 1
+        self._next_index += 1 if self.report is not None else getattr(get_worker_info(), "num_workers", 1)
         began = perf_counter()
         try:
             batch = self._fetch_watched(indices) if self.keeps_state else self._fetcher.fetch(indices)
@@ -153,13 +164,17 @@ class RecordingFetcher:
                 raise
             batch, self._has_ended = None, True
         digest = None if self._is_stream else quick_digest(batch)
-        if digest is not None and self._changing_numbers:
-            digest = xxhash.xxh3_64_intdigest(repr(sorted(self._changed_numbers().items())).encode(), digest)
-        record = Record(self._worker, self.state(), digest, perf_counter() - began, self._unsaved, not self._has_ended)
+        record = Record(self._worker, self.state(), digest, perf_counter() - began, self.findings())
+        record.is_compared = self.watch is None or self.watch.is_compared
+        record.has_batch = not self._has_ended
         if self.report is None:
             return Loaded(batch, record)
         self.report(record)
         return batch
+
+    def findings(self) -> dict[str, Finding]:
+        """Return `Record.findings`."""
+        return {} if self.watch is None else dict(self.watch.findings)
 
     def state(self) -> bytes:
         """Return the encoded state. It is empty if there is none."""
@@ -167,12 +182,14 @@ class RecordingFetcher:
         if not self.keeps_state or not (in_worker or self._used_generators or self._changing_numbers):
             return b""
         numbers = self._changed_numbers().items()
-        counts = self._is_stream or not self._unsaved  # otherwise, a counter may be the size of a cache
+        # The extra fetch that triggers a set-up would also add to any state that a replay rebuilds.
+        causes = {finding.cause for finding in self.findings().values()}
+        is_lazy = self._is_lazy and ("set_up" in causes or "changed" not in causes)
         state = {
             "rng": _rng.capture_host({}) if in_worker else None,
             "generators": self._read_generators(sorted(self._used_generators)),
-            "numbers": {path: value if counts and self._changing_numbers[path] else None for path, value in numbers},
-            "lazy": self._is_lazy,
+            "numbers": {path: value if self._is_saved(path) else None for path, value in numbers},
+            "lazy": is_lazy,
         }
         return bytes(encode(state))
 
@@ -186,7 +203,8 @@ class RecordingFetcher:
         self._set_generators(self._initial_generators | state["generators"])
         self._used_generators, self._is_lazy = set(state["generators"]), state["lazy"]
         self._changing_numbers = {path: count is not None for path, count in state["numbers"].items()}
-        for path, count in () if self.restore.with_loader_state else state["numbers"].items():
+        self._has_restored_numbers = bool(self._changing_numbers)
+        for path, count in state["numbers"].items():
             if count is not None and path in self._numbers and (write := self._numbers[path].set):
                 write(count)
 
@@ -223,6 +241,8 @@ class RecordingFetcher:
         slots = self._search() if self._fetches == self._next_search else None
         unused = self._read_generators(self._generators.keys() - self._used_generators) if self._generators else {}
         numbers = self._read_numbers()
+        if self.watch is not None:
+            self.watch.before_fetch(self._saved_objects())
         try:
             return self._fetcher.fetch(indices)
         finally:
@@ -232,6 +252,25 @@ class RecordingFetcher:
             if slots is not None:
                 self._next_search *= 2 if self._fetches == 1 else SEARCH_GROWTH
                 self._compare_slots(slots)
+            if self.watch is not None:
+                self._update_watch(self.watch)
+
+    def _update_watch(self, watch: LoadingWatch) -> None:
+        keys = {path: self._numbers[path].key for path in self._changing_numbers if path in self._numbers}
+        counters = [key for path, key in keys.items() if self._changing_numbers[path]]
+        is_last = self.pass_length is not None and self._next_index >= self.pass_length
+        watch.after_fetch(self._saved_objects(), counters, is_last=is_last)
+        if keys:
+            watch.add_unsaved_numbers(key for path, key in keys.items() if not self._is_saved(path))
+
+    def _saved_objects(self) -> list[object]:
+        generators = (slot.get() for slot in self._generators.values())
+        return [*self._saved_elsewhere, *filter(is_generator, generators)]
+
+    def _is_saved(self, path: str) -> bool:
+        """Return True for a counter that is safe to restore by itself, as the size of a cache is not."""
+        may_describe_cache = self.watch is not None and self.watch.may_describe_cache(self._numbers[path].key)
+        return self._changing_numbers[path] and not may_describe_cache
 
     def _compare_numbers(self, before: list[Any]) -> None:
         """A counter grows with every batch or, in a stream, by one per pass."""
@@ -242,7 +281,9 @@ class RecordingFetcher:
         elif changing or before != after:
             for path, old, new in zip(self._numbers, before, after, strict=True):
                 grew = type(old) is type(new) is int and new > old
-                if self._fetches == 1:
+                if self._has_restored_numbers and path in changing:
+                    changing[path] &= grew
+                elif self._fetches == 1:
                     if grew and old == 0:
                         changing[path] = True
                 elif self._fetches == 2 and changing.get(path) and not grew:  # it was set once, as a process ID is
@@ -259,9 +300,6 @@ class RecordingFetcher:
             self._is_lazy |= bool(changed)
             if not self._is_stream:  # the first fetch may have created a counter
                 self._numbers |= _numbers_in({path: after[path] for path in changed_slots(before, after)})
-        else:
-            changed += [path for path, slot in after.items() if is_opaque_iterator(slot.value)]
-            self._unsaved = next((path for path in changed if path not in self._generators), self._unsaved)
 
     def _search(self) -> dict[str, Slot]:
         """Return what the dataset and the collator hold, and add any new generators."""

@@ -1,6 +1,6 @@
-"""Find what a dataset, sampler, collator or wrapper holds, in order to notice and undo changes to it.
+"""Find the generators and counters that a loader's components hold, and undo the effects of a trial read.
 
-The search is bounded, and follows code only into the script's own modules. Callers therefore compare batches too.
+The search is bounded, and checkpoints store its paths. `changes` accounts for all state that it does not find.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ from baft_client.adapter._unsaved.graph import _is_user_code, is_user_class
 from baft_torch._state.rng import get_generator_state, set_generator_state
 from baftd.telemetry import get_logger
 
-__all__ = ["NUMBERS", "Backup", "Slot", "changed_slots", "find_slots", "is_generator", "is_opaque_iterator"]
+__all__ = [
+    "MAX_ITEMS", "NUMBERS", "Backup", "Slot", "SlotKey", "changed_slots", "find_slots", "has_type", "instance_dict",
+    "is_generator", "is_opaque_iterator",
+]  # fmt: skip
 
 MAX_SLOTS = 2000
 MAX_ITEMS, SAMPLED_ITEMS = 64, 4
@@ -36,6 +39,9 @@ _ATOMS = (*NUMBERS, str, bytes, type(None), ModuleType, torch.Tensor, np.ndarray
 _UNRELATED_PACKAGES = ("baftd", "baft_client", "baft_torch", "logging", "multiprocessing", "threading")
 _UNRELATED_CLASSES = ("Trainer", "Accelerator", "Optimizer", "_BaseDataLoaderIter")
 
+SlotKey = tuple[int, object]
+"""The ID of an object, a container, a module's globals or a closure's cell, and the name of one of its members."""
+
 
 class Slot(NamedTuple):
     """An attribute, item or variable, with the value that it had when it was found."""
@@ -45,6 +51,7 @@ class Slot(NamedTuple):
     value: Any
     stamp: int
     """Differs after most changes within the value."""
+    key: SlotKey
 
 
 def find_slots(roots: Mapping[str, object], skip: Iterable[object] = ()) -> dict[str, Slot]:
@@ -59,7 +66,7 @@ def find_slots(roots: Mapping[str, object], skip: Iterable[object] = ()) -> dict
         try:
             for name, read, write in _members(owner) if _is_searched(owner) else ():
                 value = read()
-                found[f"{path}.{name}"] = Slot(read, write, value, _stamp(value))
+                found[f"{path}.{name}"] = Slot(read, write, value, _stamp(value), (id(_holder(owner, name)), name))
                 queue.append((f"{path}.{name}", value))
         except Exception as error:  # noqa: BLE001  another thread may be changing it, which must not stop training
             get_logger("torch").debug("loader_part_not_searched", path=path, error=repr(error))
@@ -76,14 +83,14 @@ def changed_slots(before: Mapping[str, Slot], after: Mapping[str, Slot]) -> Iter
 
 def is_generator(value: object) -> bool:
     """Return True for a random number generator other than the global ones."""
-    if not (_is(value, torch.Generator) or rng.is_generator(value)):
+    if not (has_type(value, torch.Generator) or rng.is_generator(value)):
         return False
     return all(value is not each for each in (torch.default_generator, *rng.global_generators()))
 
 
 def is_opaque_iterator(value: object) -> bool:
     """Return True for an iterator whose position can be neither seen nor undone."""
-    return hasattr(type(value), "__next__") and not _is(value, io.IOBase) and not _attributes(value)
+    return hasattr(type(value), "__next__") and not has_type(value, io.IOBase) and not instance_dict(value)
 
 
 class Backup:
@@ -116,13 +123,13 @@ class Backup:
         elif type(value) is np.ndarray:
             if value.flags.writeable and (large_arrays or value.nbytes <= MAX_ARRAY_BYTES):
                 self._undo.append(partial(np.copyto, value, value.copy()))
-        elif _is(value, io.IOBase):
+        elif has_type(value, io.IOBase):
             with suppress(OSError, ValueError):  # closed, or not seekable
                 if not value.writable():
                     self._undo.append(partial(_seek, value, value.tell()))
-        elif _is(value, _CONTAINERS) and type(value).__module__ in ("builtins", "collections"):
+        elif has_type(value, _CONTAINERS) and type(value).__module__ in ("builtins", "collections"):
             self._undo.append(partial(_refill, value, value.copy()))
-        elif _is_searched(value) and type(attributes := _attributes(value)) is dict:
+        elif _is_searched(value) and type(attributes := instance_dict(value)) is dict:
             self._undo.append(partial(_remove_new_keys, attributes, set(attributes)))
 
 
@@ -138,7 +145,7 @@ def _seek(file: Any, offset: int) -> None:
 
 def _refill(container: Any, items: Any) -> None:
     container.clear()
-    (container.extend if _is(container, (list, deque)) else container.update)(items)
+    (container.extend if has_type(container, (list, deque)) else container.update)(items)
 
 
 def _remove_new_keys(attributes: dict[str, Any], known: set[str]) -> None:
@@ -146,8 +153,16 @@ def _remove_new_keys(attributes: dict[str, Any], known: set[str]) -> None:
         del attributes[name]
 
 
-def _is(value: object, kinds: Any) -> bool:
-    return issubclass(type(value), kinds)  # isinstance() would ask a lazy proxy for its class
+def has_type(value: object, kinds: Any) -> bool:
+    """Test like `isinstance`, which would ask a lazy proxy for its class."""
+    return issubclass(type(value), kinds)
+
+
+def _holder(owner: Any, name: object) -> object:
+    if not has_type(owner, FunctionType):
+        return owner
+    names = owner.__code__.co_freevars
+    return owner.__closure__[names.index(name)] if name in names else owner.__globals__
 
 
 def _stamp(value: Any) -> int:
@@ -155,7 +170,7 @@ def _stamp(value: Any) -> int:
         return int(xxhash.xxh3_64_intdigest(value.tobytes()))
     if type(value) is torch.Tensor and not value.is_inference():
         return value._version
-    return len(value) if _is(value, _CONTAINERS) else 0
+    return len(value) if has_type(value, _CONTAINERS) else 0
 
 
 def _is_same(old: object, new: object) -> bool:
@@ -176,7 +191,8 @@ def _is_searched_type(kind: type) -> bool:
     return all(each.__name__ not in _UNRELATED_CLASSES for each in kind.__mro__)
 
 
-def _attributes(value: object) -> Any:
+def instance_dict(value: object) -> Any:
+    """Return an object's `__dict__` without running its code, or an empty dict."""
     try:
         return object.__getattribute__(value, "__dict__")
     except AttributeError:
@@ -188,31 +204,31 @@ _Member = tuple[object, Callable[[], Any], Callable[[Any], object] | None]
 
 def _members(owner: Any) -> Iterator[_Member]:
     """Yield the name, getter and setter of everything that `owner` refers to directly."""
-    if _is(owner, dict):
+    if has_type(owner, dict):
         keys = list(islice(dict.keys(owner), _searched_items(owner)))
         yield from _entries(owner, [key for key in keys if type(key) in (str, int)])
-    elif _is(owner, (list, tuple, deque)):
+    elif has_type(owner, (list, tuple, deque)):
         for index in range(_searched_items(owner)):
-            write = None if _is(owner, tuple) else partial(owner.__setitem__, index)
+            write = None if has_type(owner, tuple) else partial(owner.__setitem__, index)
             yield index, partial(_item, owner, index), write
-    elif _is(owner, FunctionType):
+    elif has_type(owner, FunctionType):
         for name, cell in zip(owner.__code__.co_freevars, owner.__closure__ or (), strict=True):
             yield name, partial(_contents, cell), partial(setattr, cell, "cell_contents")
         if _is_user_code(owner.__globals__):
             yield from _entries(owner.__globals__, _names_in(owner.__code__))
             yield from _constants(owner.__defaults__ or ())
-    elif _is(owner, type):
+    elif has_type(owner, type):
         if is_user_class(owner):
             for name in list(vars(owner)):
                 yield name, partial(vars(owner).get, name), partial(setattr, owner, name)
             yield from _constants(owner.__bases__)
-    elif _is(owner, (MethodType, partial, staticmethod, classmethod)) or is_opaque_iterator(owner):
+    elif has_type(owner, (MethodType, partial, staticmethod, classmethod)) or is_opaque_iterator(owner):
         referents = gc.get_referents(owner)  # for a generator, these include the iterators of its `for` loops
-        if _is(owner, GeneratorType) and any(each is owner.gi_frame for each in referents):  # Python 3.10
+        if has_type(owner, GeneratorType) and any(each is owner.gi_frame for each in referents):  # Python 3.10
             referents += gc.get_referents(owner.gi_frame)
         yield from _constants(referents[:MAX_ITEMS])
     else:
-        attributes = _attributes(owner)
+        attributes = instance_dict(owner)
         if type(attributes) is dict:
             yield from _entries(attributes, [name for name in list(attributes) if "_hooks" not in str(name)])
             for name in _numeric_defaults(type(owner)):  # the first assignment creates the instance's own attribute

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import replace
 from functools import partial
 from time import perf_counter
 from typing import Any
@@ -28,18 +28,21 @@ from baft_torch._data.loader import (
     reseed_collator,
     stream_is_stateless,
 )
+from baft_torch._data.position import VERSION, Mark, Position, RngState
 from baft_torch._data.recorder import recorder_of, recording
-from baft_torch._data.replay import END, PROBE_INTERVAL, LoaderReplay, Probes, RngState
+from baft_torch._data.replay import END, LoaderReplay
+from baft_torch._data.verdict import Verdict, Way, format_declaration, format_paths
 from baft_torch._data.wrappers import WrapperCheck
+from baft_torch._dist.group import collective_timeout
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
 
-__all__ = ["STATELESS", "VERSION", "LoaderPass", "Position", "find_iterator"]
+__all__ = ["STATELESS", "LoaderPass"]
 
-VERSION = 1
-"""Version of `Position.seek`."""
+DEVICE_MARK_INTERVAL = 32
+"""Number of batches between marks if hashing a batch has to wait for a device."""
 
 STATELESS = "make each batch depend only on its indices, the epoch and random generators"
 _STREAM = (
@@ -53,29 +56,6 @@ _UNRECORDED = (
     "the loader's iterator was created before baftd could follow it. Do not start it before resume(), and turn off "
     "Accelerate's use_stateful_dataloader"
 )
-
-
-@dataclass
-class Position:
-    """A position in a pass. Each front end stores these fields under its own names."""
-
-    index: int = 0
-    """Number of batches that were fetched."""
-    first_batch: int | None = None
-    """Digest of the first batch, which verifies a replay."""
-    iter_rng: RngState | None = None
-    """RNG state before the iterator was created."""
-    first_fetch_rng: RngState | None = None
-    """RNG state before the first fetch, at which samplers draw their seed."""
-    last_fetch_rng: RngState | None = None
-    """RNG state before the latest fetch, for loaders that read ahead."""
-    workers_running: bool = False
-    """Persistent workers existed when the pass began."""
-    loader: Any = None
-    """The loader's own `state_dict()`, which the front end reads when it saves."""
-    probes: Probes = field(default_factory=dict)
-    seek: Mapping[str, Any] = field(default_factory=dict)
-    """The mark and the workers' states. Releases up to 0.4.0 saved none."""
 
 
 class LoaderPass:
@@ -95,33 +75,34 @@ class LoaderPass:
         self.iterator: Iterator[Any] | None = None
         self.may_replay = True
         """If False, an indexed dataset skips its trained batches even where only a replay would be exact."""
+        self.timeout = collective_timeout()
+        self.seek_failed = False
         self.warn = warn
         self._inner = inner_loader(loader)
         self.recorder = recorder_of(self._inner) if is_torch_loader(self._inner) else None
         self._patches = ExitStack() if self.recorder is None else recording()
-        if self.recorder is not None:
-            self.recorder.is_claimed = self.recorder.follows_new_iterators = True
         self.find_generators()
         self.replay = LoaderReplay(loader, warn, self.set_rng, self.recorder)
         self.wrapper = WrapperCheck(loader)
-        self._estimate = ReplayEstimate(warn)
         self._is_map_style = is_map_style(loader)
         self.is_indexed = self._is_map_style and getattr(self._inner, "in_order", True)
-        self._held_iterator = find_iterator(loader) if self.is_indexed else ""
+        self._sampler_iterator = _find_sampler_iterator(self._inner) if self.is_indexed else ""
         self._is_prepared = prepared_loader(loader) is not None
         self._is_persistent = is_persistent(loader)
         self._checks_output = self.recorder is not None and not self.wrapper.is_known
         """Whether marks have the digest of the batch that the loop received, besides those from the workers."""
-        self._has_yielded = self.seek_failed = False
-        self._count, self._seconds = 0, 0.0
+        self._estimate = ReplayEstimate(warn, self.timeout)
+        self._expected_set_up: Verdict | None = None
+        self._has_yielded = False
+        self._count = 0
+        self._seconds = 0.0
+        """The time that reading this pass again would take."""
         self._length: int | None = None
 
     def close(self) -> None:
         """Remove the instrumentation. The pass can go on, as it does if auto-attach gives up."""
         if self.recorder is not None:
-            self.recorder.is_claimed = self.recorder.follows_new_iterators = False
-            self.recorder.local = None
-            self.recorder.continue_from(None)
+            self.recorder.release()
         self._patches.close()
 
     def find_generators(self) -> None:
@@ -129,7 +110,7 @@ class LoaderPass:
         self.generators.clear()
         self.generators |= generators_of(self.loader) | self.extra_generators
         if self.recorder is not None:
-            self.recorder.saved_generators = list(map(_rng.unwrap, self.generators.values()))
+            self.recorder.claim(map(_rng.unwrap, self.generators.values()))
 
     def capture_rng(self) -> dict[str, Any]:
         """Return the state of the global RNGs and the loader's generators."""
@@ -144,7 +125,6 @@ class LoaderPass:
         self.position.seek = self.between_passes()
         if self.recorder is not None:
             self.recorder.continue_from(None)
-        self._estimate.reset()
         self.expect_iterator(skipped)
 
     def open(self) -> None:
@@ -156,8 +136,7 @@ class LoaderPass:
         """Return the next batch, or END. `rng` is the current result of `capture_rng`, if the caller has it."""
         position = self.position
         if rng is None:
-            is_full = self._checks_output or not position.index
-            rng = self.capture_rng() if is_full else _rng.capture_host(self.generators)
+            rng = self._capture_rng_for_fetch()
         if not position.index:
             position.first_fetch_rng = rng
         if self.loads_position:
@@ -166,14 +145,29 @@ class LoaderPass:
             batch = self._next()
         if batch is END:
             self._check_restarted()
+            if self.recorder is not None:
+                self.recorder.end_local_pass()
             return END
         if not position.index:
             position.first_batch = batch_digest(batch)
         position.index += 1
         position.last_fetch_rng = rng if self._is_prepared else None
         self._has_yielded = True
-        self._record(batch, rng)
+        if self.recorder is not None:
+            self.recorder.keep_iterator()
+        verdict = self.verdict()
+        position.seek = self._seek_after(batch, rng, verdict)
+        self._check_set_up(verdict)
+        if self._estimate.is_due(self._seconds) and (reason := self._why_replayed(verdict)):
+            self._estimate.report(reason)
         return batch
+
+    def _capture_rng_for_fetch(self) -> RngState:
+        """Capture the RNGs that the next fetch may draw from, as far as a resume repeats that fetch."""
+        if self._checks_output or not self.position.index:
+            return self.capture_rng()
+        loads_in_workers = self.recorder is not None and self.recorder.workers
+        return {} if loads_in_workers and not self._is_prepared else _rng.capture_host(self.generators)
 
     def read_state(self, owner: Any) -> object:
         """Return the state of the loader or its dataset. If it has none that can be saved, warn and return None."""
@@ -200,19 +194,26 @@ class LoaderPass:
     def between_passes(self) -> dict[str, Any]:
         """End the pass, even if it has batches left. Return the `Position.seek` from which the next one begins."""
         recorder = self.recorder
-        if recorder is None or (recorder.workers and not self._is_persistent):
+        if recorder is None:
             return {}
         recorder.finish_pass()
+        recorder.end_local_pass()
+        carried = self.verdict().select(lambda _, finding: finding.outlives_pass)
+        seek = {"version": VERSION, "verdict": carried.to_state()}
+        if recorder.workers and not self._is_persistent:
+            return seek if carried.unsaved else {}
         workers = recorder.saved_workers()
-        return {"version": VERSION, "start": workers, "latest": workers, "new": recorder.is_new and recorder.passes < 2}
+        return {**seek, "start": workers, "latest": workers, "new": recorder.is_new and recorder.passes < 2}
 
     def expect_iterator(self, count: int) -> None:
         """Drop the iterator, and follow the next one, which omits `count` batches."""
-        self.iterator, self._count = None, count
+        self.iterator = None
+        self._count = count
+        self._seconds = 0.0
+        needs_length = self.is_indexed and (self._inner.num_workers or not self.wrapper.is_known)
+        self._length = length_of(self._inner) if needs_length else None
         if self.recorder is not None:
-            self.recorder.follows_new_iterators = True
-            self.recorder.digests = {}
-        self._length = length_of(self._inner) if self.is_indexed and not self.wrapper.is_known else None
+            self.recorder.expect_iterator(self._length)
         self.wrapper.begin_pass()
 
     def batches(self) -> Iterator[Any]:
@@ -228,81 +229,13 @@ class LoaderPass:
             self.wrapper.begin_call()
         began, loading = perf_counter(), recorder.seconds if recorder else 0.0
         batch = next(self.iterator, END)
-        self._seconds = max(perf_counter() - began, recorder.seconds - loading if recorder else 0.0)
+        self._seconds += max(perf_counter() - began, recorder.seconds - loading if recorder else 0.0)
         if batch is not END:
             self._count += 1
             is_wrapped = self.loader is not self._inner or not self.wrapper.is_known
-            if is_wrapped and recorder is not None and recorder.digests:
+            if is_wrapped and recorder is not None and recorder.recent:
                 self.wrapper.fetched(self.iterator, self._count, recorder, self._length)
         return batch
-
-    def _record(self, batch: object, rng: RngState) -> None:
-        """Update `Position.seek` after a fetch, and the estimate of a resume's time."""
-        position, recorder = self.position, self.recorder
-        if recorder is not None and recorder.follows_new_iterators:
-            recorder.follows_new_iterators = False
-            recorder.continue_from(None)
-        if recorder is not None and recorder.digests:
-            seek: dict[str, Any] = {"version": VERSION}
-            if self._is_persistent or not recorder.workers:
-                seek["start"] = recorder.saved_workers(at_start=True)
-            if self._is_persistent or (self.loads_position and recorder.workers):
-                seek["latest"] = recorder.saved_workers()
-            self._checks_output |= self.is_indexed and None in recorder.digests.values()
-            if self._checks_output or not recorder.workers:  # the training process's RNGs shape the batches
-                seek["rngs"] = [*position.seek.get("rngs", ()), rng][-1 - self.wrapper.read_ahead :]
-            if self.is_indexed and not self.wrapper.problem:
-                seek["mark"] = self._mark(batch, seek.get("rngs", [])) or position.seek.get("mark")
-            position.seek = seek
-        else:
-            position.seek = {}
-        if reason := self._why_replayed():
-            self._estimate.add(self._seconds, reason)
-
-    def _mark(self, batch: object, rngs: list[RngState]) -> dict[str, Any] | None:
-        """Return what it takes to load and verify each worker's latest batch, and those that were read ahead."""
-        recorder, index = self.recorder, self.position.index
-        assert recorder is not None
-        workers = recorder.workers or 1
-        first = min(index - self._checks_output, recorder.count - workers)
-        if first - workers not in recorder.states or not 0 <= recorder.count - index <= self.wrapper.read_ahead:
-            return None
-        output = quick_digest(batch, may_synchronize=index % PROBE_INTERVAL == 0) if self._checks_output else None
-        if self._checks_output and output is None:
-            return None
-        states = {each % workers: recorder.states[each] for each in range(first - workers, first)}
-        return {
-            "index": index,
-            "first": first,
-            "workers": {"count": recorder.workers, "seed": recorder.seed, "states": states},
-            "digests": [recorder.digests[each] for each in range(first, recorder.count)],
-            "output": output,
-            "rngs": rngs,
-        }
-
-    def _why_replayed(self) -> str:
-        """Return why a resume would read the latest batch again and what to do about it, or "" if it would not."""
-        recorder, position = self.recorder, self.position
-        if self.loads_position and not self.replay.is_stateless:
-            return ""
-        if recorder is None or not self._is_map_style:
-            return _PREPARED_STREAM if self._is_prepared else _STREAM
-        if self.wrapper.is_known and not (self.may_replay and self.is_indexed):
-            return ""
-        if self.wrapper.problem or self.wrapper.name == "DataLoaderDispatcher":
-            problem = self.wrapper.problem or "gets its batches from another rank"
-            return f"{self.wrapper.name} {problem}. Use the DataLoader without it, or give it a state_dict()"
-        if not recorder.digests:
-            return _UNRECORDED if position.first_fetch_rng else ""
-        if recorder.unsaved:
-            return f"loading changes {recorder.unsaved}. Unless that is only a cache, {STATELESS}"
-        if self._held_iterator:
-            return f"{self._held_iterator} is an iterator, whose position cannot be saved. {STATELESS.capitalize()}"
-        if self.seek_failed:
-            return f"the last resume could not skip them. {STATELESS.capitalize()}"
-        if position.index > 2 * (PROBE_INTERVAL + recorder.workers) and not position.seek.get("mark"):
-            return "the batches cannot be compared. Return dense tensors, arrays, numbers or strings from collate_fn"
-        return ""
 
     def _check_restarted(self) -> None:
         if self.iterator is self.loader and self._has_yielded and not (self.position.index or self.loads_position):
@@ -311,7 +244,116 @@ class LoaderPass:
                 hint="Make its __iter__() start a new pass.",
             )
 
+    # ------------------------------------------------------------ what a resume will find
+
+    def verdict(self) -> Verdict:
+        """Return what loading has changed up to the latest batch."""
+        findings = {} if self.recorder is None else self.recorder.findings()
+        return Verdict(findings, self._seconds).adding(self.wrapper.findings())
+
+    def _seek_after(self, batch: object, rng: RngState, verdict: Verdict) -> dict[str, Any]:
+        """Return `Position.seek` after a fetch."""
+        recorder, previous = self.recorder, self.position.seek
+        if recorder is None or not recorder.recent:
+            return {}
+        seek: dict[str, Any] = {"version": VERSION, "verdict": verdict.to_state()}
+        if self._is_persistent or not recorder.workers:
+            seek["start"] = recorder.saved_workers(at_start=True)
+        if self._is_persistent or (self.loads_position and recorder.workers):
+            seek["latest"] = recorder.saved_workers()
+        if self.is_indexed and recorder.digests_from(recorder.count - 1) == [None]:
+            self._checks_output = True
+        if rng and (self._checks_output or not recorder.workers):  # the training process's RNGs shape the batches
+            seek["rngs"] = [*previous.get("rngs", ()), rng][-1 - self.wrapper.read_ahead :]
+        if self.is_indexed and not self.wrapper.problem:
+            # An earlier mark stays valid, unless its digests are those of another version.
+            earlier = previous.get("mark") if previous.get("version") == VERSION else None
+            seek["mark"] = self._new_mark(batch, seek.get("rngs", []), verdict, earlier) or earlier
+        return seek
+
+    def _new_mark(self, batch: object, rngs: list[RngState], verdict: Verdict, earlier: Mark | None) -> Mark | None:
+        """Return a mark at the latest batch, if a seek could go there and verify the result."""
+        recorder, index = self.recorder, self.position.index
+        assert recorder is not None
+        if not 0 <= recorder.count - index <= self.wrapper.read_ahead:
+            return None
+        first = min(index - self._checks_output, recorder.count - (recorder.workers or 1))
+        workers = recorder.workers_before(first, must_be_compared=not (verdict.findings and verdict.unsaved))
+        digests = recorder.digests_from(first)
+        if workers is None or digests is None:
+            return None
+        output = None
+        if self._checks_output:
+            is_overdue = index - (earlier["index"] if earlier else 0) >= DEVICE_MARK_INTERVAL
+            if (output := quick_digest(batch, may_synchronize=is_overdue)) is None:
+                return None
+        return Mark(index=index, first=first, digests=digests, workers=workers, rngs=rngs, output=output)
+
+    def _why_replayed(self, verdict: Verdict) -> str:
+        """Return why a resume would read this pass again and what to do about it, or "" if it would not."""
+        if self.loads_position and not self.replay.is_stateless:
+            return ""
+        if self.can_skip and not (self.may_replay and self.is_indexed):
+            return ""
+        if obstacle := self._why_unmarked():
+            return obstacle
+        if verdict.way(None, may_replay=self.may_replay) is Way.REPLAY:  # the text covers the timeout
+            return verdict.format_forecast(self.timeout)
+        return f"the last resume could not skip them. {STATELESS.capitalize()}" if self.seek_failed else ""
+
+    def _why_unmarked(self) -> str:
+        """Return why no position in this pass has a mark that a resume could use, or ""."""
+        recorder, position = self.recorder, self.position
+        if recorder is None or not self._is_map_style:
+            return _PREPARED_STREAM if self._is_prepared else _STREAM
+        if self.wrapper.problem or self.wrapper.name == "DataLoaderDispatcher":
+            problem = self.wrapper.problem or "gets its batches from another rank"
+            return f"{self.wrapper.name} {problem}. Use the DataLoader without it, or give it a state_dict()"
+        if not recorder.recent:
+            return _UNRECORDED if position.first_fetch_rng else ""
+        if self._sampler_iterator:
+            return f"{self._sampler_iterator} is an iterator, whose position cannot be saved. {STATELESS.capitalize()}"
+        is_mark_overdue = position.index > 2 * (DEVICE_MARK_INTERVAL + recorder.workers)
+        if self._checks_output and is_mark_overdue and not position.seek.get("mark"):
+            return "the batches cannot be compared. Return dense tensors, arrays, numbers or strings from collate_fn"
+        return ""
+
     # ------------------------------------------------------------ resume
+
+    def loading_roots(self) -> dict[str, object]:
+        """Return the objects whose state a verdict covers, by path."""
+        return {"dataset": self._inner.dataset, "collate_fn": self._inner.collate_fn}
+
+    def continue_at(self, saved: Position, verdict: Verdict) -> None:
+        """Go on tracking from a position that a resume has reached."""
+        self.position = replace(saved, loader=None, probes=dict(saved.probes))
+        self._seconds = max(self._seconds, verdict.seconds)
+        if self.recorder is not None and "start" in saved.seek:
+            self.recorder.continue_pass(saved.seek["start"], saved.seek.get("latest"))
+
+    def expect_carried(self, carried: Verdict) -> None:
+        """Report the state that the saved run took into its next pass. What it had only set up is compared later."""
+        self.report_unverified(carried.unsaved)
+        self._expected_set_up = carried.select(lambda _, finding: finding.cause == "set_up")
+
+    def _check_set_up(self, verdict: Verdict) -> None:
+        if self._expected_set_up is not None and self.position.index >= len(self._expected_set_up.findings):
+            self.report_unverified(self._expected_set_up.unconfirmed(verdict, is_repeatable=False))
+            self._expected_set_up = None
+
+    def report_unverified(self, paths: list[str]) -> None:
+        """Report state that may not be as it was in the saved run, if there is any."""
+        if paths:
+            self.warn(
+                "dataloader_unverified",
+                f"this resume cannot be verified: checkpoints omit {format_paths(paths)}, which loading may have "
+                f"changed. {format_declaration(paths)}. Otherwise, {STATELESS}",
+            )
+
+    @property
+    def can_restart(self) -> bool:
+        """Return True if a resume can open the pass again after a seek that has failed."""
+        return self.is_indexed and not self._sampler_iterator
 
     def can_load(self, state: object) -> bool:
         """Return True if the loader's own `state` restores its position."""
@@ -323,10 +365,9 @@ class LoaderPass:
         return self._is_map_style and self.wrapper.is_known
 
 
-def find_iterator(loader: Any) -> str:
-    """Return the path of an iterator that loading may consume, or "". A seek could neither restore nor rewind it."""
-    inner = inner_loader(loader)
-    slots = find_slots({name: getattr(inner, name) for name in ("sampler", "batch_sampler", "dataset", "collate_fn")})
+def _find_sampler_iterator(loader: Any) -> str:
+    """Return the path of an iterator that the sampler holds, or "". A resume could not rewind it."""
+    slots = find_slots({"sampler": loader.sampler, "batch_sampler": loader.batch_sampler}, [loader.dataset])
     return next((path for path, slot in slots.items() if is_opaque_iterator(slot.value)), "")
 
 

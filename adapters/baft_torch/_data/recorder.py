@@ -18,6 +18,7 @@ from typing import Any
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.process._pauses import pause_while, working
+from baft_torch._data.changes.watch import LoadingWatch
 from baft_torch._data.fetcher import Loaded, Record, RecordingFetcher, Restore, patch_fetchers
 from baft_torch._data.loader import (
     generators_of,
@@ -27,6 +28,7 @@ from baft_torch._data.loader import (
     is_persistent,
     is_torch_loader,
 )
+from baft_torch._data.verdict import Finding
 from baft_torch._state import rng as _rng
 from baft_torch._util.patching import patch_attribute
 from baftd.telemetry import get_logger
@@ -38,6 +40,8 @@ MAX_READ_AHEAD = 8
 
 _recorders: dict[int, Recorder] = {}
 """The recorder of each loader by the loader's ID, for as long as the loader exists."""
+_lasting_findings: dict[int, dict[str, Finding]] = {}
+"""What passes have left behind in each dataset, by its ID. A script may create a new loader for each epoch."""
 _listeners: list[Callable[[Any], None] | None] = []
 _patches = ExitStack()
 
@@ -53,24 +57,26 @@ class Recorder:
         """Whether the loader's position is tracked, as that of a validation loader is not."""
         self.is_new = False
         """Whether the script has created the loader after `resume()`, as it may do for each epoch."""
-        self.follows_new_iterators = False
+        self._follows_new_iterators = False
         """False in the middle of a pass, when another iterator over the same loader is not part of training."""
         self.hides_start = False
         """Whether to undo the random draws that creating the next iterator makes."""
-        self.saved_generators: Iterable[object] = ()
-        self.restore = Restore()
-        self.restored_seed: int | None = None
-        self.skip = self.first_valid = 0
-        """The number of batches to skip in the sampler, and the first batch for which `restore` is in effect."""
+        self._saved_generators: Iterable[object] = ()
+        self._restore = Restore()
+        self._restored_seed: int | None = None
+        self._skip = self._first_valid = 0
+        """The number of batches to skip in the sampler, and the first batch for which `_restore` is in effect."""
+        self._pass_length: int | None = None
         self.seed: int | None = None
         self.passes = self.count = 0
         self.seconds = 0.0
         """The time that loading has taken, divided by the number of workers."""
-        self.unsaved = ""
         self.thread = 0
-        self.states: dict[int, bytes] = {}
-        self.digests: dict[int, int | None] = {}
-        """Of the recent batches, by index."""
+        self.recent: dict[int, Record] = {}
+        """The records of the latest batches, by index."""
+        self._findings: dict[int, dict[str, Finding]] = {}
+        self._lasting = _lasting_findings_of(loader.dataset)
+        self._carried: dict[str, Finding] = {}
         self.start: dict[int, bytes] = {}
         self.latest: dict[int, bytes] = {}
         """Each worker's state at the start of the pass, and after the latest batch that was taken from it."""
@@ -85,6 +91,56 @@ class Recorder:
         iterator = self._iterator()
         return iterator is None or iterator._rcvd_idx >= iterator._send_idx
 
+    def claim(self, saved_generators: Iterable[object]) -> None:
+        """Record for a tracker, which saves these generators itself."""
+        self._follows_new_iterators |= not self.is_claimed
+        self.is_claimed = True
+        self._saved_generators = list(saved_generators)
+
+    def release(self) -> None:
+        """Undo `claim`."""
+        self.end_local_pass()
+        self.is_claimed = self._follows_new_iterators = False
+        self.local = None
+        self.continue_from(None)
+
+    def expect_iterator(self, length: int | None) -> None:
+        """Follow the next iterator. `length` is its number of batches, if that is known."""
+        self._follows_new_iterators = True
+        self._pass_length = length
+        self.recent = {}
+
+    def keep_iterator(self) -> None:
+        """Ignore further iterators, now that the expected one has yielded a batch."""
+        if self._follows_new_iterators:
+            self._follows_new_iterators = False
+            self.continue_from(None)
+
+    def findings(self) -> dict[int, dict[str, Finding]]:
+        """Return what loading has changed, by worker and path."""
+        if not self._carried:
+            return dict(self._findings)
+        findings = {0: {}, **self._findings}
+        for worker, found in findings.items():
+            carried = {path: found.get(path, old)._replace(is_carried=True) for path, old in self._carried.items()}
+            findings[worker] = found | carried
+        return findings
+
+    def digests_from(self, first: int) -> list[int | None] | None:
+        """Return the digests of the batches from index `first` on, or None if they are not all recent."""
+        return [self.recent[index].digest for index in range(first, self.count)] if first in self.recent else None
+
+    def workers_before(self, first: int, *, must_be_compared: bool) -> dict[str, Any] | None:
+        """Return what new workers need to continue with batch `first`, or None if that is not known."""
+        workers = self.workers or 1
+        states = {}
+        for index in range(first - workers, first):
+            record = self.recent.get(index)
+            if record is None or (must_be_compared and not record.is_compared):
+                return None
+            states[index % workers] = record.state
+        return {"count": self.workers, "seed": self.seed, "states": states}
+
     def saved_workers(self, *, at_start: bool = False) -> dict[str, Any]:
         """Return what new workers need to continue from here or from the start of the pass, as plain data."""
         states = dict(self.start if at_start else self.latest)
@@ -94,22 +150,57 @@ class Recorder:
 
     def continue_from(self, saved: Mapping[str, Any] | None, *, with_loader_state: bool = False) -> bool:
         """Give the result of `saved_workers()` to the next workers. Return False if it does not apply to them."""
-        self.restore, self.restored_seed, self.skip, self.first_valid = Restore(), None, 0, 0
+        self._restore, self._restored_seed, self._skip, self._first_valid = Restore(), None, 0, 0
         self.workers = int(self._loader().num_workers)
         if not saved or saved["seed"] is None or saved["count"] != self.workers:
             return False
         if with_loader_state and self.workers and getattr(self._loader(), "snapshot_every_n_steps", 1) != 1:
             return False  # it would read the batches since its snapshot again, from a later state
-        self.restore = Restore(saved["states"], with_loader_state=with_loader_state)
-        self.restored_seed = saved["seed"] if is_persistent(self._loader()) else None
+        self._restore = Restore(saved["states"], with_loader_state=with_loader_state)
+        self._restored_seed = saved["seed"] if is_persistent(self._loader()) else None
         return True
 
-    def load_local(self, state: bytes) -> None:
+    def restart_from(self, saved: Mapping[str, Any] | None, skip: int, first_valid: int) -> bool:
+        """Forget a trial pass, and call `continue_from`. The states apply from batch `first_valid`."""
+        self.stop_workers()
+        self.local = None
+        self._lasting.clear()
+        has_states = self.continue_from(saved)
+        workers = self.workers or 1
+        self._restore.delays = {worker: len(range(skip + worker, first_valid, workers)) for worker in range(workers)}
+        self._restore.skipped = skip
+        return has_states
+
+    def skip_batches(self, skip: int, first_valid: int) -> None:
+        """Make the next iterator omit its first batches. Pass the same numbers as to `restart_from`."""
+        self._skip, self._first_valid = skip, first_valid
+
+    def complete_seek(self) -> None:
+        """Let the next marks begin from the restored states, instead of those of batches that were read to no end."""
+        workers = self.workers or 1
+        for index in range(self._first_valid - workers, self._first_valid) if self._restore.states else ():
+            self.recent[index] = Record(index % workers, self._restore.states[index % workers], None, 0.0)
+
+    def continue_pass(self, start: Mapping[str, Any], latest: Mapping[str, Any] | None) -> None:
+        """Take over the saved run's states at the start of the pass and at the position that a resume has reached."""
+        self.start = dict(start["states"])
+        if self.local is not None and (state := _local_state(latest)):
+            self.local.load_generators(state)
+
+    def load_local(self, saved: Mapping[str, Any] | None) -> None:
         """Restore the dataset and the collator of a loader without workers now, between two passes."""
-        fetcher = self.local = RecordingFetcher(self.saved_generators)
+        if self.workers or not (state := _local_state(saved)):
+            return
+        fetcher = self.local = RecordingFetcher(self._saved_generators)
         fetcher.collate_fn, fetcher.report = self._loader().collate_fn, self._accept
         fetcher.restore = Restore({0: state})
         fetcher.begin_pass(self._loader().dataset, lambda: None)
+
+    def end_local_pass(self) -> None:
+        """Finish watching a loader without workers, before the script changes its dataset for the next pass."""
+        if self.local is not None and self.local.watch is not None:
+            self.local.watch.end_pass()
+            self._set_findings(0, self.local.findings())
 
     def start_workers(self) -> None:
         """Start persistent workers without loading anything. This draws a seed, which their later passes do not."""
@@ -153,19 +244,22 @@ class Recorder:
         loader, kind = self._loader(), type(iterator)
         # Use a weak reference: an iterator stops its workers only when its last reference is dropped.
         reference = self._iterator = weakref.ref(iterator)
-        if self.restored_seed is not None:
-            iterator._base_seed = self.restored_seed
+        if self._restored_seed is not None:
+            iterator._base_seed = self._restored_seed
         self.seed, self.workers, self.hides_start = iterator._base_seed, int(loader.num_workers), False
         if self.workers:
             fetcher = RecordingFetcher()
             fetcher.keeps_state = is_map_style(loader) or is_persistent(loader) or has_state(loader)
             fetcher.reports_end = is_persistent(loader) and not has_state(loader)
-            self.latest, self.local = dict(self.restore.states), None
+            self.latest, self.local = dict(self._restore.states), None
         else:
-            fetcher = self.local = copy(self.local) if self.local else RecordingFetcher(self.saved_generators)
+            fetcher = self.local = copy(self.local) if self.local else RecordingFetcher(self._saved_generators)
             fetcher.report = lambda record: self._accept(record) if self._iterator is reference else None
             self._begin_pass()
-        fetcher.collate_fn, fetcher.restore = iterator._collate_fn, self.restore
+        fetcher.collate_fn, fetcher.restore = iterator._collate_fn, self._restore
+        fetcher.pass_length = self._pass_length
+        if fetcher.watch is None and self.is_claimed and is_map_style(loader):
+            fetcher.watch = LoadingWatch()
 
         def next_index() -> Any:
             if self._iterator is reference:
@@ -188,13 +282,17 @@ class Recorder:
 
     def _begin_pass(self) -> None:
         self.passes += 1
-        self.count, self.states, self.digests, self.start = 0, {}, {}, dict(self.latest)
+        self.count = 0
+        self.recent = {}
+        self.start = dict(self.latest)
+        self._findings = {}
+        self._carried = {path: finding._replace(digest=None) for path, finding in self._lasting.items()}
 
     def _before_index(self, iterator: Any) -> None:
         if self._is_idle:
             raise StopIteration
-        if self.skip:
-            self.count, self.skip = self.skip, 0
+        if self._skip:
+            self.count, self._skip = self._skip, 0
             with pause_while(working):
                 deque(islice(iterator._sampler_iter, self.count), maxlen=0)
             iterator._num_yielded += self.count
@@ -203,17 +301,40 @@ class Recorder:
 
     def _accept(self, record: Record) -> None:
         workers = self.workers or 1
-        if self.count >= self.first_valid:
+        if self.count >= self._first_valid:
             self.latest[record.worker] = record.state
         if record.has_batch:
-            self.states[self.count], self.digests[self.count] = record.state, record.digest
+            self.recent[self.count] = record
             self.count += 1
-            for recent in (self.states, self.digests):
-                recent.pop(self.count - 2 * workers - MAX_READ_AHEAD - 2, None)
+            self.recent.pop(self.count - 2 * workers - MAX_READ_AHEAD - 2, None)
         elif not self.workers:
             self.start = dict(self.latest)
         self.seconds += record.seconds / workers
-        self.unsaved, self.thread = record.unsaved or self.unsaved, threading.get_ident()
+        self.thread = threading.get_ident()
+        if record.findings or self._findings:
+            self._set_findings(record.worker, record.findings)
+
+    def _set_findings(self, worker: int, findings: dict[str, Finding]) -> None:
+        if not self.workers or is_persistent(self._loader()):
+            findings = {path: finding._replace(outlives_pass=True) for path, finding in findings.items()}
+        self._findings[worker] = findings
+        for path, finding in findings.items():
+            if finding.outlives_pass and finding.cause != "set_up":
+                self._lasting[path] = finding
+
+
+def _local_state(saved: Mapping[str, Any] | None) -> bytes:
+    """Return the state in a result of `saved_workers()` if the loader had no workers, or else empty bytes."""
+    return saved["states"].get(0, b"") if saved and not saved["count"] else b""
+
+
+def _lasting_findings_of(dataset: object) -> dict[str, Finding]:
+    if id(dataset) not in _lasting_findings:
+        try:
+            weakref.finalize(dataset, _lasting_findings.pop, id(dataset))
+        except TypeError:  # a list, for example
+            return {}
+    return _lasting_findings.setdefault(id(dataset), {})
 
 
 def recorder_of(loader: Any) -> Recorder:
@@ -251,7 +372,7 @@ def _patch_iterators() -> Callable[[], None]:
         recorder = recorder_of(loader) if is_kept else _recorders.get(id(loader))
         with _rng.preserved(generators_of(loader)) if recorder and recorder.hides_start else nullcontext():
             original(iterator, loader, *args, **kwargs)
-        if recorder and (recorder.follows_new_iterators or is_kept) and _is_supported(iterator, loader):
+        if recorder and (recorder._follows_new_iterators or is_kept) and _is_supported(iterator, loader):
             recorder._instrument(iterator)
 
     return patch_attribute(_BaseDataLoaderIter, "__init__", __init__)

@@ -9,7 +9,6 @@ probe's state reproduces the batch that followed it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -18,12 +17,13 @@ from baft_client.process._data_restore import restoring_data
 from baft_client.process._pauses import pause_while, working
 from baft_torch._data.digest import batch_digest
 from baft_torch._data.loader import components, inner_loader, is_map_style, stream_is_stateless, workers_of
+from baft_torch._data.position import Probes, RngState, Target
 from baft_torch._data.recorder import Recorder
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import decode, encode
 
-__all__ = ["END", "PROBE_INTERVAL", "LoaderReplay", "Probes", "RngState", "SavedPass", "carry_over"]
+__all__ = ["END", "PROBE_INTERVAL", "LoaderReplay", "Probes", "carry_over"]
 
 END = object()
 """Stands for the batch after the last one."""
@@ -39,37 +39,10 @@ MAX_REPLAY_BATCHES = 10_000
 The limit is a count and not a time, so that ranks that read the same data make the same choice.
 """
 
-Probes = dict[str, dict[str, Any]]
-"""The "first" and the "latest" recorded fetch of a pass. Each has the loader's encoded "state" and the "rng" state
-before the fetch, the digest of its "batch", and optionally the states of the "workers".
-"""
-
-RngState = Mapping[str, Any]
-
 _FIRST_BATCH_DIFFERS = (
     "the loader did not reproduce the first batch of the epoch: the data has changed, or the dataset, sampler or "
     "collator has state that is not saved. Derive such state from set_epoch()"
 )
-
-
-@dataclass(frozen=True)
-class SavedPass:
-    """What a checkpoint knows about a pass over a loader. Callers store these values under their own names."""
-
-    batches: int
-    """Number of batches that were fetched."""
-    first_batch: int | None
-    """Digest of the first batch, if it is known."""
-    final_rng: RngState
-    """RNG state at the saved position."""
-    iter_rng: RngState | None = None
-    """RNG state before the iterator was created."""
-    fetch_rngs: Mapping[int, RngState] = field(default_factory=dict)
-    """RNG states before the latest fetches by index, for loaders that read ahead."""
-    workers: Mapping[str, Any] | None = None
-    """The workers' states at the saved position."""
-    may_end_early: bool = False
-    """Whether the pass may have fewer batches than were counted."""
 
 
 class LoaderReplay:
@@ -85,6 +58,8 @@ class LoaderReplay:
         """Wrap a loader that has not been iterated yet. `set_rng` restores the global RNGs and its generators."""
         self.is_stateless: bool | None = None
         """Whether the loader's state has nothing of its stream, once that is known."""
+        self.shared_rngs: list[str] = []
+        """The global RNGs from which both the training step and the latest replay's batches draw."""
         self._recorder = recorder
         self._restores_workers = is_map_style(loader) and hasattr(loader, "next_iter_state")
         """Other loaders may rely on their workers' initial RNG state to find a position, so a probe decides."""
@@ -115,23 +90,23 @@ class LoaderReplay:
             probes["latest" if index else "first"] = {"state": state, "rng": rng, "batch": digest, **workers}
         return batch
 
-    def seek(self, state: Any, saved: SavedPass, probes: Probes) -> Iterator[Any]:
+    def seek(self, state: Any, saved: Target, probes: Probes) -> Iterator[Any]:
         """Return an iterator at the position of the loader's `state`. Replay instead if that may lose samples."""
-        is_short = saved.batches <= SHORT_REPLAY_BATCHES and not is_map_style(self._loader)
-        if is_short or self.fails_probe(probes, saved.iter_rng):
+        is_short = saved.position.index <= SHORT_REPLAY_BATCHES and not is_map_style(self._loader)
+        if is_short or self.fails_probe(probes, saved.position.iter_rng):
             if (iterator := self._replay_to(state, saved, probes)) is not None:
                 return iterator
-            if not is_short or self.fails_probe(probes, saved.iter_rng):
-                too_far = saved.batches > MAX_REPLAY_BATCHES
+            if not is_short or self.fails_probe(probes, saved.position.iter_rng):
+                too_far = saved.position.index > MAX_REPLAY_BATCHES
                 self.report_incomplete_state(
                     f"Only the first {MAX_REPLAY_BATCHES} batches of an epoch are replayed instead"
                     if too_far
                     else "A replay did not reach the saved position either"
                 )
-        if not self.restore_workers(saved.workers) and workers_of(self._loader):
+        if not self.restore_workers(saved.position.seek.get("latest")) and workers_of(self._loader):
             self.report_worker_rng()
         self._after_seek = True
-        return self._load(state, saved.iter_rng)
+        return self._load(state, saved.position.iter_rng)
 
     def fails_probe(self, probes: Probes, iter_rng: RngState | None) -> bool:
         """Return True if the latest probe's state does not lead to its batch. This moves the loader."""
@@ -181,50 +156,48 @@ class LoaderReplay:
         """Report a reason why the batches may differ from those of an uninterrupted run."""
         self._warn("dataloader_inexact", message)
 
-    def _replay_to(self, state: Any, saved: SavedPass, probes: Probes) -> Iterator[Any] | None:
+    def _replay_to(self, state: Any, saved: Target, probes: Probes) -> Iterator[Any] | None:
         """Replay from the state at the start of the pass. Return the iterator if that leads to exactly `state`."""
-        if "first" not in probes or saved.batches > MAX_REPLAY_BATCHES:
+        if "first" not in probes or saved.position.index > MAX_REPLAY_BATCHES:
             return None
         try:
-            iterator = self._load_probe(probes["first"], saved.iter_rng, probes["first"].get("workers"))
+            iterator = self._load_probe(probes["first"], saved.position.iter_rng, probes["first"].get("workers"))
             problem = next(filter(None, self.discard(iterator, saved)), None)
         except Exception:  # noqa: BLE001  a loader may reject a state from before its first batch; a seek follows
             return None
         return iterator if problem is None and self._encoded_state() == encode(to_tree(state)) else None
 
     def discard(
-        self, iterator: Iterator[Any], saved: SavedPass, *, start: int = 0, is_indexed: bool = False
+        self, iterator: Iterator[Any], target: Target, *, start: int = 0, is_indexed: bool = False
     ) -> Iterator[str]:
-        """Discard the batches from `start` to the saved position, and yield each problem as it is found.
+        """Discard the batches from `start` to the target, and yield each problem as it is found.
 
-        The first item is about the pass's first batch, and is "" if that is as expected. `is_indexed` says that the
-        random numbers which earlier batches drew have no effect on later ones.
+        The first item is about the pass's first batch, and is "" if that is as expected. `is_indexed` says that a
+        verdict covers any effect of the random numbers that earlier batches drew.
         """
+        position = target.position
+        fetch_rngs = position.fetch_rngs
         after_first: RngState | None = None
+        self.shared_rngs = []
         with restoring_data() as progress:
-            for index in range(start, saved.batches):
-                if index in saved.fetch_rngs and (index > start or (start and is_indexed)):
-                    yield from self._compare_stream_rng(after_first, saved.fetch_rngs[index]) if after_first else ()
-                    self._set_rng(saved.fetch_rngs[index])
+            for index in range(start, position.index):
+                if index in fetch_rngs and (index > start or (start and is_indexed)):
+                    self.shared_rngs += _diverged_rngs(after_first, fetch_rngs[index])
+                    self._set_rng(fetch_rngs[index])
                     after_first = None
                 if (batch := next(iterator, END)) is END:
-                    if not saved.may_end_early:
-                        yield f"the epoch now has {index} batches, but the checkpoint is after {saved.batches}"
+                    if not target.may_end_early:
+                        yield f"the epoch now has {index} batches, but the checkpoint is after {position.index}"
                     return
-                progress.advance(index + 1 - start, saved.batches - start)
+                progress.advance(index + 1 - start, position.index - start)
                 if index == 0:
-                    yield "" if saved.first_batch in (None, batch_digest(batch)) else _FIRST_BATCH_DIFFERS
-                    after_first = None if is_indexed else _rng.capture({})
-        if after_first:
-            yield from self._compare_stream_rng(after_first, saved.final_rng)
-
-    def _compare_stream_rng(self, after_first: RngState, expected: RngState) -> Iterator[str]:
-        """Find the global RNGs that a replayed stream has advanced, but not to where the saved run had them."""
+                    yield "" if position.first_batch in (None, batch_digest(batch)) else _FIRST_BATCH_DIFFERS
+                    after_first = _rng.capture({})
+        self.shared_rngs += _diverged_rngs(after_first, target.final_rng)
         # A wrapper that hides its dataset may read ahead, which makes it a stream.
-        if is_map_style(self._loader) and any(path.endswith("dataset") for path in components(self._loader)):
-            return
-        for name, state in _rng.capture({}).items():
-            if encode(state) not in (encode(after_first.get(name)), encode(expected.get(name))):
+        shows_dataset = any(path.endswith("dataset") for path in components(self._loader))
+        if not (is_indexed or (shows_dataset and is_map_style(self._loader))):
+            for name in self.shared_rngs:
                 yield (
                     f"the data stream and the training step both draw from the global {name} RNG, so the rest of this "
                     "epoch may differ. Give the dataset its own generator"
@@ -246,6 +219,17 @@ class LoaderReplay:
             return bytes(encode(to_tree(self._loader.state_dict(), "dataloader")))
         except Exception:  # noqa: BLE001  a loader may have no state before its first batch; snapshots report the rest
             return None
+
+
+def _diverged_rngs(after_first: RngState | None, expected: RngState) -> list[str]:
+    """Return the global RNGs that a replay has advanced since its first batch, but not to the `expected` state."""
+    if after_first is None:
+        return []
+    return [
+        name
+        for name, state in _rng.capture({}).items()
+        if encode(state) not in (encode(after_first.get(name)), encode(expected.get(name)))
+    ]
 
 
 def carry_over(loader: Any, state: Any, *, exhausted: bool) -> None:

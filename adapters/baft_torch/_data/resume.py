@@ -1,32 +1,43 @@
 """Return a `LoaderPass` to a saved position.
 
-A resume takes the first of these ways that applies:
-
-1. A loader that can restore its own position loads it, as described in `replay`.
-2. An indexed dataset *seeks*. Its sampler skips to the latest *mark*, as described in `seek`.
-3. Any other loader is *replayed*: the pass restarts from the RNG state that it began with.
+A loader that can restore its own position loads it. Any other one is *replayed*: the pass restarts from the RNG state
+that it began with. The exception is an indexed dataset whose position has a mark. There, `Verdict.way` says whether
+to *seek*, which skips the trained batches in the sampler.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from time import monotonic
 from typing import Any
 
 from baft_client.process._data_restore import restoring_data
-from baft_torch._data.loader import is_persistent
-from baft_torch._data.loader_pass import VERSION, LoaderPass, Position
-from baft_torch._data.replay import RngState, SavedPass, carry_over
+from baft_torch._data.changes.inventory import Inventory
+from baft_torch._data.loader import has_state, inner_loader, is_persistent, workers_of
+from baft_torch._data.loader_pass import STATELESS, LoaderPass
+from baft_torch._data.position import Mark, Position, RngState, Target, check_version
+from baft_torch._data.replay import carry_over
 from baft_torch._data.seek import Seeker
+from baft_torch._data.verdict import Finding, Verdict, Way, format_paths
 from baft_torch._state.aux_state import from_tree
-from baftd.errors import FormatError
 
 __all__ = ["resume_between_passes", "resume_pass"]
+
+TIMED_SHARE = 0.1
+"""A replay of unknown length runs for this share of the collectives' timeout before its total time is estimated."""
 
 _NEW_LOADER = (
     "the next epoch continues with the saved persistent workers. If the script creates a loader for each epoch, its "
     "random numbers differ. Create the loader once, before resume()"
 )
+_SEEK_DIFFERS = f"the loader did not reproduce its latest batch, so later ones may differ too. To fix that, {STATELESS}"
+_REPLAY_DIFFERS = (
+    "reading the epoch again did not reproduce its latest batch, so samples may be repeated or skipped. If the sampler "
+    "or a transform with a memory draws from a global RNG, give it a generator that set_epoch() seeds"
+)
+_UNJUDGED = {"the dataset or the collator": Finding("uncomparable", None, outlives_pass=False, is_carried=False)}
+"""Stands for whatever loading may have changed before a checkpoint of release 0.5.0."""
 
 
 def resume_pass(
@@ -48,33 +59,31 @@ def resume_pass(
         exact: False if a replay would be no closer to the saved run than skipping, as after resharding.
         may_end_early: Whether the pass may have fewer batches than the position says.
     """
-    seek = _checked(saved.seek)
-    rngs = seek.get("rngs") or ([saved.last_fetch_rng] if saved.last_fetch_rng else [])
-    fetch_rngs = dict(enumerate(rngs, saved.index - len(rngs)))
-    target = SavedPass(saved.index, saved.first_batch, final_rng, saved.iter_rng, fetch_rngs, seek.get("latest"))
+    check_version(saved.seek)
     tracker.replay.check_order()
     with restoring_data():
+        verdict = _verdict_of(tracker, saved.seek)
         if tracker.can_load(saved.loader):
             tracker.expect_iterator(saved.index)
             prepare()
-            tracker.iterator = tracker.replay.seek(from_tree(saved.loader), target, saved.probes)
+            tracker.iterator = tracker.replay.seek(from_tree(saved.loader), Target(saved, final_rng), saved.probes)
+            if "verdict" in saved.seek:
+                tracker.report_unverified(_without_own_state(tracker, verdict).unsaved)
         else:
             with Seeker(tracker, saved, prepare) as seeker:
-                seeker.run(replace(target, may_end_early=may_end_early), exact=exact)
-            tracker.seek_failed = seeker.has_failed
-    tracker.position = replace(saved, loader=None, probes=dict(saved.probes))
-    if tracker.recorder is not None and "start" in seek:
-        tracker.recorder.start = dict(seek["start"]["states"])
-        if tracker.recorder.local and (latest := seek.get("latest")) and not latest["count"] and latest["states"][0]:
-            tracker.recorder.local.load_generators(latest["states"][0])
+                _Resume(tracker, seeker, Target(saved, final_rng, may_end_early), verdict, exact=exact).run()
+    tracker.continue_at(saved, verdict)
 
 
 def resume_between_passes(
     tracker: LoaderPass, seek: Mapping[str, Any], owner: Any = None, state: Any = None, *, exhausted: bool = True
 ) -> None:
     """Restore what the saved pass carries into the next: the workers, and the `state` of the stateful `owner`."""
-    recorder, workers = tracker.recorder, _checked(seek).get("latest")
+    check_version(seek)
+    recorder, workers = tracker.recorder, seek.get("latest")
     with restoring_data():
+        carried = _verdict_of(tracker, seek).select(lambda _, finding: finding.outlives_pass)
+        tracker.expect_carried(carried if state is None else _without_own_state(tracker, carried))
         if recorder is not None and is_persistent(tracker.loader):
             recorder.stop_workers()
             if not recorder.continue_from(workers, with_loader_state=state is not None):
@@ -87,14 +96,201 @@ def resume_between_passes(
             carry_over(owner, state, exhausted=exhausted)
         if recorder is not None:
             recorder.continue_from(None)
-            if workers and not (workers["count"] or recorder.workers) and workers["states"].get(0):
-                recorder.load_local(workers["states"][0])
+            recorder.load_local(workers)
 
 
-def _checked(seek: Mapping[str, Any]) -> Mapping[str, Any]:
-    if seek and seek["version"] != VERSION:
-        raise FormatError(
-            f"unsupported loader state in the checkpoint: expected version {VERSION}, got {seek['version']!r}.",
-            hint="Resume with the baftd version that wrote the checkpoint.",
+def _verdict_of(tracker: LoaderPass, seek: Mapping[str, Any]) -> Verdict:
+    """Return the saved verdict under the script's present declarations, which a user may add after a failure."""
+    if tracker.recorder is None or not ("verdict" in seek or seek.get("mark")):
+        return Verdict()
+    inventory = Inventory(tracker.loading_roots(), lists_data=False)
+    if "verdict" in seek:
+        verdict = Verdict.from_state(seek["verdict"])
+    else:
+        verdict = Verdict().adding(_UNJUDGED if inventory.is_writable else {})
+    declarations = inventory.declarations
+    verdict = verdict.select(lambda path, _: not declarations.is_cache(path))
+    if verdict.insists:
+        return verdict
+    declared = Finding("declared", None, outlives_pass=False, is_carried=False)
+    saved = verdict.findings.get(0, {})
+    paths = declarations.replayed.values()
+    return verdict.adding({path: saved.get(path, declared)._replace(cause="declared") for path in paths})
+
+
+def _without_own_state(tracker: LoaderPass, verdict: Verdict) -> Verdict:
+    """Leave out a dataset that the loader's `load_state_dict()` restores."""
+    restores_dataset = has_state(getattr(inner_loader(tracker.loader), "dataset", None))
+    return verdict.select(lambda path, _: not (restores_dataset and path.startswith("dataset.")))
+
+
+class _SlowReplay(Exception):
+    pass
+
+
+class _Resume:
+    """One resume of a loader that does not restore its own position."""
+
+    def __init__(self, tracker: LoaderPass, seeker: Seeker, target: Target, verdict: Verdict, *, exact: bool) -> None:
+        self._tracker = tracker
+        self._seeker = seeker
+        self._target = target
+        self._saved = target.position
+        self._verdict = verdict
+        self._may_replay = exact and tracker.may_replay and tracker.is_indexed
+        self._mark: Mark | None = self._saved.seek.get("mark") if exact and tracker.can_restart else None
+
+    def run(self) -> None:
+        """Leave the tracker's iterator at the target."""
+        mark = self._mark
+        if mark is None or not self._seeker.skipped_for(mark):
+            if self._may_replay:
+                self._replay()
+            else:
+                self._skip_unverified()
+            return
+        way = self._verdict.way(self._tracker.timeout, may_replay=self._may_replay)
+        if way is Way.SEEK:
+            self._seek_or_replay(mark)
+        elif way is Way.FORCED_SEEK:
+            self._force_seek(mark)
+        elif "verdict" in self._saved.seek:
+            self._replay()
+        else:
+            self._replay_while_timing(mark)
+
+    # ------------------------------------------------------------ seeking
+
+    def _seek_or_replay(self, mark: Mark) -> None:
+        tracker = self._tracker
+        if not self._has_same_workers(mark):  # a replay would draw other random numbers too
+            self._force_seek(mark)
+            return
+        problem = self._seeker.seek(mark).problem or self._find_changed_state()
+        if not problem:
+            self._read_on_from(mark)
+            return
+        problems = self._discard(self._seeker.restart())
+        if self._report([next(problems, "")]):  # a replay is pointless if even its first batch differs
+            del problems
+            self._force_seek(mark)
+            return
+        tracker.seek_failed = True
+        effect = f"so all {self._saved.index} are read again. To avoid this, {STATELESS}"
+        tracker.warn("slow_replay", f"skipping the trained batches {problem}, {effect}")
+        self._finish_replay(problems)
+
+    def _find_changed_state(self) -> str:
+        """Compare what the seek's own fetches have changed with what the saved run's first fetch had set up."""
+        if "verdict" not in self._saved.seek:
+            return ""
+        resumed = self._tracker.verdict()
+        expected = self._verdict.paths(lambda _: True)
+        unexpected = [path for path in resumed.paths(lambda _: True) if path not in expected]
+        paths = self._verdict.unconfirmed(resumed, is_repeatable=False) + unexpected
+        return f"did not reproduce {format_paths(paths)}" if paths else ""
+
+    def _force_seek(self, mark: Mark) -> None:
+        result = self._seeker.seek(mark)
+        if not result.has_arrived:
+            if self._may_replay:
+                self._replay()
+            else:
+                self._skip_unverified()
+            return
+        if self._verdict.unsaved:
+            self._report([self._format_loss()])
+        elif not self._has_same_workers(mark):
+            self._report(["num_workers has changed, so random transforms differ" if result.problem else ""])
+        elif result.problem:
+            self._report([_SEEK_DIFFERS])
+        else:
+            self._tracker.report_unverified(self._verdict.unconfirmed(self._tracker.verdict(), is_repeatable=False))
+        self._read_on_from(mark)
+
+    def _format_loss(self) -> str:
+        loss = f"{self._verdict.format_cause()}, and that state is lost, so later batches may differ"
+        if not self._may_replay:
+            return f"the trained batches are skipped, because replay_data is False. However, {loss}"
+        return (
+            f"the trained batches are skipped, because reading them again would take {self._verdict.seconds:.0f} s, "
+            f"and collectives time out after {self._tracker.timeout:g} s. However, {loss}. Raise that timeout, or "
+            'declare the state as "cache" or "replay" in baft_state'
         )
-    return seek
+
+    def _read_on_from(self, mark: Mark) -> None:
+        tracker = self._tracker
+        if mark["index"] < self._saved.index:
+            self._report(tracker.replay.discard(tracker.batches(), self._target, start=mark["index"], is_indexed=True))
+
+    def _skip_unverified(self) -> None:
+        """Keep only the order of the samples. A loader that cannot skip is replayed after all."""
+        # The first fetch runs the sampler, and the second one reads ahead with the saved RNG state.
+        skip = self._seeker.skippable(self._saved.index - 2)
+        if not (skip and self._tracker.can_skip):
+            self._replay()
+            return
+        if self._tracker.can_restart and self._saved.first_batch is not None:
+            self._report([next(self._discard(self._seeker.restart(may_retry=True)), "")])
+        self._report(self._tracker.replay.discard(self._seeker.restart(skip=skip), self._target, start=skip))
+        self._tracker.report_unverified(self._verdict.unsaved)
+
+    def _has_same_workers(self, mark: Mark) -> bool:
+        return bool(mark["workers"]["count"] == workers_of(self._tracker.loader))
+
+    # ------------------------------------------------------------ replaying
+
+    def _replay(self) -> None:
+        self._finish_replay(self._discard(self._seeker.restart()))
+
+    def _replay_while_timing(self, mark: Mark) -> None:
+        """Replay to a position of release 0.5.0, which does not say how long that takes."""
+        try:
+            self._report(self._discard(self._timed(self._seeker.restart(may_retry=True))))
+        except _SlowReplay:
+            self._force_seek(mark)
+            return
+        if self._tracker.replay.shared_rngs:
+            self._tracker.report_unverified(self._tracker.verdict().unsaved)
+
+    def _timed(self, batches: Iterator[Any]) -> Iterator[Any]:
+        timeout = self._tracker.timeout
+        began = None
+        for count, batch in enumerate(batches):
+            began = monotonic() if began is None else began  # the first batch waits for the workers to start
+            elapsed = monotonic() - began
+            if count and timeout is not None and elapsed > TIMED_SHARE * timeout:
+                self._verdict = replace(self._verdict, seconds=elapsed / count * self._saved.index)
+                if self._verdict.way(timeout, may_replay=True) is Way.FORCED_SEEK:
+                    raise _SlowReplay
+            yield batch
+
+    def _discard(self, batches: Iterator[Any]) -> Iterator[str]:
+        return self._tracker.replay.discard(batches, self._target, is_indexed="mark" in self._saved.seek)
+
+    def _finish_replay(self, problems: Iterator[str]) -> None:
+        """Run a replay to its end, and verify its latest batches and the state that it has rebuilt."""
+        tracker = self._tracker
+        if not self._report(problems) and self._latest_batches_differ():
+            self._report([_REPLAY_DIFFERS])
+        if "verdict" in self._saved.seek:
+            is_repeatable = not tracker.replay.shared_rngs
+            tracker.report_unverified(self._verdict.unconfirmed(tracker.verdict(), is_repeatable=is_repeatable))
+
+    def _latest_batches_differ(self) -> bool:
+        mark = self._mark
+        if mark is None or mark["index"] != self._saved.index:
+            return False
+        if "verdict" not in self._saved.seek and self._verdict.unsaved:  # 0.5.0 hashed counters with the batches
+            return False
+        # Generators in the training process are restored afterwards, so they may differ here.
+        has_local_state = not mark["workers"]["count"] and any(mark["workers"]["states"].values())
+        return not (has_local_state or self._seeker.has_batches_of(mark))
+
+    def _report(self, problems: Iterable[str]) -> bool:
+        """Report each of `problems` that is not empty. Return True if there was one."""
+        found = False
+        for problem in filter(None, problems):
+            self._tracker.replay.inexact(problem)
+            found = True
+        return found

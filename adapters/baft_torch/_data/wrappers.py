@@ -14,6 +14,7 @@ from typing import Any
 from baft_torch._data.holdings import Slot, changed_slots, find_slots, is_generator, is_opaque_iterator
 from baft_torch._data.loader import components, inner_loader, wrapped_loader
 from baft_torch._data.recorder import MAX_READ_AHEAD, Recorder
+from baft_torch._data.verdict import Finding
 from baft_torch._dist.collective_counts import collective_counts
 
 __all__ = ["WrapperCheck"]
@@ -45,6 +46,10 @@ class WrapperCheck:
         self._is_first = True
         self._slots: dict[str, Slot] = {}
         self._collectives: dict[str, int] | None = None
+
+    def findings(self) -> dict[str, Finding]:
+        """Return the state of the wrapper that its fetches have changed."""
+        return {}
 
     def begin_pass(self) -> None:
         """Call this before `iter()`, and `end_call()` after it."""

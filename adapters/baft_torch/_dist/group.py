@@ -17,7 +17,7 @@ from baft_torch._device.devices import current_device
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import RankError, UsageError
 
-__all__ = ["broadcast_bytes", "collective_device", "identify", "new_session", "resolve_parallel"]
+__all__ = ["broadcast_bytes", "collective_device", "collective_timeout", "identify", "new_session", "resolve_parallel"]
 
 
 def collective_device(group: Any, preferred: torch.device | None = None) -> torch.device:
@@ -31,6 +31,17 @@ def collective_device(group: Any, preferred: torch.device | None = None) -> torc
         return torch.device("cpu")
     candidates = (getattr(group, "bound_device_id", None), preferred)
     return next((each for each in candidates if each is not None and each.type in types), current_device(types[0]))
+
+
+def collective_timeout() -> float | None:
+    """Return the seconds for which other ranks wait for this one in the default group, or None if there are none."""
+    dist = torch.distributed
+    if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
+        return None
+    group: Any = dist.group.WORLD
+    options: list[Any] = [getattr(group._get_backend(device), "options", None) for device in group._device_types]
+    timeouts = [backend._timeout for backend in options if hasattr(backend, "_timeout")]
+    return float(min(timeouts, default=dist.constants.default_pg_timeout).total_seconds())
 
 
 def identify(

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import itertools
-import random
 import subprocess
 import sys
 import time
 from collections import OrderedDict
 from contextlib import closing
-from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -19,59 +18,24 @@ from torch.utils.data._utils.pin_memory import pin_memory
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from baft_torch._data import fetcher, loader_pass
+from baft_torch._data import fetcher
 from baft_torch._data.data import DataState
 from baft_torch._data.digest import quick_digest
-from baft_torch._state import rng as _rng
-from baftd.checkpoint.serialization.state_tree import decode, encode
+from baftd.checkpoint.serialization.state_tree import decode
 from baftd.errors import FormatError, UsageError
 from scripts.harness.daemon import ROOT
 from tests.support import loaders
-from tests.support.loaders import READS, Rows, Wrapper, indexed
+from tests.support.loader_attempts import SHARED, Result, make_batches_slow, resume, train
+from tests.support.loaders import Rows, Wrapper, indexed
 
 GOLDEN = ROOT / "tests/data/torch/loader-seek-v1.bin"
 """The data position after 45 batches of `golden_loader()`, with an evaluation of `validation()` before every tenth."""
-SHARED = random.Random()
-
-
-@dataclass
-class Result:
-    seen: list
-    reads: int
-    """Batches read before the first step."""
-    warnings: str
-    saved: dict
-
-
-def train(make, steps, saved=None, *, before_step=None, reshard=""):
-    """Run one attempt up to step `steps`. `before_step` builds a function of the step, before `resume()`."""
-    torch.manual_seed(0), np.random.seed(0), random.seed(0), SHARED.seed(0)
-    loader, seen, reads, warnings, READS.value = make(), [], [], [], 0
-    work = before_step() if before_step else lambda _: None
-    with closing(DataState(None, lambda event, text: warnings.append(f"{event}: {text}"))) as data:
-        if reshard:
-            data.load_resharded_batches(saved, keep_state=False, layout_change=reshard)
-        elif saved:
-            data.load(saved, lambda: _rng.restore(saved["rng"], {}))
-        start = data.resumed(saved["step"] if saved else 0)
-        for step, batch in zip(range(start, steps), data.cursor.iterate(loader, 3), strict=False):
-            reads.append(READS.value // 2)
-            seen.append([batch["x"].tolist(), work(step), torch.rand(1).item()])
-            data.step()
-        state = decode(encode({**data.state(), "rng": _rng.capture({}), "step": steps}))
-    return Result(seen, reads[0], "\n".join(warnings), state)
-
-
-def resume(make, stop=20, steps=60, **options):
-    """Return the attempt that follows a restart at `stop`, after checking that it is exact."""
-    resumed = train(make, steps, train(make, stop, **options).saved, **options)
-    assert resumed.seen == train(make, steps, **options).seen[stop:], resumed.warnings
-    assert "dataloader_inexact" not in resumed.warnings
-    return resumed
 
 
 class ShardCache(Rows):
     """Keeps the key of its latest shard, and several decoded ones."""
+
+    baft_state: ClassVar = {"current": "cache", "shards": "cache"}
 
     def __init__(self):
         super().__init__()
@@ -191,9 +155,7 @@ REPLAYS = {
 
 @pytest.fixture
 def slow_batches(monkeypatch):
-    """Make each batch appear to take 10 seconds."""
-    monkeypatch.setattr(fetcher, "perf_counter", itertools.count(0, 10).__next__)
-    monkeypatch.setattr(loader_pass, "perf_counter", itertools.count(0, 10).__next__)
+    make_batches_slow(monkeypatch)
 
 
 @pytest.mark.parametrize("stop", [1, 20, 24, 26, 45])
@@ -213,7 +175,7 @@ def test_replay_remains_exact_and_is_announced_in_the_first_run(kind, slow_batch
     assert reason in warning
 
 
-@pytest.mark.parametrize("kind", [kind for kind in SEEKS if kind != "cache"])
+@pytest.mark.parametrize("kind", SEEKS)
 def test_loader_that_seeks_is_not_warned_about(kind, slow_batches):
     assert train(SEEKS[kind], 48).warnings == ""
 
@@ -258,7 +220,7 @@ def test_pinning_reaches_the_batch_inside_a_workers_result():
         def pin_memory(self):
             return "pinned"
 
-    record = fetcher.Record(0, b"state", 1, 0.0, "")
+    record = fetcher.Record(0, b"state", 1, 0.0)
     pinned = pin_memory(fetcher.Loaded({"x": Batch()}, record))
     assert (type(pinned), *pinned) == (fetcher.Loaded, {"x": "pinned"}, record)
 
@@ -394,8 +356,8 @@ def test_version_1_loads():
     resumed = train(golden_loader, 60, saved, before_step=validation)
     assert resumed.seen == train(golden_loader, 60, before_step=validation).seen[45:]
     assert (resumed.reads < 10, resumed.warnings) == (True, "")
-    with pytest.raises(FormatError, match="expected version 1, got 2"):
-        train(golden_loader, 60, {**saved, "batch_seek": {"version": 2}})
+    with pytest.raises(FormatError, match="expected version 1 to 2, got 3"):
+        train(golden_loader, 60, {**saved, "batch_seek": {"version": 3}})
 
 
 def test_second_iterator_in_the_middle_of_a_pass_is_not_recorded():

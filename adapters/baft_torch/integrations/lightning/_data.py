@@ -17,8 +17,9 @@ from baft_torch._data.loader import (
     length_of,
     watch_loader,
 )
-from baft_torch._data.loader_pass import LoaderPass, Position
+from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.other_loaders import keep_workers, restart_workers
+from baft_torch._data.position import Position
 from baft_torch._data.recorder import recording
 from baft_torch._data.replay import END
 from baft_torch._data.resume import resume_between_passes, resume_pass

@@ -9,8 +9,9 @@ from torch.utils.data import DataLoader
 from transformers import Trainer
 
 from baft_torch._data.loader import is_map_style, is_persistent, workers_of
-from baft_torch._data.loader_pass import LoaderPass, Position
+from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.other_loaders import keep_workers, restart_workers
+from baft_torch._data.position import Position
 from baft_torch._data.replay import END
 from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._state import rng as _rng

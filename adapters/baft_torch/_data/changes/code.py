@@ -1,0 +1,83 @@
+"""Find the variables and objects that functions and other callables refer to."""
+
+from __future__ import annotations
+
+import dis
+import functools
+import weakref
+from contextlib import suppress
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, MethodWrapperType
+from typing import Any, NamedTuple
+
+from baft_torch._data.holdings import has_type
+
+__all__ = ["Names", "closure_of", "names_in", "read_cell", "targets_of"]
+
+_TARGETS: dict[Any, tuple[str, ...]] = {
+    MethodType: ("__self__", "__func__"),
+    (BuiltinMethodType, MethodWrapperType): ("__self__",),
+    (staticmethod, classmethod): ("__func__",),
+    property: ("fget", "fset"),
+    functools.partial: ("func", "args", "keywords"),
+    functools.cached_property: ("func",),
+    type(functools.cache(len)): ("__wrapped__",),
+}
+_STORES = ("STORE_ATTR", "STORE_GLOBAL", "DELETE_ATTR")
+
+
+class Names(NamedTuple):
+    """The names in some code, including its nested functions."""
+
+    variables: frozenset[str]
+    """Global variables."""
+    attributes: frozenset[str]
+    imports: frozenset[str]
+    assigns: bool
+    """Whether the code assigns to an attribute, or to a variable that is not its own."""
+
+
+@functools.lru_cache(maxsize=4096)
+def names_in(code: CodeType) -> Names:
+    """Return the names that `code` uses."""
+    variables: set[str] = set()
+    imports: set[str] = set()
+    attributes = set(code.co_names)
+    assigns = "setattr" in attributes
+    for instruction in dis.get_instructions(code):
+        operation, name = instruction.opname, instruction.argval
+        if operation.endswith("_GLOBAL"):
+            variables.add(name)
+        elif operation == "IMPORT_NAME":
+            imports.add(name)
+        assigns |= operation in _STORES or (operation == "STORE_DEREF" and name in code.co_freevars)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            nested = names_in(constant)
+            variables |= nested.variables
+            attributes |= nested.attributes
+            imports |= nested.imports
+            assigns |= nested.assigns
+    return Names(frozenset(variables), frozenset(attributes), frozenset(imports), assigns)
+
+
+def closure_of(function: FunctionType) -> dict[str, Any]:
+    """Return the cells of a function's closure by name, without the one that `super()` uses."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: cell for name, cell in cells if name != "__class__"}
+
+
+def read_cell(name: str, cell: Any) -> dict[str, Any]:
+    """Return the variable in a closure's cell, if it is assigned."""
+    with suppress(ValueError):
+        return {name: cell.cell_contents}
+    return {}
+
+
+def targets_of(value: Any) -> dict[str, Any] | None:
+    """Return what a bound method or a similar object passes its calls on to, or None if `value` is not one."""
+    if has_type(value, weakref.ref):
+        return {"__self__": value()}
+    for kind, names in _TARGETS.items():
+        if has_type(value, kind):
+            return {name: getattr(value, name) for name in names}
+    return None

@@ -1,0 +1,350 @@
+"""A resume seeks only if loading has changed nothing that a checkpoint omits."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import logging
+import mmap
+import multiprocessing
+import random
+import re
+import sys
+import types
+import weakref
+from collections import OrderedDict
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset, default_collate
+
+from baft_torch._data import loader_pass
+from baft_torch._data import resume as resume_module
+from baft_torch._data.changes import inventory, watch
+from baft_torch._data.data import DataState
+from baftd.checkpoint.serialization.state_tree import decode
+from baftd.errors import UsageError
+from scripts.harness.daemon import ROOT
+from tests.support import loaders
+from tests.support.loader_attempts import make_batches_slow, resume, train, without_baftd
+
+GOLDEN = ROOT / "tests/data/torch/loader-seek-v2.bin"
+"""The data position after 20 batches of `rare("attribute")`, each of which took 10 seconds."""
+WRITTEN_AT, READ_AT = 21, 45
+"""Samples of batches 10 and 22. A resume after batch 20 compares neither."""
+
+
+class Rare(loaders.Rows):
+    """Changes its state once, and uses it once."""
+
+    def __init__(self, state, write, read):
+        super().__init__()
+        self.state, self.write, self.read = state, write, read
+
+    def __getitem__(self, index):
+        if index == WRITTEN_AT:
+            self.write(self.state)
+        return loaders.sample(index, float(self.read(self.state)) if index == READ_AT else 0.0)
+
+
+@dataclass
+class Item:
+    label: int = 0
+
+
+class Slotted:
+    __slots__ = ("label",)
+
+
+def labeled(state, owner=lambda state: state):
+    return state, lambda state: setattr(owner(state), "label", 1), lambda state: getattr(owner(state), "label", 0)
+
+
+def at(state, key, view=lambda state: state):
+    return state, lambda state: view(state).__setitem__(key, 1), lambda state: view(state)[key]
+
+
+def in_closure():
+    label = 0
+
+    def write(_):
+        nonlocal label
+        label = 1
+
+    return None, write, lambda _: label
+
+
+def in_module(path):
+    module = types.ModuleType("labels")
+    module.__file__ = path
+    exec("SEEN = []\ndef write(_): SEEN.append(1)\ndef read(_): return len(SEEN)", vars(module))
+    return None, module.write, module.read
+
+
+def in_default():
+    def count(state, seen=[]):  # noqa: B006
+        seen.append(state)
+        return len(seen)
+
+    return None, count, count
+
+
+STATES = {
+    "attribute": lambda: labeled(Item()),
+    "new_attribute": lambda: labeled(types.SimpleNamespace()),
+    "slot": lambda: labeled(Slotted()),
+    "class": lambda: labeled(type("Labels", (), {})(), type),
+    "closure": in_closure,
+    "module": lambda: in_module("labels.py"),
+    "installed_module": lambda: in_module("site-packages/labels.py"),
+    "default": in_default,
+    "list": lambda: at([0, 0], 1),
+    "long_list": lambda: at([0] * 50_000, 777),
+    "list_of_dicts": lambda: at([{"label": 0} for _ in range(5000)], "label", lambda state: state[777]),
+    "list_of_objects": lambda: labeled([Item() for _ in range(5000)], lambda state: state[777]),
+    "order": lambda: (
+        OrderedDict.fromkeys((1, 2)),
+        lambda state: state.move_to_end(1),
+        lambda state: next(iter(state)),
+    ),
+    "set": lambda: ({1}, lambda state: state.symmetric_difference_update({1, 2}), max),
+    "large_array": lambda: at(np.zeros(1 << 19), 777),
+    "object_array": lambda: at(np.array([{0: 0}, {0: 0}]), 0, lambda state: state[1]),
+    "tensor": lambda: at(torch.zeros(1 << 20), 777),
+    "tensor_data": lambda: at(torch.zeros(1 << 20), 777, lambda state: state.data),
+    "known_dataset": lambda: at(TensorDataset(torch.zeros(1 << 20)), 777, lambda state: state.tensors[0]),
+    "buffer": lambda: at(bytearray(9), 3),
+    "shared_array": lambda: at(multiprocessing.Array("i", 9), 3),
+    "writable_map": lambda: at(mmap.mmap(-1, 1 << 20), 777),
+    "unsaved_generator": lambda: ([random.Random(n) for n in range(99)], *[lambda state: state[77].random()] * 2),
+    "bound_method": lambda: (itertools.count().__next__, lambda state: state(), lambda state: state()),
+}
+
+
+def rare(kind, declared=None, **options):
+    def make():
+        dataset = Rare(*STATES[kind]())
+        if declared is not None:
+            dataset.baft_state = declared
+        return DataLoader(dataset, 2, **options)
+
+    return make
+
+
+@pytest.fixture
+def timeout(monkeypatch):
+    """Let collectives time out after ten batches."""
+    make_batches_slow(monkeypatch)
+    monkeypatch.setattr(loader_pass, "collective_timeout", lambda: 100.0)
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.full)])
+@pytest.mark.parametrize("kind", STATES)
+def test_state_that_changes_once_is_rebuilt(kind, workers):
+    assert resume(rare(kind, num_workers=workers), steps=24).reads > 20
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
+def test_seek_stops_at_the_last_comparison_of_large_state(monkeypatch, workers):
+    monkeypatch.setattr(watch, "thread_time", itertools.count(0, 1000).__next__)
+    make = rare("large_array", num_workers=workers)
+    saved = train(make, 14).saved["batch_seek"]
+    assert (saved["verdict"]["findings"], saved["mark"]["first"]) == ({}, 8)
+    resume(make, 14, 24)
+
+
+def test_state_beyond_the_limit_counts_as_changed(monkeypatch, timeout):
+    monkeypatch.setattr(inventory, "MAX_BYTES", 1 << 20)
+    assert "cannot tell whether loading changes dataset.state" in train(rare("large_array"), 8).warnings
+    assert resume(rare("large_array"), 8, 24).reads == 9
+
+
+class Reading(loaders.Rows):
+    def __init__(self, state, use=id):
+        super().__init__()
+        self.state, self.use = state, use
+
+    def __getitem__(self, index):
+        self.use(self.state)
+        return super().__getitem__(index)
+
+
+class OpensShards(loaders.Rows):
+    def __init__(self, open_shard, shards):
+        super().__init__()
+        self.open_shard, self.shards = open_shard, shards
+
+    def __getitem__(self, index):
+        self.shards[index // 4] = self.open_shard()
+        return super().__getitem__(index)
+
+
+class LoadsLazily(loaders.Rows):
+    table = None
+
+    def __init__(self):
+        super().__init__()
+        self.decode = functools.lru_cache(4)(float)
+
+    @functools.cached_property
+    def scale(self):
+        return [2.0]
+
+    def __getitem__(self, index):
+        if self.table is None:
+            self.table = np.arange(48)
+        return loaders.sample(self.table[index], self.decode(index) * (self.scale[0] if index == 7 else 1))
+
+
+def map_this_file():
+    return np.memmap(__file__, mode="r")
+
+
+UNCHANGED = {
+    "paths": lambda: Reading([(Path(f"{index}.jpg"), index) for index in range(2000)]),
+    "records": lambda: Reading([{"text": str(index), "item": Item()} for index in range(2000)]),
+    "arrays": lambda: Reading([np.zeros((9, 9)).T[::2], torch.zeros(99, 99).T, np.array(["a"]), np.zeros(())]),
+    "known_types": lambda: Reading(Subset(ConcatDataset([TensorDataset(torch.zeros(1 << 20))]), np.arange(1 << 19))),
+    "tools": lambda: Reading((re.compile("a"), logging.getLogger("data"), sys.stderr, np.add, torch.float32, torch)),
+    "model": lambda: Reading(torch.nn.Linear(1024, 1024)),
+    "maps_in_dict": lambda: OpensShards(map_this_file, {}),
+    "maps_in_long_list": lambda: OpensShards(map_this_file, [None] * 500),
+    "lazy": LoadsLazily,
+}
+
+
+@pytest.mark.parametrize("kind", UNCHANGED)
+def test_unchanged_state_keeps_seeking(kind, monkeypatch):
+    monkeypatch.setattr(inventory, "MAX_BYTES", 1 << 20)
+    make_batches_slow(monkeypatch)
+    resumed = resume(lambda: DataLoader(UNCHANGED[kind](), 2, shuffle=True), 44)
+    assert (resumed.reads <= 8, resumed.warnings) == (True, "")
+
+
+def test_open_file_keeps_seeking():
+    with ExitStack() as files:
+
+        def make():
+            return DataLoader(Reading(files.enter_context(Path(__file__).open()), lambda file: file.read(1)), 2)
+
+        assert resume(make).reads <= 8
+
+
+def test_changes_by_the_training_loop_are_not_those_of_loading():
+    progress = {}
+
+    def report(step):
+        progress.update(step=step, losses=[step])
+
+    assert resume(lambda: DataLoader(Reading(progress), 2), 44, before_step=lambda: report).reads <= 8
+
+
+def test_replaced_data_is_not_kept_alive_between_epochs():
+    loader = DataLoader(Reading(np.zeros(9)), 2)
+    old = weakref.ref(loader.dataset.state)
+    with closing(DataState(None, pytest.fail)) as data:
+        assert len(list(data.cursor.iterate(loader, 1))) == 24
+        loader.dataset.state = None
+        assert old() is None
+
+
+class KeepsFirstBatch:
+    first = None
+
+    def __call__(self, rows):
+        batch = default_collate(rows)
+        if self.first is None:
+            self.first = batch["x"].clone()
+        return {"x": batch["x"] + self.first * (batch["x"][1, 0] == READ_AT / 50)}
+
+
+def test_set_up_that_depends_on_the_first_batch_is_replayed():
+    resumed = resume(lambda: DataLoader(loaders.Rows(float), 2, collate_fn=KeepsFirstBatch()), steps=24)
+    assert "did not reproduce collate_fn.first" in resumed.warnings
+
+
+def test_declared_cache_seeks_even_if_it_is_declared_after_the_failure(timeout):
+    for name in ("state", "state.label", "dataset.state.label"):
+        make = rare("attribute", {name: "cache"})
+        assert train(make, 24).warnings == ""
+        resumed = train(make, 21, train(rare("attribute"), 20).saved)
+        assert (resumed.reads <= 8, resumed.warnings) == (True, "")
+
+
+def test_replay_that_would_outlast_the_timeout_becomes_a_seek(timeout):
+    first = train(rare("attribute"), 20)
+    assert re.match(r"slow_replay: .*loading changes dataset.state.label.*\(100 s\) becomes a seek", first.warnings)
+    resumed = train(rare("attribute"), 21, first.saved)
+    assert resumed.reads <= 8
+    assert re.match(r"dataloader_inexact: .*take 200 s.*after 100 s.*dataset.state.label", resumed.warnings)
+
+
+def test_declaration_insists_on_the_replay(timeout):
+    make = rare("attribute", {"state": "replay"})
+    assert "becomes a seek" not in resume(make, steps=24).warnings
+    assert train(make, 24, train(rare("attribute"), 20).saved).seen == without_baftd(make, 24)[20:]
+
+
+@pytest.mark.parametrize("declared", ["state", {"state": "Cache"}, {1: "cache"}])
+def test_invalid_declaration_is_refused(declared):
+    with pytest.raises(UsageError, match=r'invalid dataset.baft_state: expected a dict from names to "cache" or'):
+        train(rare("attribute", declared), 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("default", {}),
+        ("large_array", {}),
+        pytest.param("default", {"num_workers": 1, "persistent_workers": True}, marks=pytest.mark.slow),
+        pytest.param("shared_array", {"num_workers": 1}, marks=pytest.mark.slow),
+    ],
+)
+def test_state_from_an_earlier_epoch_is_reported_as_unverified(kind, options):
+    make = rare(kind, **options)
+    (warning,) = train(make, 45, train(make, 44).saved).warnings.splitlines()
+    assert warning.startswith("dataloader_unverified: this resume cannot be verified: checkpoints omit dataset.")
+
+
+@pytest.mark.parametrize(("kind", "workers"), [("attribute", 0), pytest.param("default", 1, marks=pytest.mark.slow)])
+def test_state_that_a_replay_of_a_later_epoch_rebuilds_is_verified(kind, workers):
+    assert resume(rare(kind, num_workers=workers), 44).warnings == ""
+
+
+def test_large_state_that_shares_an_rng_with_the_step_is_reported_as_unverified():
+    def make():
+        return DataLoader(Rare(torch.zeros(1 << 20), lambda state: state[0].uniform_(), lambda state: state[0]), 2)
+
+    assert train(make, 21, train(make, 20).saved).warnings.startswith("dataloader_unverified")
+
+
+def as_version_1(saved):
+    del saved["batch_seek"]["verdict"]
+    saved["batch_seek"]["version"] = 1
+    return saved
+
+
+@pytest.mark.parametrize("kind", ["attribute", "closure", "list", "long_list", "large_array"])
+def test_position_without_a_verdict_is_replayed_if_its_state_could_have_changed(kind):
+    make = rare(kind)
+    resumed = train(make, 24, as_version_1(train(make, 20).saved))
+    assert (resumed.seen, resumed.warnings) == (without_baftd(make, 24)[20:], "")
+
+
+def test_position_without_a_verdict_respects_the_timeout(timeout, monkeypatch):
+    monkeypatch.setattr(resume_module, "monotonic", itertools.count(0, 10).__next__)
+    resumed = train(rare("attribute"), 21, as_version_1(train(rare("attribute"), 20).saved))
+    assert (resumed.reads <= 8, resumed.warnings.startswith("dataloader_inexact")) == (True, True)
+
+
+def test_version_2_loads(request):
+    make = rare("attribute")
+    resumed = train(make, 24, decode(GOLDEN.read_bytes()))
+    assert resumed.seen == without_baftd(make, 24)[20:]
+    assert [line.partition(":")[0] for line in resumed.warnings.splitlines()] == ["slow_replay"]
+    request.getfixturevalue("timeout")
+    assert "take 200 s" in train(make, 21, decode(GOLDEN.read_bytes())).warnings
