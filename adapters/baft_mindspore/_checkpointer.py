@@ -245,7 +245,9 @@ class Checkpointer(LoopCheckpointer):
         self._watch_epoch_start()
         return step
 
-    def batches(self, dataset: Any, epochs: int, *, prefetch: bool | None = None) -> Iterator[Any]:
+    def batches(
+        self, dataset: Any, epochs: int, *, prefetch: bool | None = None, keep_iterator: bool | None = None
+    ) -> Iterator[Any]:
         """Yield the batches that the job has not trained yet. Call it after `resume()`.
 
         Args:
@@ -253,10 +255,13 @@ class Checkpointer(LoopCheckpointer):
             epochs: Total number of epochs, counted from the start of the job.
             prefetch: If False, `step()` marks every batch drawn so far as trained. If True, the loop reads ahead and
                 each step is one batch. By default this is inferred from the first two steps.
+            keep_iterator: Whether successive calls share one iterator, if a new one would have to read the earlier
+                epochs again, as with `.shuffle()`. By default they do unless it could miss a change to the data, as
+                worker processes would. Pass True only if the script changes nothing in the data between the calls.
         """
         seeds.fix_data_seed(self.incarnation)
         self._dataset = ref(dataset)
-        batches = self.data.batches(dataset, epochs, prefetch)
+        batches = self.data.batches(dataset, epochs, prefetch, keep_iterator)
         finished = not self._since_resume and self.data.is_past(dataset, epochs)
         batches = self._epoch_checks.watch(batches, epochs, already_trained=finished)
         yield from self._watch_pass(batches, epochs, epoch_was_read=False)

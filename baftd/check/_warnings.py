@@ -60,6 +60,7 @@ RESUME_WARNINGS = {
     "random_operators": Meaning(Effect.DIFFERS_UNLESS_COMPARED, "rng"),
     "structure_changed": Meaning(Effect.DIFFERS_UNLESS_LOADED, "structure_changed"),
     "parameters_changed": Meaning(Effect.DIFFERS_UNLESS_LOADED, "structure_changed"),
+    "dataloader_unverified": Meaning(Effect.UNKNOWN, "data_position"),
     "state_not_saved": Meaning(Effect.UNKNOWN, "unsaved_state"),
     "state_not_checked": Meaning(Effect.UNKNOWN, "unsaved_state"),
 }

@@ -20,8 +20,8 @@ __all__ = ["Cause", "Verdict", "explain_empty_epoch", "format_names", "format_wa
 
 _UNFENCED_EVENT = "unfenced_update"
 """The check seals snapshots at once. This warning says that they would otherwise have been dropped."""
-_SPECULATIVE_EVENT = "other_draws"
-"""MindSpore logs this for any transform of the data, random or not, so it rules out no other cause."""
+_SPECULATIVE_EVENT = "dataloader_unverified"
+"""This reports no difference, only that one is possible, so it rules out no other cause."""
 _MAX_NAMES = 4
 
 _VALUE_CAUSES = (

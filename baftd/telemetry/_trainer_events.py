@@ -161,6 +161,10 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "The resumed loader may yield other batches than an uninterrupted run would.",
             "Keep the data and the number of ranks unchanged, and derive any shuffling from `set_epoch()`.",
         ),
+        "dataloader_unverified": Entry(
+            "baftd saw no difference, but cannot verify that the batches are those of an uninterrupted run.",
+            "Nothing, if the state that the message names does not affect the samples. `baftd check` tests a resume.",
+        ),
         "slow_replay": Entry(
             "A restart would spend over a minute reading trained batches again, or a seek has just failed.",
             "Remove the cause that the message names, or allow for the time in the timeout of collectives.",
@@ -206,8 +210,9 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Undo the change if you need an exact resume.",
         ),
         "data_reread": Entry(
-            "MindSpore cannot skip to the resumed position exactly, so the data is read again from its beginning.",
-            "Allow for the time in `--start-timeout` and in the timeout of collectives.",
+            "MindSpore cannot skip to the position exactly, so the data is read again from its beginning.",
+            "Allow for the time in `--start-timeout` and in the timeout of collectives. If it happens between epochs "
+            "and the script does not change the data, pass `keep_iterator=True` to `ckpt.batches()`.",
         ),
         "other_batches": Entry(
             "A MindSpore dataset no longer yields the batches that were trained, so samples may repeat or be omitted.",
@@ -224,7 +229,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Create the `BaftCallback` before calling `model.build()`.",
         ),
         "other_draws": Entry(
-            "MindSpore's random transforms draw other numbers after a restart.",
+            "A resumed MindSpore dataset yields other values, and its code is random or keeps state.",
             "For an exact resume, call `mindspore.dataset.config.set_fast_recovery(False)`.",
         ),
         "random_numbers": Entry(

@@ -131,7 +131,8 @@ def test_a_warning_is_a_cause_only_if_the_runs_differ() -> None:
     ("event", "expected"),
     [
         ("random_operators", ["rng"]),
-        ("other_draws", ["rng", "outside_checkpoint"]),
+        ("other_draws", ["rng"]),
+        ("dataloader_unverified", ["data_position", "outside_checkpoint"]),
         ("optimizer_not_saved", ["unsaved_state"]),
     ],
 )

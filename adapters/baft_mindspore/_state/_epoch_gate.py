@@ -1,4 +1,4 @@
-"""Keep one iterator across calls of `batches()`, with the batches that a new iterator would yield.
+"""Stop an iterator from loading ahead into the epochs of a later call of `batches()`.
 
 MindSpore would load the next epoch during the script's work between two calls, which may change the source or draw
 from the same RNGs. The gate holds the sources back until the next call.
@@ -17,10 +17,7 @@ from typing import Any
 from mindspore import dataset as ds
 from mindspore.dataset import transforms
 
-from baft_client.adapter import rng
 from baft_mindspore._state._pipeline import Pipeline, walk
-from baft_mindspore._state._user_code import fingerprint
-from baftd.checkpoint.serialization import state_tree
 
 _STOP_SECONDS = 0.2
 
@@ -32,9 +29,7 @@ class EpochGate(ds.DSCallback):  # type: ignore[misc]
         super().__init__()
         self._pipeline, self._epochs = pipeline, epochs
         self._changed = threading.Condition()
-        self._is_overrun = False
-        self._seed, self._rng = ds.config.get_seed(), state_tree.encode(rng.capture())
-        self._code = fingerprint(pipeline.user_code)
+        self.is_overrun = False
 
     def allow(self, epochs: int) -> None:
         """Raise the limit."""
@@ -50,15 +45,7 @@ class EpochGate(ds.DSCallback):  # type: ignore[misc]
     def numbers(self) -> Iterator[int]:
         """Count the allowed epochs. Data that has shrunk can lead a reader past them, where it would wait forever."""
         yield from takewhile(lambda epoch: epoch < self._epochs, count())
-        self._is_overrun = True
-
-    def is_stale(self, end_rng: dict[str, Any]) -> bool:
-        """Return True if a new iterator may yield other batches. `end_rng` is the RNG state after the last batch."""
-        if self._is_overrun or self._seed != ds.config.get_seed():
-            return True
-        # After a change, a restart's replay may draw more or fewer numbers than the trained epochs did.
-        follows_changes = self._pipeline.follows_changes and self._rng == state_tree.encode(end_rng)
-        return not follows_changes and self._code != fingerprint(self._pipeline.user_code)
+        self.is_overrun = True
 
     @contextmanager
     def installed(self) -> Iterator[None]:

@@ -13,6 +13,7 @@ MindSpore cannot skip through `repeat`, so its passes are read as epochs instead
 from __future__ import annotations
 
 import glob
+import inspect
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -27,12 +28,13 @@ from mindspore.train import dataset_helper
 
 from baft_client.adapter import rng
 from baft_mindspore._state import seeds
-from baft_mindspore._state._user_code import reachable
+from baft_mindspore._state._user_code import UserCode
 
 __all__ = ["Pipeline", "walk"]
 
 _GLOBAL_SHUFFLE = 2
 _THREAD_START_SECONDS = 0.05
+_WRAPPERS = {"FuncWrapper": "transform", "IterSampler": "sampler", "_NumpySlicesDataset": "data"}
 _PASS_SKIPS_ON = (nodes.BatchDataset, nodes.MapDataset, nodes.ProjectDataset, nodes.RenameDataset)
 
 
@@ -58,9 +60,8 @@ class Pipeline:
             isinstance(node, (nodes.MappableDataset, *_PASS_SKIPS_ON)) for node in self._nodes
         )
         """Whether skipped batches are not read."""
-        self.has_own_order = bool(self._streams) or any(
-            isinstance(getattr(node, "sampler", None), ds.Sampler) for node in self._nodes
-        )
+        self._samplers = [sampler for node in self._nodes for sampler in _python_samplers(node)]
+        self.has_own_order = bool(self._streams or self._samplers)
         """Whether the script's code decides the order of the samples."""
         self.waited = 0.0
         """Seconds that the loop has waited for batches since `ReplayCost` last looked."""
@@ -69,33 +70,66 @@ class Pipeline:
 
     @cached_property
     def user_code(self) -> list[Any]:
-        """Return the script's sources, transforms and functions."""
-        names = ("source", "predicate", "per_batch_map", "batch_size_func", "element_length_function")
+        """Return the script's sources, samplers, transforms and functions."""
+        names = ("source", "collate_fn", "predicate", "per_batch_map", "batch_size_func", "element_length_function")
         found = [getattr(node, name, None) for node in self._nodes for name in names]
-        return [one for one in (*found, *self._transforms) if one is not None]
+        return [_unwrap(part) for part in (*found, *self._samplers, *self._transforms) if part is not None]
 
     @property
     def _transforms(self) -> list[Any]:
         """Return the transforms that may draw random numbers."""
         maps = [node for node in self._nodes if isinstance(node, nodes.MapDataset)]
-        return [one for node in maps for one in node.operations if type(one) not in seeds.DETERMINISTIC]
+        transforms = [transform for node in maps for transform in _decompose(node.operations)]
+        return [transform for transform in transforms if type(transform) not in seeds.DETERMINISTIC]
 
     @property
-    def follows_changes(self) -> bool:
-        """Return True if a running iterator sees a change to `user_code` just as a new one would."""
-        forking = [node for node in self._nodes if getattr(node, "python_multiprocessing", False)]
-        has_workers = any(node.children or node.num_parallel_workers > 1 for node in forking)
-        return not (has_workers or self._streams or self._transforms)
+    def runs_user_code(self) -> bool:
+        """Return True if loading does more than to read files or arrays and apply deterministic transforms."""
+        return not all(isinstance(part, tuple) for part in self.user_code)
+
+    @cached_property
+    def state(self) -> str:
+        """Return a clause that says why a batch may depend on what was loaded before it, or else ""."""
+        return UserCode(self.user_code).state
+
+    @cached_property
+    def has_stateful_stream(self) -> bool:
+        """Return True if an iterable source's order may depend on its earlier passes, which MindSpore skips."""
+        return bool(UserCode(self._streams).state)
+
+    @cached_property
+    def has_own_generator(self) -> bool:
+        """Return True if loading may draw from an RNG that only a replay restores."""
+        has_builtin = any(type(transform).__module__.startswith("mindspore.") for transform in self._transforms)
+        return has_builtin or bool(UserCode(self.user_code).generators)
+
+    def explain_missed_changes(self) -> str:
+        """Name what could make a running iterator miss a change that `read_inputs` does not show, or return ""."""
+        if self._samplers:
+            return "MindSpore's copy of the Python sampler"
+        for node in self._nodes:
+            if getattr(node, "python_multiprocessing", False) and (node.children or node.num_parallel_workers > 1):
+                return "worker processes"
+            if not (node.children or isinstance(node, ds.GeneratorDataset) or hasattr(node, "dataset_files")):
+                return f"a running {type(node).__name__}"
+            measure = getattr(node, "element_length_function", None)
+            if measure is not None and not inspect.isfunction(measure):  # deepcopy() shares only functions
+                return "MindSpore's copy of element_length_function"
+        return ""
 
     @property
     def can_stay_open(self) -> bool:
-        """Return True if `EpochGate` can hold the script's code back between epochs."""
-        has_sampler = any(isinstance(getattr(node, "sampler", None), ds.Sampler) for node in self._nodes)
+        """Return True if `EpochGate` can hold the sources back between epochs."""
         has_hooks = any(node.cache or getattr(node, "callbacks", None) for node in self._nodes)
         is_endless = any(repeats < 0 for _, repeats in walk(self.dataset))
         is_special = ds.config.get_debug_mode() or ds.config.get_iterator_mode()["parallel_convert"]
         is_special |= nodes.Dataset._noop_mode()  # msrun's scheduler
-        return not (has_sampler or has_hooks or is_endless or is_special or self._has(nodes.SyncWaitDataset))
+        return not (has_hooks or is_endless or is_special or self._has(nodes.SyncWaitDataset))
+
+    @property
+    def can_switch_rng(self) -> bool:
+        """Return True if a replay can set the global RNGs between two epochs. A sampler draws ahead of the gate."""
+        return self.always_rereads and self.runs_user_code and self.can_stay_open and not self._samplers
 
     @cached_property
     def _barriers(self) -> list[Any]:
@@ -105,11 +139,8 @@ class Pipeline:
     @cached_property
     def passes(self) -> int:
         """Return the count of a `repeat` whose passes can be read as epochs, or else 1."""
-        is_random = any(type(one).__module__.startswith("mindspore.") for one in self._transforms)
         is_only_barrier = [type(node) for node in self._barriers] == [nodes.RepeatDataset]
-        if not is_only_barrier or is_random or self.always_rereads or self.may_vary or self.has_own_order:
-            return 1
-        if any(map(rng.is_generator, reachable(self.user_code))):  # only a replay restores it
+        if not is_only_barrier or self.always_rereads or self.may_vary or self.has_own_order:
             return 1
         (repeat,), rows = self._barriers, self.size
         for node in self._nodes[: self._nodes.index(repeat)]:
@@ -128,7 +159,7 @@ class Pipeline:
             return "MindSpore cannot skip through .shuffle(). In a new job, pass shuffle=True to the source instead"
         if self.always_rereads:
             return "set_fast_recovery(False) turns skipping off. Remove it if random transforms need not be reproduced"
-        if self._barriers and not (unrolls and self.passes > 1):
+        if self._barriers and not (unrolls and self.passes > 1 and not self.has_own_generator):
             name = type(self._barriers[0]).__name__.removesuffix("Dataset").lower()
             return f"MindSpore cannot skip through the {name} operation. In a new job, leave that work to the source"
         if self._files or self._streams:
@@ -219,23 +250,23 @@ class Pipeline:
             yield
 
     def remember_sources(self) -> Callable[[], None] | None:
-        """Return a function that resets the counters and RNGs of iterable sources, or None if reading consumes one."""
+        """Return a function that undoes, once, what loading changes, or None if reading consumes a source."""
         saved = [(vars(source), dict(vars(source))) for source in self._streams if hasattr(source, "__dict__")]
         values = [value for _, attributes in saved for value in attributes.values()]
         if any(isinstance(value, Iterator) for value in values):
             return None
         if self.passes > 1:
-            saved += [
-                (vars(one), dict(vars(one))) for one in self.user_code if type(getattr(one, "__dict__", 0)) is dict
-            ]
-        generators = [(value, rng.state_of(value)) for value in values if rng.is_generator(value)]
+            namespaces = [getattr(part, "__dict__", None) for part in self.user_code]
+            saved += [(namespace, dict(namespace)) for namespace in namespaces if type(namespace) is dict]
+        # `UserCode` does not look into the objects of installed packages.
+        generators = [value for _, attributes in saved for value in attributes.values() if rng.is_generator(value)]
+        reset_code = UserCode([*generators, *self.user_code]).remember()
 
         def reset() -> None:
             for live, attributes in saved:
                 live.clear()
                 live.update(attributes)
-            for generator, state in generators:
-                rng.set_state(generator, state)
+            reset_code()
 
         return reset
 
@@ -245,6 +276,31 @@ def walk(node: Any, repeats: int = 1) -> Iterator[tuple[Any, int]]:
     yield node, repeats
     for child in node.children:
         yield from walk(child, repeats * (node.count if isinstance(node, nodes.RepeatDataset) else 1))
+
+
+def _python_samplers(node: Any) -> Iterator[Any]:
+    sampler = getattr(node, "sampler", None)
+    while sampler is not None:
+        if isinstance(sampler, ds.Sampler):
+            yield sampler
+        sampler = getattr(sampler, "child_sampler", None)
+
+
+def _decompose(transforms: list[Any]) -> Iterator[Any]:
+    for transform in transforms:
+        if type(transform) is ds.transforms.Compose:
+            yield from _decompose(transform.transforms)
+        else:
+            yield _unwrap(transform)
+
+
+def _unwrap(part: Any) -> Any:
+    """Return what the script has passed, if `part` is MindSpore's wrapper around it."""
+    if inspect.isfunction(part) and str(part.__module__).startswith("mindspore."):
+        held = inspect.getclosurevars(part).nonlocals
+        return held.get("predicate", held.get("collate_fn", part))
+    attribute = _WRAPPERS.get(type(part).__name__) if type(part).__module__.startswith("mindspore.") else None
+    return getattr(part, attribute) if attribute else part
 
 
 def _estimate_evenness(source: Any) -> float:

@@ -18,11 +18,13 @@ from baft_client.adapter import rng
 from baft_client.process._data_restore import DataRestore, restoring_data
 from baft_client.process._pauses import pause_while, working
 from baft_mindspore._state import seeds
+from baft_mindspore._state._data_warnings import report_mismatch, report_reread, report_unverified
 from baft_mindspore._state._epoch_gate import EpochGate
+from baft_mindspore._state._iterator_inputs import read_inputs
 from baft_mindspore._state._pipeline import Pipeline
 from baftd.telemetry import Logger
 
-__all__ = ["Cursor", "Reader", "report_reread"]
+__all__ = ["Call", "Cursor", "Reader", "needs_replay"]
 
 VERIFIED_BATCHES = 3
 MAX_SEARCH = 10_000
@@ -66,6 +68,26 @@ class Cursor(NamedTuple):
         return self._replace(epoch=self.epoch + 1, batch=0, is_last=False, digests=(), is_uncorrected=False)
 
 
+class Call(NamedTuple):
+    """The start of a call of `batches` that continues an earlier one. The fields are stored in checkpoints."""
+
+    epoch: int
+    rng: Mapping[str, Any]
+    """The global RNGs as the script's work between the calls has left them. Empty if a replay cannot set them."""
+
+
+class _Way(NamedTuple):
+    """One way to open a dataset at a position."""
+
+    stride: int
+    rewinds: bool = False
+    """Whether the global RNGs go back to their state at the first batch."""
+    passes: int = 1
+
+
+_REPLAY = _Way(stride=0, rewinds=True)
+
+
 class Reader:
     """Yields the batches after a cursor. Like MindSpore's iterators, it stops at the end of each epoch.
 
@@ -77,6 +99,8 @@ class Reader:
         record: Receives the cursor of each batch, and again if that turns out to end its epoch.
         log: Receives the warnings.
         stays_open: Whether `extend` may add epochs. The data must be read from its beginning.
+        resumes: Whether another process has read up to the cursor. Only then is the seek reported.
+        call: Where the current call of `batches` began, unless it is the job's first.
     """
 
     def __init__(
@@ -89,6 +113,8 @@ class Reader:
         log: Logger,
         *,
         stays_open: bool = False,
+        resumes: bool = False,
+        call: Call | None = None,
     ) -> None:
         self._pipeline = pipeline
         self._cursor = cursor
@@ -102,7 +128,9 @@ class Reader:
         self._stays_open = stays_open
         self._max_epochs = options["num_epochs"] + (_SPARE_EPOCHS if stays_open else 0)
         self._gate: EpochGate | None = None
-        self._end_rng: dict[str, Any] = {}
+        self._inputs = read_inputs(pipeline.dataset) if stays_open else None
+        self._resumes = resumes
+        self._call = call
         self._iterator: Any = None
         self._items: Iterator[Any] = iter(())
         """The iterator's batches, and None at the end of each epoch."""
@@ -129,7 +157,6 @@ class Reader:
         if batch is None:
             self._record(old._replace(is_last=True))
             self._cursor = old.next_epoch()
-            self._end_rng = rng.capture() if self._stays_open else {}
             raise StopIteration
         position = old.position + 1
         fills_epoch = old.batch + 1 == old.size and position == (old.epoch + 1) * old.size
@@ -155,10 +182,10 @@ class Reader:
     def extend(self, pipeline: Pipeline, trained: int, epochs: int) -> bool:
         """Continue up to epoch `epochs`. Return False if a new reader after batch `trained` could differ from this."""
         continues = pipeline is self._pipeline and trained == self._cursor.trained and epochs <= self._max_epochs
-        if not continues or self._gate is None or self._gate.is_stale(self._end_rng):
+        if not continues or self._gate is None or self._gate.is_overrun:
             return False
-        if seeds.rereads_data() or not seeds.is_reproducible(pipeline.dataset):
-            self._replay = seeds.RngReplay(self._end_rng)  # a restart's replay would not draw between the epochs
+        if self._inputs != read_inputs(pipeline.dataset):
+            return False
         self._options = {"num_epochs": epochs}
         self._gate.allow(epochs)
         return True
@@ -178,33 +205,52 @@ class Reader:
 
     def _seek(self, restore: DataRestore) -> None:
         """Open the dataset in the first way that yields the saved batches, or else in the most likely one."""
-        pipeline = self._pipeline
-        # Verifying the end of an epoch is not worth reading that epoch.
-        if self._cursor.is_last and not (pipeline.is_indexed and self._cursor.epoch + 1 < self._cursor.until):
+        if self._cursor.is_last and not self._verifies_epoch_end():
             self._cursor = self._cursor.next_epoch()
-        reset_sources, state = pipeline.remember_sources(), rng.capture()
-        first, *others = self._list_ways()
-        ways = [first, *others, first] if others and reset_sources is not None else [first]
-        unrolls = pipeline.passes > 1 and bool(self._cursor.digests and pipeline.stride(1))
-        if unrolls:
-            ways.insert(0, (pipeline.stride(1), False))
-        for number, (stride, rewinds) in enumerate(ways):
-            if number and reset_sources is not None:
-                self.close()
-                reset_sources()
-                rng.restore(state)
-            self._replay = seeds.RngReplay(self._initial_rng) if rewinds and self._initial_rng else None
-            if self._try(stride, pipeline.passes if unrolls and not number else 1, restore):
-                break
-        else:
-            self._report_mismatch()
+        ways = self._list_ways()
+        # A replay is the uninterrupted run over again, unless the script has used the data in earlier calls.
+        is_replay = ways[0] == _REPLAY and self._call is None and not self._cursor.begin
+        tries, matches = self._search(ways, restore)
+        is_compared = bool(self._cursor.digests)
+        if not matches:
+            report_mismatch(self._pipeline, self._cursor.position, self._cursor.trained, self._log)
+            self._cursor = self._cursor._replace(digests=())
+        elif self._resumes and self._pipeline.state and not (is_compared and is_replay and tries == 1):
+            evidence = "only the last few batches were compared" if is_compared else "no batch could be compared"
+            report_unverified(self._pipeline, self._cursor.position, evidence, self._log)
         if self._cursor.is_last:
             if not self._ahead:
                 next(self._items, None)
             self._cursor, self._ahead = self._cursor.next_epoch(), []
 
-    def _list_ways(self) -> list[tuple[int, bool]]:
-        """Return the strides to try, each with whether to rewind the global RNGs."""
+    def _verifies_epoch_end(self) -> bool:
+        """Return True if the last batches of the finished epoch can be compared without reading it just for that."""
+        pipeline, cursor = self._pipeline, self._cursor
+        if cursor.epoch + 1 >= cursor.until:  # the script may have changed the data after that call
+            return False
+        return pipeline.is_indexed or pipeline.always_rereads or needs_replay(pipeline, cursor)
+
+    def _search(self, ways: list[_Way], restore: DataRestore) -> tuple[int, bool]:
+        """Try the ways in turn. Return the number of tries, and whether the last one has yielded the saved batches."""
+        pipeline = self._pipeline
+        rng_state = rng.capture()
+        for tries, way in enumerate(ways[:-1], 1):
+            reset_sources = pipeline.remember_sources()
+            matches = self._try(way, restore)
+            if way.passes > 1:
+                # Threads draw from the global RNGs in any order, so a replay of the whole job may not be exact either.
+                is_final = seeds.has_drawn_since(rng_state) or (matches and not pipeline.has_own_generator)
+            else:
+                is_final = matches
+            if is_final or reset_sources is None:
+                return tries, matches
+            self.close()
+            reset_sources()
+            rng.restore(rng_state)
+        return len(ways), self._try(ways[-1], restore)
+
+    def _list_ways(self) -> list[_Way]:
+        """Return the ways to try. The last one is used if none yields the saved batches."""
         pipeline, cursor = self._pipeline, self._cursor
         stride = pipeline.stride(cursor.epoch)
         # A loop with one iterator per epoch has no order to continue, and must not reread the job in every epoch.
@@ -213,19 +259,33 @@ class Reader:
         cannot_reread = is_single_epoch or not pipeline.is_countable(cursor.position - cursor.trained + cursor.begin)
         if not pipeline.always_rereads and (cursor.is_uncorrected or (cannot_reread and not stride)):
             stride, self._cursor = pipeline.size, cursor._replace(is_uncorrected=True)
-        ways, is_near = [(stride, not stride)], cursor.position <= MAX_SEARCH
+        continues_iterator = self._resumes and not cannot_reread
+        seek = _Way(stride, rewinds=not stride)
+        likely = _REPLAY if continues_iterator and needs_replay(pipeline, cursor) else seek
+        if pipeline.always_rereads or not (cursor.digests or cursor.batch):
+            return [likely]
+        ways = [likely]
         # Otherwise a random transform explains a mismatch, and the samples are the right ones.
-        may_be_misplaced = pipeline.has_own_order or seeds.is_reproducible(pipeline.dataset)
-        if may_be_misplaced and not pipeline.always_rereads:
+        if pipeline.has_own_order or not pipeline.state:
+            is_near = cursor.position <= MAX_SEARCH
+            ways.append(seek)
             if is_near or pipeline.is_indexed:
-                ways.append((pipeline.size, pipeline.has_own_order))
+                ways.append(_Way(pipeline.size, rewinds=pipeline.has_own_order))
             if is_near:
-                ways.append((0, True))
-        return list(dict.fromkeys(ways))
+                ways.append(_REPLAY)
+        ways = list(dict.fromkeys(ways))
+        if len(ways) > 1:
+            ways.append(likely)
+        if pipeline.passes > 1 and cursor.digests and pipeline.stride(1):
+            ways.insert(0, _Way(pipeline.stride(1), passes=pipeline.passes))
+        return ways
 
-    def _try(self, stride: int, passes: int, restore: DataRestore) -> bool:
+    def _try(self, way: _Way, restore: DataRestore) -> bool:
         """Open the dataset shortly before the cursor and read up to it. Return True if the batches are as saved."""
         cursor = self._cursor
+        stride, rewinds, passes = way
+        rng_state = rng.capture()
+        self._replay = seeds.RngReplay(self._initial_rng) if rewinds and self._initial_rng else None
         skipped = cursor.batch - len(cursor.digests)
         if stride:
             skipped = min(skipped, stride - 1)  # an epoch can be longer than the dataset's size
@@ -237,24 +297,41 @@ class Reader:
                 report_reread(self._pipeline, cursor.batch, self._log)
             self._open(cursor.epoch * stride + skipped, stride)
         else:
-            report_reread(self._pipeline, cursor.position, self._log)
-            self._reread(cursor.position - cursor.batch + skipped, restore)
+            if self._resumes or self._call is None or not self._pipeline.always_rereads:  # else `batches` says why
+                report_reread(self._pipeline, cursor.position, self._log)
+            self._reread(cursor.position - cursor.batch + skipped, rng_state, restore)
         digests = tuple(map(_digest, islice(takewhile(bool, self._items), cursor.batch - skipped)))
         self._ahead = [None] if len(digests) < cursor.batch - skipped else []
         return not self._ahead and digests[len(digests) - len(cursor.digests) :] == cursor.digests
 
-    def _reread(self, batches: int, restore: DataRestore) -> None:
+    def _reread(self, batches: int, rng_state: Mapping[str, Any], restore: DataRestore) -> None:
         """Open the dataset and discard its first batches. MindSpore could do that too, but shows no progress."""
-        self._open(0, 0)
-        for done, batch in enumerate(filter(None, self._items)):
+        call = self._call
+        skipped = 0
+        if call is not None and call.rng and self._pipeline.can_switch_rng:
+            self._open(0, 0, gated_epoch=call.epoch)
+            for _ in range(call.epoch):
+                for _ in takewhile(bool, self._items):
+                    restore.advance(skipped, batches)
+                    skipped += 1
+            rng.restore(rng_state)  # which `RngReplay` goes back to if loading draws nothing
+            self._replay = seeds.RngReplay(call.rng)
+            assert self._gate is not None
+            self._gate.allow(self._options["num_epochs"])
+            if call.epoch == self._cursor.epoch:  # the script's changes may have altered the earlier epochs' lengths
+                skipped = self._cursor.position - self._cursor.batch
+        else:
+            self._open(0, 0)
+        for done, batch in enumerate(filter(None, self._items), skipped):
             restore.advance(done, batches)
-            if done == batches:
+            if done >= batches:
                 self._items = chain([batch], self._items)
                 return
 
-    def _open(self, step: int, stride: int, passes: int = 1) -> None:
+    def _open(self, step: int, stride: int, passes: int = 1, *, gated_epoch: int = 0) -> None:
         pipeline, epochs = self._pipeline, self._max_epochs * passes
-        self._gate = EpochGate(pipeline, self._options["num_epochs"]) if self._stays_open else None
+        needs_gate = self._stays_open or gated_epoch
+        self._gate = EpochGate(pipeline, gated_epoch or self._options["num_epochs"]) if needs_gate else None
         with pipeline.starting_at(step, stride, passes), self._gate.installed() if self._gate else ExitStack():
             self._iterator = pipeline.dataset.create_tuple_iterator(**{**self._options, "num_epochs": epochs})
         numbers: Iterable[int] = range(step // stride if step else 0, epochs)
@@ -264,27 +341,15 @@ class Reader:
             atexit.register(_close_if_alive, weakref.ref(self))  # `finalize` may run after MindSpore's handler
         self._items = _mark_epochs(self._iterator, numbers, passes)
 
-    def _report_mismatch(self) -> None:
-        pipeline, self._cursor = self._pipeline, self._cursor._replace(digests=())
-        note = (
-            "the batches before the resumed position differ from those that were trained, so this epoch may repeat "
-            "or omit samples. Check that the files, their sharding and num_parallel_workers are unchanged"
-        )
-        if pipeline.has_own_order or seeds.is_reproducible(pipeline.dataset):
-            note += ". If they are, seed the source and call mindspore.dataset.config.set_fast_recovery(False)"
-            self._log.warning("other_batches", batch=self._cursor.position, note=note)
-        else:
-            note += ", unless a random transform explains the difference"
-            self._log.warning("other_draws", step=self._cursor.trained, note=note)
 
-
-def report_reread(pipeline: Pipeline, position: int, log: Logger) -> None:
-    """Explain why the data is read from its beginning, unless the script has asked for that."""
-    if not seeds.rereads_data():
-        reason = pipeline.explain_replay() or "skipping does not reproduce the order of the sampler or source"
-        if not pipeline.is_countable(position):
-            reason = "epochs differ in length. In a new job, avoid that with TFRecordDataset(shard_equal_rows=True)"
-        log.warning("data_reread", batch=position, note=f"reading {position} batches again, because {reason}")
+def needs_replay(pipeline: Pipeline, cursor: Cursor) -> bool:
+    """Return True if the data should be read from its beginning, although MindSpore could skip to the cursor."""
+    began_at_first_batch = cursor.position == cursor.trained - cursor.begin
+    if not cursor.position or not began_at_first_batch:
+        return False
+    if pipeline.repeats and not cursor.epoch and pipeline.state:  # skipping would read just as much
+        return True
+    return cursor.position <= MAX_SEARCH and pipeline.has_stateful_stream
 
 
 def _close_if_alive(reference: weakref.ref[Reader]) -> None:

@@ -1,46 +1,272 @@
-"""Look into the state of a script's data sources and transforms, to a bounded depth."""
+"""Tell from a script's loading code whether a sample can depend on those that were loaded before it.
+
+A few equal batches do not prove a resume exact, because state may show only rarely. Nor can that state be watched in
+worker processes. So the code counts as stateful if it stores anything, or uses anything whose code is not the script's
+or known to be harmless.
+"""
 
 from __future__ import annotations
 
+import copy
+import dis
 import inspect
-from collections.abc import Iterator
-from functools import partial
+import random
+import re
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from functools import cached_property, partial
 from itertools import islice
+from pathlib import PurePath
+from types import CellType, CodeType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 
-_MAX_DEPTH, _MAX_ITEMS = 6, 64
+from baft_client.adapter import rng
+from baft_client.adapter._unsaved.graph import _is_user_code
+
+_MAX_OBJECTS = 20_000
+_MAX_ITEMS = 64
+"""The items of a container that are searched for code. A longer one is taken to hold samples of one kind."""
+_MAX_COPIED_BYTES = 32 << 20
+_MISSING = object()
+_CONSTANTS = (int, float, str, bytes, range, slice, type(None), np.generic, np.dtype, np.ufunc, PurePath, re.Pattern)
+_MUTABLE = (dict, list, set, deque, np.ndarray)
+_HARMLESS_PACKAGES = {*sys.stdlib_module_names, "numpy", "cv2", "PIL"}
+_IMPLICIT_NAMES = {"__getitem__", "__iter__", "__next__", "__call__", "__len__", "__getattr__", "__contains__"}
+_ASSIGNMENTS = {"STORE_ATTR", "DELETE_ATTR", "STORE_GLOBAL", "DELETE_GLOBAL"}
+_ITEM_ASSIGNMENTS = {"STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE"}
+_WRITING_NAMES = {
+    "__setattr__", "__setitem__", "add", "append", "appendleft", "at", "clear", "copyto", "discard", "eval", "exec",
+    "extend", "extendleft", "fill", "getattr", "globals", "heappop", "heappush", "heappushpop", "heapreplace", "insert",
+    "insort", "move_to_end", "next", "out", "pop", "popitem", "popleft", "put", "remove", "reverse", "rotate",
+    "setattr", "setdefault", "setitem", "sort", "update", "vars", "write",
+}  # fmt: skip
+"""Functions, methods and keyword arguments that change an object, or that hide which code runs."""
 
 
-def reachable(roots: list[Any]) -> Iterator[Any]:
-    """Yield the roots, their attributes, the first of their items, and the variables that their code uses."""
-    level, seen = roots, dict[int, Any]()
-    for _ in range(_MAX_DEPTH):
-        yield from level
-        new = {id(value): value for value in level if id(value) not in seen}
-        seen |= new
-        level = [part for value in new.values() for part in _parts(value)]
+class UserCode:
+    """The code that sources, samplers and transforms run, and the objects that it names. None of it is called."""
+
+    def __init__(self, roots: list[Any]) -> None:
+        self.state = ""
+        """A clause that says why the code may be stateful or random, or "" if it is neither."""
+        self._objects: dict[int, Any] = {}
+        self._names = set(_IMPLICIT_NAMES)
+        self._assigned: set[str] = set()
+        self._globals: dict[int, dict[str, Any]] = {}
+        self._writes_in_place = False
+        known_names = 0
+        while known_names < len(self._names):  # code that is found later may name attributes of earlier objects
+            known_names = len(self._names)
+            try:
+                self._visit(roots)
+            except Exception as error:  # noqa: BLE001  arbitrary objects, which the loading threads may be changing
+                self._note(f"inspecting the dataset's code raised {error!r}")
+
+    @property
+    def generators(self) -> list[Any]:
+        """Return the code's own random number generators."""
+        shared = rng.global_generators()
+        return [value for value in self._objects.values() if rng.is_generator(value) and value not in shared]
+
+    def remember(self) -> Callable[[], None]:
+        """Return a function that undoes, once, what loading changes.
+
+        If that would copy too much, only the generators are reset, because a flag must not be reset without its data.
+        """
+        undo = ExitStack()
+        for generator in self.generators:
+            undo.callback(rng.set_state, generator, rng.state_of(generator))
+        objects = list(self._objects.values())
+        containers = [value for value in objects if self._writes_in_place and _is_writable(value)]
+        if sum(getattr(value, "nbytes", 0) or sys.getsizeof(value) for value in containers) > _MAX_COPIED_BYTES:
+            return undo.close
+        for container in containers:
+            undo.callback(_refill, container, copy.copy(container))
+        for value in objects:
+            if isinstance(value, CellType):
+                for contents in _cell_contents(value):
+                    undo.callback(setattr, value, "cell_contents", contents)
+        for owner in (*filter(_belongs_to_script, objects), *self._globals.values()):
+            for name in self._assigned:
+                undo.callback(_rebind, owner, name, _variables(owner).get(name, _MISSING))
+        return undo.close
+
+    def _note(self, reason: str) -> None:
+        self.state = self.state or reason
+
+    def _visit(self, roots: list[Any]) -> None:
+        self._objects.clear()
+        pending = deque(roots)
+        while pending:
+            value = pending.popleft()
+            if isinstance(value, _CONSTANTS) or id(value) in self._objects:
+                continue
+            if len(self._objects) == _MAX_OBJECTS:
+                self._note("the dataset's code uses too many objects to inspect")
+                return
+            self._objects[id(value)] = value
+            pending += _items(value)
+            pending += self._parts(value)
+
+    def _parts(self, value: Any) -> Iterable[Any]:
+        """Return what code can reach through `value`, apart from its items."""
+        if value is random or value is np.random or rng.is_generator(value):
+            self._note("the dataset's code draws random numbers")
+        elif isinstance(value, FunctionType) and _is_user_code(value.__globals__):
+            return self._read_function(value)
+        elif _belongs_to_script(value) or (isinstance(value, ModuleType) and _is_harmless(value)):
+            return self._attributes(value)
+        elif (wrapped := _unwrap(value)) is not None:
+            if inspect.isbuiltin(value):
+                self._read_names("the dataset's code", {value.__name__})
+            return wrapped
+        elif not _is_harmless(value):
+            is_named = isinstance(value, ModuleType | type | FunctionType)
+            self._note(f"{(value if is_named else type(value)).__name__} may be random or keep state")
+        return ()
+
+    def _attributes(self, owner: Any) -> Iterator[Any]:
+        classes = owner.__mro__ if isinstance(owner, type) else type(owner).__mro__
+        yield from filter(_is_script_class, classes)
+        namespaces = [getattr(owner, "__dict__", {}), *map(vars, classes)]
+        for name in sorted(self._names):
+            definitions = [namespace[name] for namespace in namespaces if name in namespace]
+            for value in definitions if "super" in self._names else definitions[:1]:
+                is_slot = isinstance(value, MemberDescriptorType)
+                yield getattr(owner, name, None) if is_slot else value
+
+    def _read_function(self, function: FunctionType) -> list[Any]:
+        where = function.__qualname__
+        self._globals[id(function.__globals__)] = function.__globals__
+        parts: list[Any] = [*(function.__closure__ or ()), function.__defaults__, function.__kwdefaults__]
+        for code in _nested_code(function.__code__):
+            keywords = {name for names in code.co_consts if isinstance(names, tuple) for name in names if name == "out"}
+            self._read_names(where, {*code.co_names, *keywords})
+            for instruction in dis.get_instructions(code):
+                operation, name = instruction.opname, instruction.argval
+                assigns_nonlocal = operation == "STORE_DEREF" and name in function.__code__.co_freevars
+                if operation in _ASSIGNMENTS or assigns_nonlocal:
+                    self._assigned.add(name)
+                    self._note(f"{where} assigns `{name}`")
+                elif operation == "LOAD_GLOBAL":
+                    parts.append(function.__globals__.get(name))
+                elif operation == "IMPORT_NAME":
+                    self._note(f"{where} imports {name}")
+            if any(map(_may_write_in_place, dis.get_instructions(code))):
+                self._writes_in_place = True
+                self._note(f"{where} changes a value in place")
+        return parts
+
+    def _read_names(self, where: str, names: set[str]) -> None:
+        self._names |= names
+        if writing := names & _WRITING_NAMES:
+            self._writes_in_place = True
+            self._note(f"{where} uses `{min(writing)}`")
 
 
-def fingerprint(roots: list[Any]) -> list[object]:
-    """Return a summary that changes with the numbers, strings and arrays that `reachable` finds."""
-    values = list(reachable(roots))
-    arrays = [(id(one), one.flat[:_MAX_ITEMS].tobytes()) for one in values if type(one) in (np.ndarray, np.memmap)]
-    return [*arrays, *(repr(one) if isinstance(one, int | float | str | np.generic) else type(one) for one in values)]
+def _nested_code(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in filter(inspect.iscode, code.co_consts):
+        yield from _nested_code(constant)
 
 
-def _parts(value: Any) -> list[Any]:
-    if inspect.ismodule(value):
-        return []
-    if isinstance(value, dict | list | tuple):
-        return [len(value), *islice(value.values() if isinstance(value, dict) else value, _MAX_ITEMS)]
-    if inspect.isfunction(value):
-        cells = [dict(inspect.getmembers(cell)).get("cell_contents") for cell in value.__closure__ or ()]
-        return [*cells, value.__defaults__, *map(value.__globals__.get, value.__code__.co_names)]
+def _may_write_in_place(instruction: dis.Instruction) -> bool:
+    if instruction.opname == "BINARY_OP":
+        return instruction.argrepr.endswith("=")
+    return instruction.opname in _ITEM_ASSIGNMENTS or instruction.opname.startswith("INPLACE_")
+
+
+def _is_script_class(kind: type) -> bool:
+    module = sys.modules.get(str(kind.__module__))
+    has_source = hasattr(module, "__file__") or kind.__module__ == "__main__"
+    return has_source and _is_user_code(vars(module))
+
+
+def _belongs_to_script(value: Any) -> bool:
+    """Return True for a module, class or object whose attributes the script defines."""
+    if isinstance(value, ModuleType):
+        return _is_user_code(vars(value))
+    return isinstance(value, SimpleNamespace) or _is_script_class(value if isinstance(value, type) else type(value))
+
+
+def _is_harmless(value: Any) -> bool:
+    """Return True for plain data, and for library code whose result depends only on its arguments."""
+    if isinstance(value, (*_MUTABLE, tuple, frozenset)):
+        return True
+    if isinstance(value, ModuleType):
+        return value.__name__.partition(".")[0] in _HARMLESS_PACKAGES
+    if not (isinstance(value, type) or inspect.isroutine(value) or inspect.isdatadescriptor(value)):
+        return False
+    path = str(getattr(value, "__module__", None) or "builtins").split(".")
+    return path[0] in _HARMLESS_PACKAGES and "random" not in path
+
+
+def _items(value: Any) -> Iterable[Any]:
+    for kind in (list, tuple, set, frozenset, deque):
+        if isinstance(value, kind):
+            return islice(kind.__iter__(value), _MAX_ITEMS)  # type: ignore[arg-type]  # a subclass may load samples
+    return islice(dict.values(value), _MAX_ITEMS) if isinstance(value, dict) else ()
+
+
+def _cell_contents(cell: CellType) -> list[Any]:
+    return [value for name, value in inspect.getmembers(cell) if name == "cell_contents"]
+
+
+def _unwrap(value: Any) -> list[Any] | None:
+    """Return what one of Python's wrappers holds, or None for another value."""
+    if isinstance(value, CellType):
+        return _cell_contents(value)
     if inspect.ismethod(value):
         return [value.__self__, value.__func__]
+    if inspect.isbuiltin(value):
+        return [value.__self__]
     if isinstance(value, partial):
-        return [value.func, *value.args, value.keywords]
-    methods = [getattr(type(value), name, None) for name in ("__getitem__", "__iter__", "__call__")]
-    return [*getattr(value, "__dict__", {}).values(), *filter(inspect.isfunction, methods)]
+        return [value.func, value.args, value.keywords]
+    if isinstance(value, property):
+        return [value.fget]
+    if isinstance(value, cached_property):
+        return [value.func]
+    if isinstance(value, staticmethod | classmethod):
+        return [value.__func__]
+    wrapped = inspect.getattr_static(value, "__wrapped__", None)
+    return None if wrapped is None else [wrapped]
+
+
+def _is_writable(value: Any) -> bool:
+    if isinstance(value, np.ndarray):
+        return value.flags.writeable and not isinstance(value, np.memmap)
+    return isinstance(value, _MUTABLE) and not _belongs_to_script(value)
+
+
+def _refill(container: Any, saved: Any) -> None:
+    if isinstance(container, np.ndarray):
+        container[...] = saved
+        return
+    container.clear()
+    if isinstance(container, dict | set):
+        container.update(saved)
+    else:
+        container.extend(saved)
+
+
+def _variables(owner: Any) -> Any:
+    return owner if type(owner) is dict else getattr(owner, "__dict__", {})
+
+
+def _rebind(owner: Any, name: str, value: Any) -> None:
+    """Give a variable of a class, object or namespace its earlier value, which may be `_MISSING`."""
+    variables = _variables(owner)
+    if variables.get(name, _MISSING) is value:
+        return
+    if isinstance(owner, type) and value is _MISSING:
+        delattr(owner, name)
+    elif isinstance(owner, type):
+        setattr(owner, name, value)
+    elif value is _MISSING:
+        del variables[name]
+    else:
+        variables[name] = value

@@ -13,8 +13,9 @@ from baft_client.adapter import rng
 from baft_client.process._data_restore import restoring_data
 from baft_client.process._pauses import pause_while, reading
 from baft_mindspore._state import seeds
+from baft_mindspore._state._data_warnings import report_new_iterator, report_reread, report_unverified
 from baft_mindspore._state._pipeline import Pipeline
-from baft_mindspore._state._reader import Cursor, Reader, report_reread
+from baft_mindspore._state._reader import Call, Cursor, Reader, needs_replay
 from baft_mindspore._state._replay_cost import ReplayCost
 from baftd.telemetry import Logger
 
@@ -51,6 +52,9 @@ class DataPosition:
         self._model_reader: Reader | None = None
         self._kept_reader: Reader | None = None
         """The reader of the last call of `batches`, if a new one would have to read all its epochs again."""
+        self._calls: dict[int, Call] = {}
+        """The latest calls of `batches` that continued an earlier one, by the job's batch count at their start."""
+        self._has_reported_new_iterator = False
         self._cost = ReplayCost(log)
         self._offset, self._sinks = 0, False
         self._first_sink = ExitStack()
@@ -84,7 +88,17 @@ class DataPosition:
     def rank_state(self) -> dict[str, object]:
         """Return the part of the position that differs between ranks and runs."""
         cursor = self._cursors.get(self.trained)
-        return {"version": _CURSOR_VERSION, "cursor": cursor and cursor._asdict(), "stop": self.stop_record}
+        call = self._call_of(self.trained)
+        return {
+            "version": _CURSOR_VERSION,
+            "cursor": cursor and cursor._asdict(),
+            "stop": self.stop_record,
+            **({"call": call._asdict()} if call else {}),
+        }
+
+    def _call_of(self, trained: int) -> Call | None:
+        """Return the call of `batches` that yields the job's batch number `trained`, unless it is the first call."""
+        return next((call for begin, call in reversed(self._calls.items()) if begin < trained), None)
 
     def load(self, aux_state: Mapping[str, Any], step: int) -> None:
         """Load the position from a checkpoint's auxiliary state. Without a saved position, each step was one batch."""
@@ -97,6 +111,7 @@ class DataPosition:
         self.stop, self.stop_record = dict(saved.get("stop", {})), dict(own.get("stop", {}))
         if own.get("version") == _CURSOR_VERSION and own["cursor"]:
             self._record(Cursor(**own["cursor"]))
+            self._calls = {0: Call(**own["call"])} if "call" in own else {}
         self._is_unrecorded = "reader" not in aux_state and not aux_state.get("imported")
         self._may_loop_over_epochs = bool(aux_state.get("extra"))
         self.first_call = dict(aux_state.get("first_call", {}))
@@ -186,30 +201,41 @@ class DataPosition:
         """
         self.release()
         pipeline, undo = self._inspect(dataset), ExitStack()
-        cursor = self._prepare(pipeline, start, self.trained - done, done, epoch_steps, undo)
+        resumes = self._resuming and done > 0
+        cursor = self._prepare(pipeline, start, self.trained - done, done, epoch_steps)
         self._sinks = sinks
-        if sinks:  # the batches bypass Python, so there are none to compare
-            position, self._cursors = cursor.position, {}
-            epoch, batch = divmod(position, pipeline.size)
-            stride = pipeline.stride(epoch) if pipeline.is_countable(position) else 0
-            if reread := (batch if pipeline.repeats else 0) if stride else position:
-                report_reread(pipeline, reread, self._log)
-            if position:  # the first launch waits while MindSpore skips
-                self._first_sink.enter_context(pause_while(reading, at_once=False))
-            dataset.set_init_step(position)
-            undo.callback(dataset.set_init_step, start)
-            if stride != pipeline.size or pipeline.explain_replay():
-                undo.enter_context(pipeline.sending_from(epoch * stride + batch if stride else position, stride))
+        if sinks:
+            self._seek_sink(pipeline, cursor, undo, resumes=resumes)
             return undo
 
         def create_once(**options: Any) -> Reader:
             del dataset.create_tuple_iterator
-            self._model_reader = self._read(pipeline, cursor, options)
+            self._model_reader = self._read(pipeline, cursor, options, resumes=resumes)
             return self._model_reader
 
         dataset.create_tuple_iterator = create_once
         undo.callback(vars(dataset).pop, "create_tuple_iterator", None)
         return undo
+
+    def _seek_sink(self, pipeline: Pipeline, cursor: Cursor, undo: ExitStack, *, resumes: bool) -> None:
+        """Start the device queue at the cursor. The batches bypass Python, so there are none to compare."""
+        dataset, position = pipeline.dataset, cursor.position
+        self._cursors = {}
+        epoch, batch = divmod(position, pipeline.size)
+        can_skip = pipeline.is_countable(position) and not needs_replay(pipeline, cursor)
+        stride = pipeline.stride(epoch) if can_skip else 0
+        if reread := (batch if pipeline.repeats else 0) if stride else position:
+            report_reread(pipeline, reread, self._log)
+        if resumes and pipeline.runs_user_code:
+            report_unverified(pipeline, position, "data sinking hides the batches from baftd", self._log)
+            if not stride and self.initial_rng:
+                undo.callback(seeds.RngReplay(self.initial_rng).on_first_batch)
+        if position:  # the first launch waits while MindSpore skips
+            self._first_sink.enter_context(pause_while(reading, at_once=False))
+        undo.callback(dataset.set_init_step, dataset.get_init_step())
+        dataset.set_init_step(position)
+        if stride != pipeline.size or pipeline.explain_replay():
+            undo.enter_context(pipeline.sending_from(epoch * stride + batch if stride else position, stride))
 
     def ends_epoch(self) -> bool | None:
         """Return True if `Model.train` has no batch left in its epoch, or None if baftd does not see its batches."""
@@ -222,14 +248,14 @@ class DataPosition:
             self._kept_reader.close()
         self._model_reader = self._kept_reader = None
 
-    def _prepare(self, pipeline: Pipeline, start: int, begin: int, done: int, steps: int, undo: ExitStack) -> Cursor:
-        """Return the place `done` batches after batch `start`. `undo` gets the work for the first batch's arrival."""
+    def _prepare(self, pipeline: Pipeline, start: int, begin: int, done: int, steps: int) -> Cursor:
+        """Return the place `done` batches after batch `start`."""
         size, cursor = pipeline.size, self._cursors.get(begin + done)
         if cursor is None or not done:
             epoch, batch = divmod(start + done, size)
             cursor = Cursor(begin, begin + done, start + done, size, epoch, batch, until=0 if done else epoch)
         if self._resuming and done:
-            self._warn_if_inexact(pipeline.dataset, done, steps)
+            self._warn_if_resized(steps)
             if self._is_unrecorded and cursor.batch and not pipeline.always_rereads:
                 self._warn_if_corrected(pipeline, cursor)
         else:
@@ -238,15 +264,18 @@ class DataPosition:
         self._offset = start - begin
         if not done:
             self.initial_rng = rng.capture()
-        elif self.initial_rng and seeds.rereads_data():
-            undo.callback(seeds.RngReplay(self.initial_rng).on_first_batch)
         pipeline.dataset.set_init_step(start)
         return cursor
 
-    def _read(self, pipeline: Pipeline, cursor: Cursor, options: Mapping[str, Any], *, keep: bool = False) -> Reader:
-        needs_no_rewind = seeds.is_reproducible(pipeline.dataset) or cursor.trained == cursor.begin
-        initial_rng = {} if needs_no_rewind else self.initial_rng
-        return Reader(pipeline, cursor, options, initial_rng, self._record, self._log, stays_open=keep)
+    def _read(
+        self, pipeline: Pipeline, cursor: Cursor, options: Mapping[str, Any], *, resumes: bool, keep: bool = False
+    ) -> Reader:
+        may_rewind = pipeline.runs_user_code and cursor.trained > cursor.begin
+        initial_rng = self.initial_rng if may_rewind else {}
+        call = self._call_of(cursor.trained + 1)
+        return Reader(
+            pipeline, cursor, options, initial_rng, self._record, self._log, stays_open=keep, resumes=resumes, call=call
+        )
 
     def _warn_if_corrected(self, pipeline: Pipeline, cursor: Cursor) -> None:
         if pipeline.stride(cursor.epoch) != pipeline.size:
@@ -256,16 +285,10 @@ class DataPosition:
             )
             self._log.warning("data_position", batch=cursor.position, note=note)
 
-    def _warn_if_inexact(self, dataset: Any, done: int, epoch_steps: int) -> None:
+    def _warn_if_resized(self, epoch_steps: int) -> None:
         if self.epoch_steps not in (0, epoch_steps):
             note = "the dataset's length differs from the checkpoint's; the position is counted in batches"
             self._log.warning("other_data", epoch_steps=epoch_steps, saved=self.epoch_steps, note=note)
-        if not seeds.is_reproducible(dataset):
-            self._log.warning(
-                "other_draws", step=done, note="random transforms and Python samplers draw different numbers after a "
-                "restart. To reproduce them, call mindspore.dataset.config.set_fast_recovery(False), which reads the "
-                "data again from its beginning",
-            )  # fmt: skip
 
     @property
     def has_fetched(self) -> bool:
@@ -298,7 +321,9 @@ class DataPosition:
         position = self.origin.get("init_step", 0) + self.trained - self.drift(0)
         return position > epochs * int(dataset.get_dataset_size())
 
-    def batches(self, dataset: Any, epochs: int, prefetch: bool | None) -> Iterator[Any]:
+    def batches(
+        self, dataset: Any, epochs: int, prefetch: bool | None, keep_iterator: bool | None = None
+    ) -> Iterator[Any]:
         """Yield the untrained batches of the first `epochs` epochs. See `Checkpointer.batches`."""
         size = int(dataset.get_dataset_size())
         if prefetch is not None:
@@ -325,27 +350,37 @@ class DataPosition:
         if done >= end:
             self.epoch_started &= done > end
             return
-        with ExitStack() as arrival:
-            pipeline = self._inspect(dataset)
-            cursor = self._prepare(pipeline, start, 0, done, size, arrival)
-            if was_uncorrected and cursor.batch and not cursor.is_last and cursor.epoch == epochs - 1:
-                cursor = cursor._replace(is_uncorrected=True, digests=())
-            expects_more = bool(self._exhausted_at) or cursor.epoch + cursor.is_last == epochs - 1
-            keep = expects_more and pipeline.always_rereads and pipeline.can_stay_open
-            reader = self._kept_reader
-            if reader is None or not reader.extend(pipeline, done, epochs):
-                self.release()
-                reader = self._read(pipeline, cursor, {"num_epochs": epochs}, keep=keep)
-            self._kept_reader = None
-            for _ in range(cursor.epoch + cursor.is_last, epochs):
-                for batch in reader:
-                    arrival.close()
-                    done += 1
-                    self._drawn += 1
-                    self._reader, self.epoch_started = get_ident(), True
-                    yield batch
+        pipeline = self._inspect(dataset)
+        resumes = self._resuming and done > 0
+        cursor = self._prepare(pipeline, start, 0, done, size)
+        if was_uncorrected and cursor.batch and not cursor.is_last and cursor.epoch == epochs - 1:
+            cursor = cursor._replace(is_uncorrected=True, digests=())
+        first_epoch = cursor.epoch + cursor.is_last
+        if done and cursor.until == first_epoch:
+            self._begin_call(done, Call(first_epoch, rng.capture() if pipeline.can_switch_rng else {}))
+        expects_more = bool(self._exhausted_at) or first_epoch == epochs - 1
+        keep = _keeps_iterator(pipeline, keep_iterator, expects_more=expects_more)
+        reader = self._kept_reader
+        if reader is None or not keep or not reader.extend(pipeline, done, epochs):
+            self.release()
+            if self.uses_batches and done and pipeline.always_rereads and not self._has_reported_new_iterator:
+                self._has_reported_new_iterator = True
+                report_new_iterator(pipeline, cursor.position, keep_iterator, self._log)
+            reader = self._read(pipeline, cursor, {"num_epochs": epochs}, resumes=resumes, keep=keep)
+        self._kept_reader = None
+        for _ in range(first_epoch, epochs):
+            for batch in reader:
+                done += 1
+                self._drawn += 1
+                self._reader, self.epoch_started = get_ident(), True
+                yield batch
         self._exhausted_at, self.epoch_started = done, False
         self._kept_reader = reader if keep else None
+
+    def _begin_call(self, done: int, call: Call) -> None:
+        """Record a call, and forget those before the last trained batch's. A loop that reads ahead is still in that."""
+        oldest = max((begin for begin in self._calls if begin < self.trained), default=0)
+        self._calls = {begin: known for begin, known in self._calls.items() if oldest <= begin < done} | {done: call}
 
     def step(self, count: int) -> None:
         """Advance past the batches of `count` completed steps."""
@@ -374,3 +409,12 @@ class DataPosition:
             self._prefetch = False
         else:
             self._surplus = drawn - count
+
+
+def _keeps_iterator(pipeline: Pipeline, requested: bool | None, *, expects_more: bool) -> bool:
+    """Return True if a call of `batches` shares its iterator with the calls before and after it."""
+    if not pipeline.always_rereads or not pipeline.can_stay_open:
+        return False
+    if requested is not None:
+        return requested
+    return expects_more and not pipeline.explain_missed_changes()

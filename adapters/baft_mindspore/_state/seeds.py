@@ -15,13 +15,12 @@ import numpy as np
 from mindspore import dataset
 from mindspore.common.seed import _KERNEL_SEED
 from mindspore.dataset import transforms, vision
-from mindspore.dataset.engine.datasets import MapDataset
 
 from baft_client.adapter import rng
 from baftd.checkpoint.serialization import state_tree
 from baftd.errors import FormatError
 
-__all__ = ["DEFAULT_SEED", "RngReplay", "capture", "fix_data_seed", "is_reproducible", "rereads_data", "restore"]
+__all__ = ["DEFAULT_SEED", "RngReplay", "capture", "fix_data_seed", "has_drawn_since", "rereads_data", "restore"]
 
 DEFAULT_SEED = 5489
 """The value of the dataset seed if none was set. Each iterator then draws its own seed."""
@@ -60,23 +59,9 @@ def rereads_data() -> bool:
     return not dataset.config.get_fast_recovery()
 
 
-def is_reproducible(data: Any) -> bool:
-    """Return True if a dataset's random operations and Python samplers repeat their draws after a resume.
-
-    MindSpore skips the data that was already read, unless `set_fast_recovery(False)` makes it read everything again.
-    """
-    return rereads_data() or not _runs_user_code(data)
-
-
-def _runs_user_code(data: Any) -> bool:
-    """Return True if the data pipeline applies functions to the data or uses a Python sampler."""
-    own = getattr(data, "per_batch_map", None) is not None
-    if isinstance(data, MapDataset):
-        own = any(type(one) not in DETERMINISTIC for one in data.operations)
-    if isinstance(data, dataset.GeneratorDataset):
-        own = not isinstance(data, dataset.NumpySlicesDataset)
-    ordered = isinstance(getattr(data, "sampler", None), dataset.Sampler)
-    return own or ordered or any(_runs_user_code(child) for child in data.children)
+def has_drawn_since(state: Mapping[str, Any]) -> bool:
+    """Return True if Python's or NumPy's RNG has changed since `rng.capture()` returned `state`."""
+    return state_tree.encode(rng.capture()) != state_tree.encode(dict(state))
 
 
 class RngReplay:
@@ -90,11 +75,11 @@ class RngReplay:
         """Rewind the RNGs to `initial_state`, the result of `rng.capture()` when the data was first read."""
         self._checkpoint_state = rng.capture()
         rng.restore(initial_state)
-        self._initial_encoded = state_tree.encode(rng.capture())
+        self._initial_state = rng.capture()
 
     def on_first_batch(self) -> None:
         """Restore the checkpoint's RNG state if loading the first batch drew no random numbers."""
-        if state_tree.encode(rng.capture()) == self._initial_encoded:
+        if not has_drawn_since(self._initial_state):
             rng.restore(self._checkpoint_state)
 
 

@@ -231,6 +231,19 @@ def check_repeat_is_not_read_again() -> None:
         assert Counted.reads == (60 - 37 + 3) * BATCH
 
 
+def check_an_augmented_repeat_is_not_read_again() -> None:
+    def build() -> Any:
+        return indexed(Counted(noise=999)).batch(BATCH).repeat(5)
+
+    expected = np.array(loop("", build)[19:])
+    loop("job", build, 19)
+    Counted.reads = 0
+    with Logged() as log:
+        assert np.array_equal(np.array(loop("job", build)) % 100, expected % 100)
+    assert Counted.reads == expected.size + 3 * BATCH
+    assert log.text.count("other_draws") == 1
+
+
 def check_repeats_that_cannot_be_skipped_matrix() -> None:
     class Drifting(Counted):
         def __getitem__(self, index: int) -> tuple[Any]:
@@ -247,11 +260,11 @@ def check_repeats_that_cannot_be_skipped_matrix() -> None:
     assert not compare(lambda: SOURCES["mindrecord"]().batch(BATCH).repeat(2), train)
 
 
-def read_by_epoch(data: Any, between: Callable[[int], object]) -> list[Any]:
+def read_by_epoch(data: Any, between: Callable[[int], object], keep_iterator: bool | None = None) -> list[Any]:
     """Return the batches of one `batches` call per epoch, and the results of the work between them."""
     position, seen = DataPosition(get_logger("mindspore")), list[Any]()
     for epoch in range(1, EPOCHS + 1):
-        for batch in position.batches(data, epoch, False):
+        for batch in position.batches(data, epoch, False, keep_iterator):
             seen.append(samples(batch))
             position.step(1)
         time.sleep(0.05)  # a pipeline that is not held back loads the next epoch now
@@ -260,18 +273,22 @@ def read_by_epoch(data: Any, between: Callable[[int], object]) -> list[Any]:
     return seen
 
 
-def reopens(build: Callable[[Counted], Any], between: Callable[[Counted, int], object], noise: int = 0) -> bool:
+def reopens(
+    build: Callable[[Counted], Any], between: Callable[[Counted, int], object], noise: int = 0, keep: bool | None = None
+) -> bool:
     """Expect the batches of a new iterator per epoch, and return True if baftd has needed one."""
 
-    def read() -> list[Any]:
+    def read(keep_iterator: bool | None) -> list[Any]:
         source = Counted(noise)
-        return read_by_epoch(start(lambda: build(source).shuffle(4).batch(BATCH)), partial(between, source))
+        return read_by_epoch(
+            start(lambda: build(source).shuffle(4).batch(BATCH)), partial(between, source), keep_iterator
+        )
 
-    with patch("baft_mindspore._state._pipeline.Pipeline.can_stay_open", False):
-        expected = read()
+    expected = read(False)
     with Logged() as log:
-        assert read() == expected
-    return ".shuffle()" in log.text
+        assert read(keep) == expected
+    assert log.text.count("data_reread") == log.text.count("keep_iterator=True") <= 1, log.text
+    return "data_reread" in log.text
 
 
 def draw(source: Counted, epoch: int) -> float:
@@ -294,10 +311,12 @@ def check_one_call_per_epoch_matrix() -> None:
     def noisy(name: str, _: Counted) -> Any:
         return SOURCES[name]().map(lambda x: int(x) + 100 * random.randrange(99), num_parallel_workers=1).repeat(2)
 
+    def counting() -> Any:
+        return reshuffling().shuffle(4)
+
     workers = partial(indexed, num_parallel_workers=2)
     builds: list[Callable[[Counted], Any]] = [
         *(partial(noisy, name) for name in ("text", "mindrecord", "slices", "stream")),
-        workers,
         lambda _: SOURCES["tfrecord"](**SHARD),
         lambda rows: indexed(rows).take(9),
         lambda rows: indexed(rows).skip(2).filter(lambda x: x % 3 > 0),
@@ -308,7 +327,10 @@ def check_one_call_per_epoch_matrix() -> None:
         print(number, flush=True)
         assert not reopens(build, draw)
     assert reopens(workers, shift)
-    assert reopens(lambda _: dataset.GeneratorDataset(Reshuffling(), ["x"]), draw)
+    assert reopens(workers, draw)
+    assert not reopens(workers, draw, keep=True)
+    assert not reopens(lambda _: SOURCES["slices"](sampler=range(9)), draw, keep=True)
+    assert list(filter(None, read_by_epoch(start(counting), lambda _: None))) == loop("", counting)
     assert reopens(lambda _: SOURCES["slices"](sampler=OwnSampler()), draw)
     dataset.config.set_fast_recovery(False)
     assert not reopens(indexed, draw, noise=99)
@@ -346,6 +368,19 @@ def check_the_golden_cursor_is_verified() -> None:
     position = DataPosition(get_logger("mindspore"))
     position.load(state_tree.decode((ROOT / "tests/compat/golden/mindspore-cursor-1/state.bin").read_bytes()), 30)
     assert list(map(samples, position.batches(start(reshuffling), EPOCHS, None))) == loop("", reshuffling)[30:]
+
+
+def noisy_and_shuffled() -> Any:
+    return indexed(Counted(noise=99)).shuffle(4).batch(BATCH)
+
+
+def check_the_golden_call_restores_its_rng() -> None:
+    """The file has the position after 10 batches of a loop that calls `random.seed` between its epochs."""
+    expected = list(filter(None, read_by_epoch(start(noisy_and_shuffled), random.seed)))
+    position = DataPosition(get_logger("mindspore"))
+    position.load(state_tree.decode((ROOT / "tests/compat/golden/mindspore-cursor-1/call.bin").read_bytes()), 10)
+    assert list(map(samples, position.batches(start(noisy_and_shuffled), EPOCHS, None))) == expected[10:]
+    position.release()
 
 
 def _compare_source(source: str, shuffles: Sequence[Any], shardings: Sequence[dict[str, Any]] = ({}, SHARD)) -> None:

@@ -22,7 +22,7 @@ from mindspore.train import Callback, CheckpointConfig, Model, ModelCheckpoint, 
 import baft_mindspore
 from baft_mindspore import _model_patch
 from baft_mindspore._layout.parallel import ParallelConfig
-from baft_mindspore._state.seeds import is_reproducible
+from baft_mindspore._state._pipeline import Pipeline
 from baftd.errors import UsageError
 from tests.support.programs.mindspore_checks import WIDTH, Logged, Net, run
 from tests.support.programs.mindspore_probe import RunProbe
@@ -215,21 +215,11 @@ def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -
         with Logged() as logged:
             start(f"{name}-fast", EPOCH + 3, operations=operations)
             assert (start(f"{name}-fast", operations=operations) != whole[EPOCH + 2 :]) == operations
-        assert "other_draws" in logged.text
-    images = dataset.NumpySlicesDataset(np.ones((2, 4, 4, 1), np.float32))
-    assert is_reproducible(images.map([dataset.vision.Rescale(0.5, 0), dataset.vision.HWC2CHW()]))
-    assert not is_reproducible(images.map([dataset.vision.Rescale(0.5, 0), RandomHorizontalFlip()]))
-
-
-class Settled(Callback):  # type: ignore[misc]
-    """Waits for the daemon after each step, so that no snapshot is skipped."""
-
-    def __init__(self, baft: Any) -> None:
-        self.baft = baft
-
-    def on_train_step_end(self, run_context: Any) -> None:
-        """Wait before the step boundary."""
-        self.baft.ckpt._session.settle(20.0)
+        assert ("other_draws" in logged.text) == operations
+        assert ("dataloader_unverified" in logged.text) != operations
+    for transform, is_random in ((dataset.vision.HWC2CHW(), False), (RandomHorizontalFlip(), True)):
+        images = dataset.NumpySlicesDataset(np.ones((2, 4, 4, 1), np.float32))
+        assert bool(Pipeline(images.map([dataset.vision.Rescale(0.5, 0), transform])).state) == is_random
 
 
 def check_a_callback_alone_says_what_it_lacks() -> None:
