@@ -113,6 +113,8 @@ class Case:
     model_draws: bool = False
     """Whether the training step draws from the global RNGs, as dropout does."""
     failures: tuple[Failure, ...] = ()
+    on_demand: bool = False
+    """The setting of that name, with which baftd reads the loader's position at every step."""
 
     def __str__(self) -> str:
         words = []
@@ -142,6 +144,7 @@ class Case:
         parts = (*self.transforms, self.collator)
         loading_draws = self.wrapper == "noisy" or any(part.kind in ("global_noise", "random_cache") for part in parts)
         has_state = any(part.kind not in _REPRODUCIBLE for part in parts)
+        has_state |= self.persistent and any(part.kind == "schedule" for part in parts)  # workers keep its first value
         has_state |= self.sampler in ("counting", "in_place")
         has_state |= self.source in ("counting_stream", "buffered_stateful_stream")
         needs_replay = has_state or self.is_stream or self.wrapper in ("limited", "dropping", "centering")
@@ -192,6 +195,7 @@ def draw_case(seed: int) -> Case:
         partial_batch=rng.random() < 0.3,
         model_draws=rng.random() < 0.6,
         failures=tuple(Failure(epoch, pick(MOMENTS)) for epoch in failure_epochs),
+        on_demand=rng.random() < 0.2,
     )
 
 

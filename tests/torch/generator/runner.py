@@ -93,7 +93,7 @@ class Runner(ExitStack):
 
     def __enter__(self) -> Runner:
         with ExitStack() as stack:
-            dirs = RunDirs(interval="16 steps")
+            dirs = RunDirs(interval="50 steps", log_level="warning")
             stack.callback(dirs.close)
             self._daemon = Daemon(dirs).start()
             self.push(stack.pop_all())
@@ -113,6 +113,7 @@ class Runner(ExitStack):
     def run(self, case: Case) -> Result:
         """Run a case and judge it."""
         self._warm_up(case.front_end)
+        os.environ["BAFTD_ON_DEMAND"] = str(case.on_demand).lower()
         reference = History()
         Run(case, self._directory, reference).execute()
         history = History()
