@@ -220,6 +220,7 @@ class LoaderState:
                     self._replay.restore_workers(self._saved_workers if applies else None)
                     iterator = original_get_iterator()
                     self._replay.restore_workers(None)
+                _correct_count(iterator, self._yielded)
                 self._resumed_iterator = weakref.ref(iterator)
                 restore_rng()
                 if skips:
@@ -263,6 +264,12 @@ def _batches_yielded(state: Mapping[str, Any]) -> int:
     if "_snapshot" in state:
         return int(state["_snapshot"]["_snapshot_step"] + state["_steps_since_snapshot"])
     return int(state.get("_num_yielded", 0))
+
+
+def _correct_count(iterator: Any, yielded: int) -> None:
+    """Without workers, torchdata counts twice what it reads of a stateless stream. The next resume would skip that."""
+    if not getattr(iterator, "_num_workers", 0) and getattr(iterator, "_num_yielded", None) == 2 * yielded:
+        iterator._num_yielded = yielded
 
 
 def _first_nonempty_pass(iterator: Iterator[Any], loader: Any) -> Iterator[Any]:

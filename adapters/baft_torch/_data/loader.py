@@ -101,9 +101,12 @@ def is_reiterable(loader: Any) -> bool:
 
 
 def prepared_loader(loader: Any) -> Any:
-    """Return the Accelerate loader that `loader` is or that a progress bar wraps, or None."""
-    inner = getattr(loader, "__dict__", {}).get("iterable", loader)
-    return inner if base_loader(inner) is not inner else None
+    """Return the Accelerate loader that `loader` is or wraps, as a progress bar or a prefetcher does, or None."""
+    for _ in range(_MAX_WRAPPERS):
+        if base_loader(loader) is not loader:
+            return loader
+        loader = wrapped_loader(loader)
+    return None
 
 
 def has_initial_iterator(loader: Any) -> bool:
@@ -146,7 +149,7 @@ def has_state(loader: Any) -> bool:
 
 def can_load_position(loader: Any) -> bool:
     """Return True if the loader's own state is that of the next batch. Accelerate's loaders are one batch ahead."""
-    is_hidden = prepared_loader(loader) is not None or _wrapped_samplers(loader)
+    is_hidden = base_loader(loader) is not loader or _wrapped_samplers(loader)
     return has_state(loader) and not is_hidden and unsaved_sampler(loader) is None
 
 
