@@ -51,7 +51,7 @@ def test_loader_resumes_exactly(jobs, front_end, loader):
         # A generator in the training process still belongs in `extra`, for checkpoints between epochs.
         run = jobs.run(**config, job=job, stop=stop).check(forgets_state=loader == "own_generators")
         assert run.reports[0]["seen"] == expected[start:stop], f"resumed at step {start}\n{run.output}"
-        assert "dataloader_inexact" not in run.output
+        assert "dataloader_" not in run.output
         assert loader in REPLAYED or run.reports[0]["reads"] <= MAX_READS, f"resumed at step {start}\n{run.output}"
 
 
@@ -68,7 +68,7 @@ def test_persistent_validation_workers_continue_their_random_transforms(jobs, fr
 @pytest.mark.full
 def test_one_rank_replays_while_another_seeks(jobs):
     """Accelerate begins each pass with a collective, which the second attempt of one rank must not repeat."""
-    config = {"front_end": "accelerate", "loaders": ["counter", "history"], "world": 2}
+    config = {"front_end": "accelerate", "loaders": ["counter", "first_draw"], "world": 2}
     expected = jobs.run(**config, stop=30).check().reports
     jobs.run(**config, job="ranks", stop=22).check()
     run = jobs.run(**config, job="ranks", stop=30).check()

@@ -89,6 +89,18 @@ class History:
         return len(self.seen) / 50
 
 
+class FirstDraw:
+    """Keeps the number that its first call draws, which only the attempt of a seek reveals."""
+
+    value = None
+
+    def __call__(self):
+        drawn = random.random()
+        if self.value is None:
+            self.value = drawn
+        return self.value
+
+
 class Masking:
     def __init__(self):
         self.generator = torch.Generator().manual_seed(1)
@@ -215,6 +227,7 @@ LOADERS = {
     "stateful_stream": lambda _: StatefulDataLoader(StatefulStream(), 2, num_workers=1),
     "counter": lambda _: indexed(Counter(), 1),
     "history": lambda _: indexed(History(), 1),
+    "first_draw": lambda _: indexed(FirstDraw(), 1),
     "persistent_stream": lambda _: DataLoader(Stream(), 2, num_workers=2, persistent_workers=True),
     "self_iterating": lambda _: SelfIterating(indexed()),
     "prefetcher": lambda _: Erasing(indexed(workers=2, persistent=True)),
@@ -225,4 +238,4 @@ LOADERS = {
 """Each takes the class of loader that the front end needs."""
 ATTACHABLE = list(LOADERS)[:10]
 """The rows that can be a StatefulDataLoader whose state is their whole position."""
-REPLAYED = ("history", "persistent_stream", "stateful_stream", "limited", "averaging")
+REPLAYED = ("history", "first_draw", "persistent_stream", "stateful_stream", "limited", "averaging")

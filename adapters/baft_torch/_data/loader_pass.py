@@ -129,6 +129,7 @@ class LoaderPass:
 
     def open(self) -> None:
         """Create the iterator."""
+        self.wrapper.begin_call()
         self.iterator = iter(self.loader)
         self.wrapper.end_call()
 
@@ -145,6 +146,7 @@ class LoaderPass:
             batch = self._next()
         if batch is END:
             self._check_restarted()
+            self.wrapper.end_pass()
             if self.recorder is not None:
                 self.recorder.end_local_pass()
             return END
@@ -275,7 +277,7 @@ class LoaderPass:
         """Return a mark at the latest batch, if a seek could go there and verify the result."""
         recorder, index = self.recorder, self.position.index
         assert recorder is not None
-        if not 0 <= recorder.count - index <= self.wrapper.read_ahead:
+        if not (0 <= recorder.count - index <= self.wrapper.read_ahead and self.wrapper.is_compared):
             return None
         first = min(index - self._checks_output, recorder.count - (recorder.workers or 1))
         workers = recorder.workers_before(first, must_be_compared=not (verdict.findings and verdict.unsaved))

@@ -11,8 +11,10 @@ from itertools import chain, pairwise
 from types import GeneratorType
 from typing import Any
 
+from baft_torch._data.changes.kinds import is_known_package, package_of
+from baft_torch._data.changes.wrapper_watch import WrapperWatch
 from baft_torch._data.holdings import Slot, changed_slots, find_slots, is_generator, is_opaque_iterator
-from baft_torch._data.loader import components, inner_loader, wrapped_loader
+from baft_torch._data.loader import components, has_state, inner_loader, is_map_style, wrapped_loader
 from baft_torch._data.recorder import MAX_READ_AHEAD, Recorder
 from baft_torch._data.verdict import Finding
 from baft_torch._dist.collective_counts import collective_counts
@@ -33,9 +35,7 @@ class WrapperCheck:
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
-        layer = loader
-        while layer is not None and _is_known(layer):
-            layer = wrapped_loader(layer)
+        layer = _first_unknown(loader)
         self.is_known = layer is None
         """Whether every layer is known to pass batches on unchanged, apart from moving them to a device."""
         self.name = type(loader if layer is None else layer).__name__
@@ -46,22 +46,43 @@ class WrapperCheck:
         self._is_first = True
         self._slots: dict[str, Slot] = {}
         self._collectives: dict[str, int] | None = None
+        self._watch = _watch(layer) if layer is not None and is_map_style(loader) else None
+
+    @property
+    def is_compared(self) -> bool:
+        """Whether `findings` covers the latest fetch."""
+        return self._watch is None or self._watch.is_compared
 
     def findings(self) -> dict[str, Finding]:
         """Return the state of the wrapper that its fetches have changed."""
-        return {}
+        return {} if self._watch is None else self._watch.findings()
 
     def begin_pass(self) -> None:
-        """Call this before `iter()`, and `end_call()` after it."""
+        """Forget the previous iterator."""
         self._is_first, self._slots = True, {}
-        self.begin_call()
+        if self._watch is not None:
+            self._watch.begin_pass()
+
+    def end_pass(self) -> None:
+        """Call this after the fetch that has ended the pass."""
+        if self._watch is not None:
+            self._watch.end_call()
+            self._watch.end_pass()
 
     def begin_call(self) -> None:
-        """Call this before a fetch."""
+        """Call this before `iter()` or a fetch."""
         if self._is_watching:
             self._collectives = collective_counts()
+        if self._watch is not None:
+            self._watch.begin_call()
 
     def end_call(self) -> None:
+        """Call this after `iter()`."""
+        self._check_collectives()
+        if self._watch is not None:
+            self._watch.end_call()
+
+    def _check_collectives(self) -> None:
         """Note a collective since `begin_call()`. Ranks that skip differently would wait for each other forever."""
         if self._collectives is not None and self._collectives != collective_counts():
             self.problem = "communicates with other ranks"
@@ -69,18 +90,21 @@ class WrapperCheck:
 
     def fetched(self, iterator: Iterator[Any], count: int, recorder: Recorder, length: int | None) -> None:
         """Record that the wrapper has now yielded `count` batches of this pass."""
-        self.end_call()
+        self._check_collectives()
         ahead = recorder.count - count
         if self._is_first:
             self.read_ahead, self._is_first = min(max(ahead, 0), MAX_READ_AHEAD), False
         is_ending = 0 <= ahead < self.read_ahead and length in (None, recorder.count)
         if recorder.thread != threading.get_ident():
             self.problem = "reads in another thread"
+            self._watch = None  # its changes would not fall within the fetches
         elif ahead != self.read_ahead and not is_ending:
             self.problem = "drops, combines or buffers batches"
         elif self._is_watching and not is_ending:
             self._fetches += 1
             self._compare_slots(iterator)
+        if self._watch is not None:
+            self._watch.fetched(iterator, self.read_ahead, is_ending=is_ending)
         if not self._is_watching:
             self._slots = {}  # they hold batches
 
@@ -106,6 +130,27 @@ class WrapperCheck:
                 self.problem = "counts its batches"
             elif parent in before and type(before[parent].value) is list:
                 self.problem = "keeps batches in a list, from which it may take them in any order"
+
+
+def _watch(wrapper: Any) -> WrapperWatch | None:
+    """Watch the layers from the outermost unknown one inward. Known and stateful ones need no watch."""
+    if is_known_package(package_of(type(wrapper))) or has_state(wrapper):
+        return None
+    inner = inner_loader(wrapper)
+    loading = {"dataset": inner.dataset, "collate_fn": inner.collate_fn}
+    skipped = [*components(inner).values(), inner.collate_fn, inner.generator]
+    layer = wrapper
+    while layer is not None:
+        if _first_unknown(layer) is None:
+            skipped.append(layer)
+        layer = wrapped_loader(layer)
+    return WrapperWatch(wrapper, loading, [part for part in skipped if part is not wrapper])
+
+
+def _first_unknown(layer: Any) -> Any:
+    while layer is not None and _is_known(layer):
+        layer = wrapped_loader(layer)
+    return layer
 
 
 def _is_known(layer: Any) -> bool:

@@ -12,7 +12,7 @@ import re
 import sys
 import types
 import weakref
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -320,6 +320,72 @@ def test_large_state_that_shares_an_rng_with_the_step_is_reported_as_unverified(
         return DataLoader(Rare(torch.zeros(1 << 20), lambda state: state[0].uniform_(), lambda state: state[0]), 2)
 
     assert train(make, 21, train(make, 20).saved).warnings.startswith("dataloader_unverified")
+
+
+class CountsEntries(loaders.Rows):
+    """Restoring its count without its values would yield zeros."""
+
+    def __init__(self):
+        super().__init__()
+        self.baft_state = {"cache": "cache"}
+        self.cache = types.SimpleNamespace(count=0, values={})
+
+    def __getitem__(self, index):
+        if self.cache.count < len(self) and index not in self.cache.values:
+            self.cache.values[index] = 1.0
+            self.cache.count += 1
+        return loaders.sample(index, self.cache.values.get(index, 0.0))
+
+
+def test_counter_within_a_declared_cache_is_not_restored():
+    assert resume(lambda: DataLoader(CountsEntries(), 2)).reads <= 8
+
+
+def has_sample(batch, index):
+    return bool(batch["x"][1, 0] == index / 50)
+
+
+class HoldsInLocal(loaders.Wrapper):
+    def __iter__(self):
+        held = torch.zeros(())
+        for batch in self.loader:
+            if has_sample(batch, WRITTEN_AT):
+                held = batch["x"]
+            yield {"x": batch["x"] + held * has_sample(batch, READ_AT)}
+
+
+class HoldsInAttribute(loaders.Wrapper):
+    held = 0
+
+    def __iter__(self):
+        for batch in self.loader:
+            self.held += has_sample(batch, WRITTEN_AT)
+            yield {"x": batch["x"] + self.held * has_sample(batch, READ_AT)}
+
+
+class HoldsPool(loaders.Wrapper):
+    def __iter__(self):
+        pool = deque(maxlen=16)
+        for batch in self.loader:
+            pool.append(batch["x"])
+            yield {"x": batch["x"] + pool[0] * has_sample(batch, READ_AT)}
+
+
+@pytest.mark.parametrize("outer", [loaders.SelfIterating, lambda loader: loader], ids=["nested", "alone"])
+@pytest.mark.parametrize("wrapper", [HoldsInLocal, HoldsInAttribute, HoldsPool])
+def test_wrapper_with_rarely_used_state_is_replayed(wrapper, outer):
+    assert resume(lambda: outer(wrapper(DataLoader(loaders.Rows(float), 2))), steps=24).reads > 20
+
+
+def test_wrapper_state_from_an_earlier_epoch_is_reported_as_unverified():
+    def make():
+        return HoldsInAttribute(DataLoader(loaders.Rows(float), 2))
+
+    assert "checkpoints omit wrapper.held," in train(make, 45, train(make, 44).saved).warnings
+
+
+def test_seek_compares_what_the_wrapper_has_made_of_the_batch():
+    assert "did not reproduce a recent batch" in resume(lambda: loaders.Averaging(loaders.indexed(float))).warnings
 
 
 def as_version_1(saved):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import cached_property, partial
+from functools import partial
 from inspect import getattr_static
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -83,8 +83,8 @@ class Inventory:
         self.parts: list[Part] = []
         self.uncomparable: dict[str, Variable] = {}
         self.declarations = Declarations()
-        self.caches: set[SlotKey] = set()
-        """The members that are declared as caches."""
+        self.cache_holders: set[int] = set()
+        """The IDs of the objects that have a declared cache."""
         self.lazy_members: set[SlotKey] = set()
         """The members that `functools.cached_property` sets."""
         self.is_writable = False
@@ -104,14 +104,15 @@ class Inventory:
             self._try_to_visit(*self._queue.popleft())
         self._visited.clear()
         self._skipped.clear()
+        self._members: dict[int, list[Members]] = {}
+        for part in self.parts:
+            if isinstance(part, Members):
+                self._members.setdefault(id(part.holder), []).append(part)
 
     def variable_at(self, key: SlotKey) -> Variable | None:
         """Return the variable of a member, if that is compared."""
         holder, name = key
-        for part in self.parts:
-            if isinstance(part, Members) and id(part.holder) == holder and name in part.values:
-                return part.variable_of(name)
-        return None
+        return next((part.variable_of(name) for part in self._members.get(holder, ()) if name in part.values), None)
 
     def _try_to_visit(self, value: Any, place: _Place) -> None:
         if id(value) in self._skipped or place.variable.path in self.uncomparable:
@@ -179,7 +180,7 @@ class Inventory:
     def _visit_object(self, value: Any, place: _Place) -> None:
         kind = type(value)
         package = kinds.package_of(kind)
-        is_known = kinds.is_known_package(package) or (place.is_known and package in sys.stdlib_module_names)
+        is_known = kinds.is_known_package(package)
         if not place.is_global and (callable(value) or issubclass(kind, Dataset)):
             self._packages.update(map(kinds.package_of, kind.__mro__))
         hidden = kinds.scratch_attributes(kind)
@@ -189,9 +190,7 @@ class Inventory:
             hidden += _MODULE_HOOKS
             if any(parameter.requires_grad for parameter in value.parameters()):  # the model, which training changes
                 hidden += [name for name in vars(value) if is_known or name.startswith("_")]
-        for base in kind.__mro__[:-1]:
-            names = (name for name, member in vars(base).items() if type(member) is cached_property)
-            self.lazy_members.update((id(value), name) for name in names)
+        self.lazy_members.update((id(value), name) for name in kinds.cached_properties(kind))
         self.declarations.add(place.path, getattr_static(value, ATTRIBUTE, None))
         self._add_variables(value, partial(attributes_of, value), place._replace(is_known=is_known), hidden)
         self._queue.append((kind, place))
@@ -209,7 +208,7 @@ class Inventory:
             key = (id(holder), name)
             is_cache = self.declarations.is_cache(variable.path)
             if is_cache:
-                self.caches.add(key)
+                self.cache_holders.add(id(holder))
             if is_cache or variable.path in self._ignored:
                 part.ignore(name)
                 self._skipped[id(value)] = value

@@ -12,8 +12,9 @@ import sys
 import threading
 import types
 from collections import OrderedDict, deque
-from functools import lru_cache
-from typing import Any
+from collections.abc import Callable
+from functools import cached_property, lru_cache
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -21,9 +22,11 @@ import torch
 from baft_torch._data.holdings import has_type
 
 __all__ = [
-    "ARRAYS", "container_base", "has_native_state", "is_constant", "is_constant_type", "is_file", "is_known_package",
-    "is_mapped", "may_be_shared", "package_of", "scratch_attributes", "slot_descriptors",
+    "ARRAYS", "cached_properties", "container_base", "has_native_state", "is_constant", "is_constant_type", "is_file",
+    "is_known_package", "is_mapped", "may_be_shared", "package_of", "scratch_attributes", "slot_descriptors",
 ]  # fmt: skip
+
+_Result = TypeVar("_Result")
 
 ARRAYS = (np.ndarray, torch.Tensor, bytearray, array.array, memoryview, mmap.mmap, ctypes.Array, ctypes._SimpleCData)
 
@@ -33,7 +36,7 @@ _KNOWN_PACKAGES = frozenset((
     "transformers", "trl",
 ))  # fmt: skip
 """Their datasets and transforms only read their large data, and keep no state in their classes or modules."""
-_SCRATCH_ATTRIBUTES = {"albumentations": ("params", "applied_config")}
+_SCRATCH_ATTRIBUTES = {"albumentations": ("params",)}
 """Attributes that each call overwrites before it reads them, by package."""
 
 _FILE_PACKAGES = frozenset((
@@ -63,6 +66,10 @@ _CONTAINERS = (OrderedDict, dict, list, deque, set, tuple, frozenset)
 _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
 
 
+def _cached(function: Callable[[Any], _Result]) -> Callable[[type], _Result]:
+    return lru_cache(maxsize=1024)(function)
+
+
 def package_of(definition: Any) -> str:
     """Return the top-level package that defines a class or a function."""
     return str(definition.__module__).partition(".")[0]
@@ -80,11 +87,10 @@ def scratch_attributes(kind: type) -> list[str]:
 
 def is_constant(value: Any) -> bool:
     """Return True if nothing within `value` needs to be compared."""
-    kind: Any = type(value)
-    return is_constant_type(kind) or _is_read_only(value)
+    return is_constant_type(type(value)) or _is_read_only(value)
 
 
-@lru_cache(maxsize=1024)
+@_cached
 def is_constant_type(kind: type) -> bool:
     """Return True if `is_constant` holds for every instance."""
     if _is_file_type(kind) or issubclass(kind, _CONSTANT_TYPES):
@@ -99,15 +105,14 @@ def is_constant_type(kind: type) -> bool:
 
 def is_file(value: Any) -> bool:
     """Return True for an open file, a connection or a read-only map, which a new process opens again."""
-    kind: Any = type(value)
-    return _is_file_type(kind) or (is_mapped(value) and _is_read_only(value))
+    return _is_file_type(type(value)) or (is_mapped(value) and _is_read_only(value))
 
 
-@lru_cache(maxsize=1024)
+@_cached
 def _is_file_type(kind: type) -> bool:
     if issubclass(kind, io.IOBase):
         return not issubclass(kind, io.BytesIO | io.StringIO)
-    if f"{kind.__module__}.{kind.__name__}" in _FILE_CLASSES:
+    if issubclass(kind, np.lib.npyio.NpzFile) or f"{kind.__module__}.{kind.__name__}" in _FILE_CLASSES:
         return True
     return any(package_of(base) in _FILE_PACKAGES for base in kind.__mro__)
 
@@ -144,12 +149,13 @@ def _memory_owner(value: Any) -> Any:
     return _memory_owner(value.obj) if has_type(value, memoryview) else value
 
 
+@_cached
 def container_base(kind: type) -> Any:
     """Return the built-in container that `kind` is or derives from, or None."""
     return next((base for base in _CONTAINERS if issubclass(kind, base)), None)
 
 
-@lru_cache(maxsize=1024)
+@_cached
 def slot_descriptors(kind: type) -> dict[str, Any]:
     """Return the descriptors of the `__slots__` of a class and its bases, by name."""
     namespaces = [vars(base) for base in kind.__mro__ if "__slots__" in vars(base)]
@@ -157,6 +163,13 @@ def slot_descriptors(kind: type) -> dict[str, Any]:
     return {name: member for name, member in members if type(member) is types.MemberDescriptorType}
 
 
+@_cached
+def cached_properties(kind: type) -> list[str]:
+    """Return the attributes that `functools.cached_property` sets on instances."""
+    return [name for base in kind.__mro__ for name, member in vars(base).items() if type(member) is cached_property]
+
+
+@_cached
 def has_native_state(kind: Any) -> bool:
     """Return True if instances have state besides their attributes: in native code, or in another process."""
     if issubclass(kind, threading.local):

@@ -37,7 +37,8 @@ _FURTHER_STATE = Variable("further state", lambda: None)
 class LoadingWatch:
     """Watches a dataset and a collator in one process, across passes."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, allows_set_up: bool = True) -> None:
+        self._allows_set_up = allows_set_up
         self.findings: dict[str, Finding] = {}
         self.is_compared = True
         """Whether all state has been compared since the latest fetch."""
@@ -57,6 +58,10 @@ class LoadingWatch:
     def has_unsaved_state(self) -> bool:
         """Return True if there is a finding that rules out an exact seek."""
         return any(finding.cause != "set_up" for finding in self.findings.values())
+
+    def value_at(self, path: str) -> object:
+        """Return the present value of a finding that is not a set-up."""
+        return self._changed[path].read()
 
     def begin_pass(self, roots: Mapping[str, object]) -> None:
         """Watch `roots`. What the script has changed since the last pass is not a finding."""
@@ -79,15 +84,6 @@ class LoadingWatch:
         elif changes := _compare(self._frequent):
             self._accept(changes)
         self._fetch_began = monotonic()
-
-    def _accept(self, changes: list[Change]) -> None:
-        replaced = [change.variable for change in changes if self._outdates_inventory(change)]
-        if not replaced:
-            return
-        if self._listing_seconds > FREE_LISTING_SECONDS + TIME_SHARE * (monotonic() - self._created_at):
-            for variable in replaced:
-                self._add(variable, "uncomparable")
-        self._take_inventory()
 
     def after_fetch(self, saved_objects: Collection[object], counters: Collection[SlotKey], *, is_last: bool) -> None:
         """Update `findings`.
@@ -117,13 +113,20 @@ class LoadingWatch:
         assert self._inventory is not None
         for key in set(keys) - self._unsaved_numbers:
             self._unsaved_numbers.add(key)
-            if (variable := self._inventory.variable_at(key)) is not None:
+            variable = self._inventory.variable_at(key)
+            if variable is not None and not self._inventory.declarations.is_cache(variable.path):
                 self._add(variable, "changed")
 
     def may_describe_cache(self, key: SlotKey) -> bool:
         """Return True if a number may be the size of some state that a resume does not restore."""
-        caches = self._inventory.caches if self._inventory is not None else ()
-        return self.has_unsaved_state or any(holder == key[0] for holder, _ in caches)
+        inventory = self._inventory
+        if self.has_unsaved_state or key in self._unsaved_numbers:
+            return True
+        if inventory is None or not inventory.cache_holders:
+            return False
+        holder, _ = key
+        is_within_cache = inventory.variable_at(key) is None
+        return is_within_cache or holder in inventory.cache_holders
 
     # ------------------------------------------------------------ comparing
 
@@ -167,24 +170,42 @@ class LoadingWatch:
 
     # ------------------------------------------------------------ judging
 
+    def _accept(self, changes: list[Change]) -> None:
+        """Follow the changes of the training loop."""
+        replaced = [change.variable for change in changes if self._outdates_inventory(change)]
+        for variable in replaced:
+            self._limit_listing(variable)
+        if replaced:
+            self._take_inventory()
+
     def _judge(self, changes: list[Change]) -> bool:
         """Turn the changes of loading into findings. Return True if the inventory is outdated."""
-        assert self._inventory is not None
+        inventory = self._inventory
+        assert inventory is not None
         is_outdated = False
         for variable, assignment in changes:
-            is_lazy = assignment is not None and assignment.key in self._inventory.lazy_members
-            is_new = assignment is not None and assignment.old is MISSING
-            if assignment is not None and self._is_harmless(assignment):
+            if assignment is None:
+                self._add(variable, "changed")
+            elif inventory.declarations.is_cache(variable.path):  # it did not exist when the inventory was taken
+                inventory.cache_holders.add(assignment.key[0])
                 continue
-            if assignment is not None and assignment.key in self._counters:
+            elif self._is_harmless(assignment):
+                continue
+            elif assignment.key in self._counters:
                 if variable.path not in self._changed:  # its first value may have passed for set-up
                     self.findings.pop(variable.path, None)
                 continue
+            elif assignment.key in inventory.lazy_members and assignment.old is MISSING:
+                self._limit_listing(variable)
+            else:
+                self._add(variable, "set_up" if self._allows_set_up and self._fetches == 1 else "changed")
             is_outdated = True
-            if (is_lazy and is_new) or self._inventory.declarations.is_cache(variable.path):
-                continue
-            self._add(variable, "set_up" if self._fetches == 1 and assignment is not None else "changed")
         return is_outdated
+
+    def _limit_listing(self, variable: Variable) -> None:
+        """Give up on a variable that needs a new inventory, if those have become a burden."""
+        if self._listing_seconds > FREE_LISTING_SECONDS + TIME_SHARE * (monotonic() - self._created_at):
+            self._add(variable, "uncomparable")
 
     def _is_harmless(self, assignment: Assignment) -> bool:
         """Return True if a file was opened or closed, a saved generator was replaced, or a process ID was noted."""
