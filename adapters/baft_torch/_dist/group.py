@@ -39,9 +39,11 @@ def collective_timeout() -> float | None:
     if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
         return None
     group: Any = dist.group.WORLD
-    options: list[Any] = [getattr(group._get_backend(device), "options", None) for device in group._device_types]
-    timeouts = [backend._timeout for backend in options if hasattr(backend, "_timeout")]
-    return float(min(timeouts, default=dist.constants.default_pg_timeout).total_seconds())
+    try:
+        timeout = min(group._get_backend(device).options._timeout for device in group._device_types)
+    except (AttributeError, RuntimeError, TypeError, ValueError):  # a backend that does not show its options
+        timeout = dist.constants.default_pg_timeout
+    return float(timeout.total_seconds())
 
 
 def identify(

@@ -15,6 +15,7 @@ import weakref
 from collections import OrderedDict, deque
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 import numpy as np
@@ -281,6 +282,18 @@ def test_replay_that_would_outlast_the_timeout_becomes_a_seek(timeout):
     resumed = train(rare("attribute"), 21, first.saved)
     assert resumed.reads <= 8
     assert re.match(r"dataloader_inexact: .*take 200 s.*after 100 s.*dataset.state.label", resumed.warnings)
+
+
+def test_timeout_is_that_of_the_default_group(monkeypatch):
+    dist = torch.distributed
+    assert loader_pass.collective_timeout() is None
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timedelta(seconds=77))
+    try:
+        assert loader_pass.collective_timeout() is None
+        monkeypatch.setattr(dist, "get_world_size", lambda: 2)
+        assert loader_pass.collective_timeout() == 77
+    finally:
+        dist.destroy_process_group()
 
 
 def test_declaration_insists_on_the_replay(timeout):
