@@ -27,7 +27,8 @@ from baft_torch._data.loader import (
     stream_is_stateless,
 )
 from baft_torch._data.loader_pass import LoaderPass
-from baft_torch._data.replay import END, Probes
+from baft_torch._data.position import Probes
+from baft_torch._data.replay import END
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._util.patching import override_method
@@ -61,7 +62,7 @@ class LoaderState:
             )
         self._pass = LoaderPass(loader, warn)
         """The script fetches the batches, so this only follows the generators and the workers."""
-        self._replay = self._pass.replay
+        self._own_state = self._pass.own_state
 
     def close(self) -> None:
         """Remove all hooks from the loader."""
@@ -134,7 +135,7 @@ class LoaderState:
             if state is None or current is None or state._loader._iterator is not current:
                 return fetch()
             one_batch = map(lambda _: fetch(), range(1))  # noqa: C417  a generator cannot pass on StopIteration
-            if (batch := state._replay.fetch(one_batch, current._num_yielded, state._probes, {})) is END:
+            if (batch := state._own_state.fetch(one_batch, current._num_yielded, state._probes, {})) is END:
                 raise StopIteration
             return batch
 
@@ -198,8 +199,8 @@ class LoaderState:
         state = getattr(self._loader, "next_iter_state", None)
         if self._probes and state and not state.get("_iterator_finished") and self.skip_empty_pass is None:
             with _rng.preserved(self.generators()):
-                if self._replay.fails_probe(self._probes, None):
-                    self._replay.report_incomplete_state(f"{USE_BATCHES}, which replays such a loader")
+                if self._own_state.fails_probe(self._probes, None):
+                    self._own_state.report_incomplete(f"{USE_BATCHES}, which replays such a loader")
             self._loader._iterator, self._loader.next_iter_state = None, state
 
     def _install_iter_hook(self, restore_rng: Callable[[], None]) -> None:
@@ -217,9 +218,9 @@ class LoaderState:
                 applies = loader is self._loader and (loader.num_workers or not ended)
                 with restoring_data():
                     self._check_state()
-                    self._replay.restore_workers(self._saved_workers if applies else None)
+                    self._own_state.restore_workers(self._saved_workers if applies else None)
                     iterator = original_get_iterator()
-                    self._replay.restore_workers(None)
+                    self._own_state.restore_workers(None)
                 _correct_count(iterator, self._yielded)
                 self._resumed_iterator = weakref.ref(iterator)
                 restore_rng()

@@ -28,8 +28,8 @@ from baft_torch._data.loader import (
     workers_of,
 )
 from baft_torch._data.loader_pass import LoaderPass
-from baft_torch._data.position import Position
-from baft_torch._data.replay import END, Probes
+from baft_torch._data.position import Position, Probes
+from baft_torch._data.replay import END
 from baft_torch._data.resume import resume_between_passes, resume_pass
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
@@ -348,7 +348,8 @@ class BatchCursor:
             if previous is not None:
                 set_epoch(loader, position.epoch - 1)
             # Without workers, the script may already have reseeded the dataset for the next epoch.
-            seek = current.seek if workers_of(loader) else {}
+            kept = ("version", "next_counts")
+            seek = {key: value for key, value in current.seek.items() if workers_of(loader) or key in kept}
             resume_between_passes(tracker, seek, stateful, from_tree(previous), exhausted=exhausted)
         tracker.set_rng(rng)
         position.rng = None

@@ -59,6 +59,8 @@ class DataState:
         self._needs_batches = isinstance(loader, DataLoader) and not hasattr(loader, "state_dict")
         self.attached = None if loader is None or self._needs_batches else LoaderState(loader, warn)
         self.cursor = BatchCursor(warn)
+        self.nearest_extra: Mapping[str, Any] = {}
+        """From resharding until the first step, one saved rank's `extra`, where integrations keep their position."""
         self._runner = PipelineRunner(self.cursor, warn)
         self._others = OtherLoaders()
         self._started_early = False
@@ -106,6 +108,7 @@ class DataState:
         """Record a step boundary. The first one reports loaders that would not resume."""
         if not self._checked:
             self._check()
+            self.nearest_extra = {}
             self._checked, self._resumed_step, self._loaded, self._runner.loaded = True, 0, {}, {}
         self.cursor.step()
         self._runner.step()

@@ -62,6 +62,10 @@ class Library:
         """Return True if loading `state` divides the remaining samples into other batches than the saved run had."""
         return False
 
+    def is_approximate(self, state: Any) -> bool:
+        """Return True if `state` is known to lose the exact position, even though its next batch may be right."""
+        return False
+
     def pending_state(self) -> Any:
         """Return the state that the script has loaded itself, or None."""
         return getattr(self._loader, "next_iter_state", None)
@@ -117,8 +121,27 @@ class _Litdata(Library):
         loader.dataset.set_epoch(epoch)
         if "current_epoch" in state["dataset"]:
             state = {**state, "dataset": {**state["dataset"], "current_epoch": epoch}}
-        loader.load_state_dict(state)
+        if is_elastic(state):
+            self._load_elastic(state)
+        else:
+            loader.load_state_dict(state)
         return bool(loader.restore)
+
+    def _load_elastic(self, state: Any) -> None:
+        """Load a state so that later ones record at which sample the ranks or workers have changed."""
+        loader, saved = self._loader, state["dataset"]  # the dataset keeps this dict, and saves it again
+        changed_at = saved["sample_in_epoch"] - saved["num_samples_yielded"] * saved["world_size"]
+        if self.regroups(state):
+            saved["resume_mode"] = "elastic"  # otherwise only the workers would know
+            saved["drop_last"] = loader.dataset.drop_last  # its default depends on the world size
+            loader.load_state_dict(state)
+            return
+        saved.pop("resume_mode", None)  # the loader would forget the batches since the change
+        loader.load_state_dict(state)
+        if changed_at:
+            saved["resume_mode"] = "elastic"
+            loader.dataset._elastic_drop_first = changed_at
+            loader.restore = True
 
     def restart_pass(self, first_state: Any, later_state: Any) -> None:
         self.end_pass(first_state, exhausted=True)
@@ -136,9 +159,14 @@ class _Litdata(Library):
     def regroups(self, state: Any) -> bool:
         if not is_elastic(state):
             return False
-        saved, current = state["dataset"], self._loader.state_dict()["dataset"]
-        has_changed = any(saved[key] != current[key] for key in ("world_size", "num_workers", "batch_size"))
-        return has_changed or saved.get("resume_mode") == "elastic"
+        loader, saved = self._loader, state["dataset"]
+        layout = (loader.dataset.distributed_env.world_size, loader.num_workers or 1, loader.batch_size)
+        return layout != (saved["world_size"], saved["num_workers"], saved["batch_size"])
+
+    def is_approximate(self, state: Any) -> bool:
+        # A mixture adds up what its workers have taken from each dataset, and a load divides those sums evenly.
+        is_mixture = is_instance(self._loader.dataset, "litdata", "CombinedStreamingDataset")
+        return is_mixture and self._loader.num_workers > 1 and "num_lanes" not in state["dataset"]
 
     def pending_state(self) -> Any:
         if not self._loader.restore:

@@ -28,6 +28,8 @@ from baft_torch._data.loader import (
     reseed_collator,
     stream_is_stateless,
 )
+from baft_torch._data.own_state import OwnState
+from baft_torch._data.pass_counts import read_pass_counts
 from baft_torch._data.position import VERSION, Mark, Position, RngState
 from baft_torch._data.recorder import recorder_of, recording
 from baft_torch._data.replay import END, LoaderReplay
@@ -82,7 +84,8 @@ class LoaderPass:
         self.recorder = recorder_of(self._inner) if is_torch_loader(self._inner) else None
         self._patches = ExitStack() if self.recorder is None else recording()
         self.find_generators()
-        self.replay = LoaderReplay(loader, warn, self.set_rng, self.recorder)
+        self.replay = LoaderReplay(loader, warn, self.set_rng)
+        self.own_state = OwnState(loader, self.replay, self.set_rng, self.recorder)
         self.wrapper = WrapperCheck(loader)
         self._is_map_style = is_map_style(loader)
         self.is_indexed = self._is_map_style and getattr(self._inner, "in_order", True)
@@ -141,7 +144,7 @@ class LoaderPass:
         if not position.index:
             position.first_fetch_rng = rng
         if self.loads_position:
-            batch = self.replay.fetch(self.batches(), position.index, position.probes, self.generators)
+            batch = self.own_state.fetch(self.batches(), position.index, position.probes, self.generators)
         else:
             batch = self._next()
         if batch is END:
@@ -158,7 +161,8 @@ class LoaderPass:
         if self.recorder is not None:
             self.recorder.keep_iterator()
         verdict = self.verdict()
-        position.seek = self._seek_after(batch, rng, verdict)
+        start_counts = position.seek.get("start_counts") or position.seek.get("next_counts")
+        position.seek = self._seek_after(batch, rng, verdict) | _seek_entry("start_counts", start_counts)
         self._check_set_up(verdict)
         if self._estimate.is_due(self._seconds) and (reason := self._why_replayed(verdict)):
             self._estimate.report(reason)
@@ -195,6 +199,10 @@ class LoaderPass:
 
     def between_passes(self) -> dict[str, Any]:
         """End the pass, even if it has batches left. Return the `Position.seek` from which the next one begins."""
+        seek = self._finish_recording()
+        return seek if self.loads_position else seek | _seek_entry("next_counts", read_pass_counts(self.loader))
+
+    def _finish_recording(self) -> dict[str, Any]:
         recorder = self.recorder
         if recorder is None:
             return {}
@@ -293,7 +301,7 @@ class LoaderPass:
 
     def _why_replayed(self, verdict: Verdict) -> str:
         """Return why a resume would read this pass again and what to do about it, or "" if it would not."""
-        if self.loads_position and not self.replay.is_stateless:
+        if self.loads_position and not self.own_state.is_stateless:
             return ""
         if self.can_skip and not (self.may_replay and self.is_indexed):
             return ""
@@ -365,6 +373,10 @@ class LoaderPass:
     def can_skip(self) -> bool:
         """Return True if batches can be skipped in the sampler without knowing anything about the saved run."""
         return self._is_map_style and self.wrapper.is_known
+
+
+def _seek_entry(key: str, value: object) -> dict[str, Any]:
+    return {"version": VERSION, key: value} if value else {}
 
 
 def _find_sampler_iterator(loader: Any) -> str:

@@ -17,7 +17,8 @@ RngState = Mapping[str, Any]
 
 Probes = dict[str, dict[str, Any]]
 """The "first" and the "latest" recorded fetch of a pass. Each has the loader's encoded "state" and the "rng" state
-before the fetch, the digest of its "batch", and optionally the states of the "workers".
+before the fetch, the digest of its "batch", and optionally the states of the "workers". Releases up to 0.5.0 did not
+save the batch's "index".
 """
 
 
@@ -64,6 +65,7 @@ class Position:
     - "mark": the latest `Mark`, or None early in a pass.
     - "start", "latest": the workers' states at the start of the pass, and at this position.
     - "rngs": the training process's RNG states before its latest fetches.
+    - "start_counts", "next_counts": the stream's `pass_counts` before this pass and, between passes, before the next.
     - "new": between passes, whether the script may create a new loader for the next one.
     """
 

@@ -380,7 +380,7 @@ def _patch_iterators() -> Callable[[], None]:
 
 def _is_supported(iterator: Any, loader: Any) -> bool:
     """Return False for iterators that other libraries implement, and for workers that are threads."""
-    if type(iterator).__module__.partition(".")[0] not in ("torch", "torchdata"):
+    if type(iterator).__module__.partition(".")[0] not in ("torch", "torchdata", "litdata"):
         return False
     if type(iterator._collate_fn) is RecordingFetcher:
         return False

@@ -14,13 +14,13 @@ from typing import Any
 
 from baft_client.process._data_restore import restoring_data
 from baft_torch._data.changes.inventory import Inventory
+from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import has_state, inner_loader, is_persistent, workers_of
 from baft_torch._data.loader_pass import STATELESS, LoaderPass
+from baft_torch._data.pass_counts import load_pass_counts
 from baft_torch._data.position import Mark, Position, RngState, Target, check_version
-from baft_torch._data.replay import carry_over
 from baft_torch._data.seek import Seeker
 from baft_torch._data.verdict import Finding, Verdict, Way, format_paths
-from baft_torch._state.aux_state import from_tree
 
 __all__ = ["resume_between_passes", "resume_pass"]
 
@@ -66,10 +66,11 @@ def resume_pass(
         if tracker.can_load(saved.loader):
             tracker.expect_iterator(saved.index)
             prepare()
-            tracker.iterator = tracker.replay.seek(from_tree(saved.loader), Target(saved, final_rng), saved.probes)
+            tracker.iterator = tracker.own_state.resume(Target(saved, final_rng))
             if "verdict" in saved.seek:
                 tracker.report_unverified(_without_own_state(tracker, verdict).unsaved)
         else:
+            load_pass_counts(tracker.loader, saved.seek.get("start_counts", {}))
             with Seeker(tracker, saved, prepare) as seeker:
                 _Resume(tracker, seeker, Target(saved, final_rng, may_end_early), verdict, exact=exact).run()
     tracker.continue_at(saved, verdict)
@@ -90,11 +91,11 @@ def resume_between_passes(
                 tracker.replay.report_worker_rng()
             elif seek.get("new"):
                 tracker.replay.inexact(_NEW_LOADER)
-            if state is None:
-                recorder.start_workers()
         if state is not None:
-            carry_over(owner, state, exhausted=exhausted)
+            library_of(owner).end_pass(state, exhausted=exhausted)
+        load_pass_counts(tracker.loader, seek.get("next_counts", {}))
         if recorder is not None:
+            recorder.start_workers()
             recorder.continue_from(None)
             recorder.load_local(workers)
 

@@ -187,6 +187,7 @@ class CheckpointLoader:
         nearest = aux_states[self.rank % shards.world]
         if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self.state.optimizers]:
             self.hyperparameters = nearest.get("hyperparameters")
+        self.data.nearest_extra = nearest.get("extra", {})
         if "batches" in nearest:
             self.data.load_resharded_batches(
                 nearest, keep_state=plan.common.keeps_batches_state, layout_change=plan.common.data_mismatch

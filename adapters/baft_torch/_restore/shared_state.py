@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from baft_client.restore.checkpoint_reader import split_aux_state
+from baft_torch._data.libraries import is_elastic
 from baftd.checkpoint.serialization.state_tree import all_equal
 
 __all__ = ["SharedState", "select_shared_state"]
@@ -77,12 +78,13 @@ def select_shared_state(
     if named := carry("rng", generators):
         shared.rng["generators"] = named
     if loaders := [each["loader"] for each in aux_states.values() if "loader" in each]:
-        if reason := (data_mismatch if all_equal(loaders) else _DIFFERS):
+        reason = data_mismatch if all_equal(loaders) else _DIFFERS
+        if reason and not is_elastic(loaders[0].get("position")):
             shared.reasons["dataloader"] = reason
         else:
             shared.loader = loaders[0]
     for name in extra_loaders:
-        if data_mismatch and name in shared.extra:
+        if data_mismatch and name in shared.extra and not is_elastic(shared.extra[name]):
             del shared.extra[name]
             shared.reasons[f"extra.{name}"] = data_mismatch
     if positions := [each["batches"] for each in aux_states.values() if "batches" in each]:

@@ -12,11 +12,12 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from baft_torch._data import replay
+from baft_torch._data import own_state
 from baft_torch._data.data import DataState
 from baft_torch._data.loader import is_data_source
 from baft_torch._state import rng as _rng
 from baftd.checkpoint.serialization.state_tree import decode, encode
+from baftd.settings.isolation import CHECK_VARIABLE
 
 SIZE = 150
 
@@ -102,7 +103,7 @@ def interrupted(make: Callable[[], Any], *stops: int, epochs: int = 2, **options
 def test_a_complete_state_is_loaded_without_a_replay() -> None:
     seen, run = interrupted(lambda: StatefulDataLoader(Stream()), 128, 1, epochs=1)
     assert (seen, run.warnings) == (list(range(SIZE)), [])
-    assert run.loader.dataset.reads == SIZE - 129 + 2  # and two tries of the probe
+    assert run.loader.dataset.reads == SIZE - 128  # from the latest probe on
 
 
 @pytest.mark.sample(3)
@@ -120,12 +121,21 @@ def test_a_state_that_drops_samples_is_replayed(buffered_from: int, stops: list[
 
 
 def test_a_position_that_is_too_far_to_replay_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replay, "MAX_REPLAY_BATCHES", 105)
+    monkeypatch.setattr(own_state, "MAX_REPLAY_BATCHES", 105)
     seen, run = interrupted(lambda: StatefulDataLoader(Stream(0)), 110, epochs=1)
     assert len(set(seen)) == len(seen) == SIZE - 7
     (warning,) = run.warnings
     assert warning.startswith("dataloader_inexact")
     assert "Only the first 105 batches" in warning
+
+
+@pytest.mark.parametrize("length", [SIZE, 20_000, None])
+def test_a_check_replays_only_if_every_resume_would(length: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(CHECK_VARIABLE, "check")
+    monkeypatch.setattr(Stream, "__len__", lambda _: length, raising=False)
+    seen, run = interrupted(lambda: StatefulDataLoader(Stream(0)), 5, epochs=1)
+    assert len(seen) == (SIZE if length == SIZE else SIZE - 7)
+    assert any("The check assumes a later batch" in warning for warning in run.warnings) == (length != SIZE)
 
 
 def test_a_stream_that_cannot_be_replayed_keeps_its_position_and_is_reported() -> None:

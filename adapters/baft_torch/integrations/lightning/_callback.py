@@ -44,7 +44,8 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
         settings: Settings to use instead of those from the environment and baftd.toml.
         fresh: Ignore the job's checkpoints.
         takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
-        reshard: Accept a checkpoint from a different number of ranks. The interrupted epoch then starts over.
+        reshard: Accept a checkpoint from a different number of ranks. The interrupted epoch then starts over,
+            unless the loader is that of mosaicml-streaming or litdata.
         timeout: Seconds to wait for the daemon at the start. None uses the `connect_timeout` setting.
         keep: Hyperparameters, such as `("lr",)`, for which a value changed in the script replaces the checkpoint's.
 

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
+from math import ceil, inf
 from typing import Any
 
+from baft_torch._data.libraries import is_elastic, library_of
 from baft_torch._data.loader import (
     generators_of,
     has_running_workers,
@@ -46,8 +48,11 @@ _PASS_KEYS = {
 class TrackedLoader:
     """Presents a `LoaderPass` to Lightning as a loader."""
 
-    def __init__(self, loader: Any, warn: Warn) -> None:
+    def __init__(self, loader: Any, warn: Warn, *, is_restoring: bool) -> None:
         self.loader = loader
+        self._defers_iterator = is_restoring and not library_of(loader).allows_retries
+        """Lightning creates an iterator that a restore discards. Stopping its workers would break their barrier."""
+        self._must_open = False
         self.tracker = LoaderPass(loader, warn)
         dataset = getattr(loader, "dataset", None)
         self._dataset = (
@@ -64,11 +69,16 @@ class TrackedLoader:
         if not self._keep_iterator:
             self.tracker.begin()
             self._exhausted, self._iter_dataset = False, self.tracker.read_state(self._dataset)
-            self.tracker.open()
+            self._must_open, self._defers_iterator = self._defers_iterator, False
+            if not self._must_open:
+                self.tracker.open()
         self._keep_iterator = False
         return self
 
     def __next__(self) -> Any:
+        if self._must_open and self.tracker.iterator is None:
+            self.tracker.open()
+        self._must_open = False
         if self.tracker.iterator is None or (batch := self.tracker.fetch()) is END:
             self._exhausted = True
             raise StopIteration
@@ -137,6 +147,7 @@ class TrainingData:
         """The position before the latest fetch. Lightning reads one batch ahead if the length is unknown."""
         self._cycled: list[bool] | None = None
         """Which loaders `max_size_cycle` had restarted in the saved epoch. The next iterator takes this over."""
+        self._is_restoring = False
         self._waits: WaitTracker | None = None
         self._tracking = hooks.enter_context(ExitStack())
         self._watching = hooks.enter_context(ExitStack())
@@ -204,7 +215,9 @@ class TrainingData:
         if saved is not None and saved["created"] is not None:
             progress.processed = progress.completed = saved["created"]["epoch"]
             _rng.restore(saved["created"]["rng"], {})
+        self._is_restoring = True
         loop.setup_data()
+        self._is_restoring = False
         progress.processed, progress.completed = epochs
         self.ensure_tracked()
         if saved is None:
@@ -213,6 +226,22 @@ class TrainingData:
             return False
         loop._last_train_dl_reload_epoch = self._trainer.current_epoch  # no reload until restore()
         return True
+
+    def rescale(self, saved: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Adapt the result of `state()` to other ranks or another batch size, if the loader's own state allows that."""
+        loader, *others = saved["position"]["loaders"]
+        old_length, length = saved["length"], self._loop.max_batches
+        if others or len(self._loaders) != 1 or inf in (old_length, length):
+            return None
+        if not (is_elastic(loader["loader"]) and self._loaders[0].tracker.loads_position):
+            return None
+        # Round up: Lightning omits the work at an epoch's end if the loader runs out before its count does.
+        fetched = min(ceil(saved["fetched"] * length / old_length), length - 1)
+        rng = _rng.capture({})
+        loader = {"index": fetched, "iter_rng": rng, "loader": loader["loader"], "exhausted": loader["exhausted"]}
+        position = {"loaders": [loader], "cycled": [], "rng": rng}
+        self._loop._last_train_dl_reload_epoch = self._trainer.current_epoch
+        return {"created": None, "fetched": fetched, "position": position, "val_workers_running": [], "rng": rng}
 
     def restore(self, saved: Mapping[str, Any], *, mid_epoch: bool) -> None:
         """Move the loaders to the saved position and restore the RNGs."""
@@ -281,7 +310,9 @@ class TrainingData:
         self._tracking.close()
         combined, data = self._loop._combined_loader, self
         base: Any = type(combined)
-        self._loaders = [TrackedLoader(each, self._warn) for each in combined.flattened]
+        self._loaders = [
+            TrackedLoader(loader, self._warn, is_restoring=self._is_restoring) for loader in combined.flattened
+        ]
 
         class TrackedCombinedLoader(base):  # type: ignore[misc]
             def __iter__(self) -> Any:

@@ -181,7 +181,7 @@ class FitHooks:
                     f"resuming from baftd's checkpoint (step {step}) instead of {path} (step {file_step}). To go back "
                     "to the file, use a new job name or BaftCallback(fresh=True)",
                 )
-            self._state.begin_restore(self._options.extra)
+            self._state.begin_restore(self._options.extra, self.checkpointer._data.nearest_extra)
             return True
         self._data.ensure_tracked()
         return False

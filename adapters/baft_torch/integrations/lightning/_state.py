@@ -203,8 +203,11 @@ class TrainerState:
 
     # ------------------------------------------------------------ restore
 
-    def begin_restore(self, user_extra: Mapping[str, Any]) -> None:
-        """Apply the state that `resume()` has loaded, and position the loop at the start of the saved epoch."""
+    def begin_restore(self, user_extra: Mapping[str, Any], nearest_extra: Mapping[str, Any]) -> None:
+        """Apply the state that `resume()` has loaded, and position the loop at the start of the saved epoch.
+
+        After resharding, `nearest_extra` has the `extra` of one saved rank.
+        """
         trainer, loop = self._trainer, self._loop
         loaded = {name: each.loaded for name, each in self._sections.items() if each.loaded}
         if "progress" not in loaded:
@@ -217,6 +220,8 @@ class TrainerState:
             each._restarting = False
             if hasattr(each, "on_iteration_done"):  # Lightning 2.5 added more of them
                 each.on_iteration_done()
+        if "rank" not in loaded and loaded["progress"]["state"]["world"] != trainer.world_size:
+            loaded["rank"] = nearest_extra["lightning.rank"]  # only the loader's own state may be used
         saved = {name: each["state"] for name, each in loaded.items()}
         if loaded["progress"]["unfinished_epoch"] is not None:
             unfinished = {name: each["unfinished_epoch"] for name, each in loaded.items()}
@@ -227,21 +232,33 @@ class TrainerState:
         self._load(saved)
         self._load_requires_grad(saved["progress"])
         trainer.should_stop = self._components.stop_requested()
+        saved_data = saved["rank"]["data"] if "rank" in saved else None
         if saved["progress"]["world"] != trainer.world_size:
             saved.pop("rank", None)
         self._restoring_mid_epoch = saved["progress"]["mid_epoch"] and not limit_reached(trainer)
         if not self._data.create_loaders(saved["rank"]["data"] if "rank" in saved else None):
-            saved.pop("rank", None)
-            self._restoring_mid_epoch = False
-            self._warn(
-                "dataloader_inexact",
-                f"the number of ranks, loaders or batches has changed, so training continues from the beginning of "
-                f"epoch {trainer.current_epoch}",
-            )
+            self._adapt_position(saved, saved_data)
         self._restoring = saved
         if overrides(trainer, "on_train_start", *(["on_train_epoch_start"] if self._restoring_mid_epoch else [])):
             averages = [each._average_model for each in self._components.averaging]
             self._undo_start_hooks = back_up(trainer, averages, user_extra, self._warn)
+
+    def _adapt_position(self, saved: dict[str, Any], saved_data: Mapping[str, Any] | None) -> None:
+        """Replace a data position in `saved` that does not apply to this run's loaders."""
+        saved.pop("rank", None)
+        if saved_data is None or (rescaled := self._data.rescale(saved_data)) is None:
+            self._restoring_mid_epoch = False
+            origin = f"the beginning of epoch {self._trainer.current_epoch}"
+        else:
+            saved["rank"] = {"data": rescaled}
+            if self._restoring_mid_epoch:
+                batch_progress = saved["progress"]["trackers"]["epoch_loop.batch_progress"]
+                batch_progress["current"] = dict.fromkeys(batch_progress["current"], rescaled["fetched"])
+            origin = "the loader's own state"
+        self._warn(
+            "dataloader_inexact",
+            f"the number of ranks, loaders or batches has changed, so training continues from {origin}",
+        )
 
     @contextmanager
     def starting_epoch(self) -> Iterator[None]:
@@ -270,7 +287,8 @@ class TrainerState:
             for tracker in (self._loop.epoch_progress.total, self._loop.epoch_progress.current):
                 tracker.reset_on_restart()
         if "rank" in saved:
-            self.metrics.load(saved["rank"]["metrics"], mid_epoch=mid_epoch)
+            if "metrics" in saved["rank"]:
+                self.metrics.load(saved["rank"]["metrics"], mid_epoch=mid_epoch)
             if limit_reached(self._trainer):
                 self._data.restore_rng(saved["rank"]["data"])
             else:
