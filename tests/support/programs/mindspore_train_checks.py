@@ -222,6 +222,17 @@ def check_random_operations_on_data_that_is_read_again_draw_the_same_numbers() -
         assert bool(Pipeline(images.map([dataset.vision.Rescale(0.5, 0), transform])).state) == is_random
 
 
+class Settled(Callback):  # type: ignore[misc]
+    """Waits for the daemon after each step, so that no snapshot is skipped."""
+
+    def __init__(self, baft: Any) -> None:
+        self.baft = baft
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        """Wait before the step boundary."""
+        self.baft.ckpt._session.settle(20.0)
+
+
 def check_a_callback_alone_says_what_it_lacks() -> None:
     """Save a new run without `model=`, and explain why it cannot be resumed."""
     model, data = model_and_data()
