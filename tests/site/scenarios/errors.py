@@ -140,7 +140,9 @@ def _outage(site, **conditions):
         site.wait_for_commit("peer" if site.spec.nodes > 1 else "memory", within=120)  # an attempt may just be starting
     else:
         expect_stop(site, "crash loop", within=120)
-        assert printed(site, site.members[0], "unattended"), "the setting is not named"
+        deciding = [node for node in site.nodes if printed(site, node, "Not restarting")]
+        assert deciding
+        assert all(printed(site, node, "unattended") for node in deciding), "the setting is not named"
     expect_out(site)
 
 
