@@ -67,7 +67,8 @@ def measure_compilation(report: Report, frameworks: list[str]) -> None:
     """Add the figures for the compile cache. Each is one measurement, so it has no standard error."""
     for name, value in _restart_compile.measure(frameworks).items():
         is_ratio = name.endswith("_ratio")
-        how = "a spare's first step" + (" with the cache, relative to without" if is_ratio else "") + "; one run"
+        node = "the first node" if "filling" in name else "a spare"
+        how = f"{node}'s first step" + (" with the cache, relative to without" if is_ratio else "") + "; one run"
         unit, goal = ("x", 0.5) if is_ratio else ("s", None)
         report.add(name, (value, 0.0), unit=unit, goal=goal, better="lower", how=how)
 

@@ -1,11 +1,29 @@
-"""Train three compiled steps, and print how long the first one took. `_restart_compile.py` runs this."""
+"""Train a few compiled steps, and print how long the first one took. `_restart_compile.py` runs this."""
 
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 import time
 from typing import Any
+
+STEPS = 100
+
+
+class StepTimer:
+    """Prints the time to the end of the first step. It slows down the first attempt, so that a spare gets its turn."""
+
+    def __init__(self) -> None:
+        self._began: float | None = time.monotonic()
+
+    def on_step(self) -> None:
+        """Record the end of a step."""
+        if self._began is not None:
+            print(f"first step: {time.monotonic() - self._began} s", flush=True)
+            self._began = None
+        if os.environ["BAFT_RESTART_COUNT"] == "0":
+            time.sleep(1.0)
 
 
 def train_torch() -> None:
@@ -17,16 +35,15 @@ def train_torch() -> None:
     torch.manual_seed(0)
     model, batch = torch.nn.TransformerEncoderLayer(32, 2, 64, 0.0), torch.randn(4, 8, 32)
     optimizer, compiled = torch.optim.AdamW(model.parameters()), torch.compile(model)
-    began = time.monotonic()
+    timer = StepTimer()
     with baft_torch.attach(model, optimizer, job="layer") as ckpt:
-        for step in range(ckpt.resume(), 3):
+        for _ in range(ckpt.resume(), STEPS):
             optimizer.zero_grad()
             loss = compiled(batch).sin().mean()
             loss.backward()
             optimizer.step()
             ckpt.step()
-            if not step:
-                print(f"first step: {time.monotonic() - began} s")
+            timer.on_step()
             print(f"loss is {loss.item()}")
 
 
@@ -35,18 +52,14 @@ def train_mindspore() -> None:
     example: Any = importlib.import_module("pangu_ascend")
     callbacks = importlib.import_module("mindspore.train")
 
-    def timer() -> Any:
+    def make_timer() -> Any:
         # The stand-in for the data queue is compiled on each new node. A real device needs none.
         importlib.import_module("scripts.harness.auto_parallel.sinking")._load_library()
-        began = time.monotonic()
+        timer = StepTimer()
+        return callbacks.LambdaCallback(on_train_step_end=lambda _: timer.on_step())
 
-        def on_step(context: Any) -> None:
-            if context.original_args().cur_step_num == 1:
-                print(f"first step: {time.monotonic() - began} s", flush=True)
-
-        return callbacks.LambdaCallback(on_train_step_end=on_step)
-
-    example.TimeMonitor = timer
+    example.TimeMonitor = make_timer
+    sys.argv.append(f"--steps={STEPS}")
     example.main()
 
 
