@@ -583,7 +583,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "graph_not_cached": Entry(
             "MindSpore's training graph could not be loaded from `compile_cache`, or stored there.",
-            "This is expected once after a change. Otherwise, see [the cache](mindspore.md#compile-cache).",
+            "This is expected after an edit during a run. Otherwise, see [the cache](mindspore.md#compile-cache).",
             lead="the training graph is not cached",
         ),
         "profile_places_no_copies": Entry(
