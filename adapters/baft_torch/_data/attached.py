@@ -29,6 +29,7 @@ from baft_torch._data.loader import (
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.position import Probes
 from baft_torch._data.replay import END
+from baft_torch._data.resume import report_omitted, report_unrestored
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._util.patching import override_method
@@ -71,10 +72,12 @@ class LoaderState:
         self._pass.close()
 
     def workers(self) -> Mapping[str, Any] | None:
-        """Return the workers' states, which differ between ranks even if their positions are equal."""
+        """Return the workers' states and the verdict, which differ between ranks even if their positions are equal."""
         recorder = self._pass.recorder
         if recorder is None or self._undo_iter_hook is not None:
             return self._saved_workers
+        if (verdict := self._pass.verdict()).unsaved:
+            return {**recorder.saved_workers(), "verdict": verdict.to_state()}
         return recorder.saved_workers() if any(recorder.latest.values()) else None
 
     def generators(self) -> dict[str, torch.Generator]:
@@ -203,6 +206,23 @@ class LoaderState:
                     self._own_state.report_incomplete(f"{USE_BATCHES}, which replays such a loader")
             self._loader._iterator, self._loader.next_iter_state = None, state
 
+    def _restore_workers(self, *, has_ended: bool) -> None:
+        """Give the next iterator the saved generators and counters, and report it if that is not possible."""
+        loader, saved = self._base, self._saved_workers
+        # Without workers, the script may already have reseeded the dataset for the next epoch.
+        if loader is not self._loader or (has_ended and not loader.num_workers):
+            self._own_state.restore_workers(None)
+            report_unrestored(self._pass, saved)
+            return
+        is_restored = self._own_state.restore_workers(saved)
+        workers_continue = loader.num_workers and (loader.persistent_workers or not has_ended)
+        if not has_ended and self._own_state.is_before_probe(self._yielded):
+            self._pass.replay.unverified(
+                f"the pass had only just begun, so the stream's state_dict() is untested. {USE_BATCHES} instead"
+            )
+        elif saved and workers_continue and not is_restored and hasattr(loader, "next_iter_state"):
+            self._pass.replay.report_worker_rng()
+
     def _install_iter_hook(self, restore_rng: Callable[[], None]) -> None:
         loader = self._base
         if isinstance(loader, DataLoader):
@@ -214,11 +234,10 @@ class LoaderState:
                 self.remove_iter_hook()
                 skips = self.skip_empty_pass is not None and self.skip_empty_pass()
                 ended = skips or (getattr(loader, "next_iter_state", None) or {}).get("_iterator_finished")
-                # Without workers, the script may already have reseeded the dataset for the next epoch.
-                applies = loader is self._loader and (loader.num_workers or not ended)
                 with restoring_data():
+                    report_omitted(self._pass, self._saved_workers or {}, has_ended=bool(ended))
                     self._check_state()
-                    self._own_state.restore_workers(self._saved_workers if applies else None)
+                    self._restore_workers(has_ended=bool(ended))
                     iterator = original_get_iterator()
                     self._own_state.restore_workers(None)
                 _correct_count(iterator, self._yielded)

@@ -25,7 +25,6 @@ from baft_torch._data.loader import (
     set_epoch,
     stream_is_stateless,
     unsaved_sampler,
-    workers_of,
 )
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.position import Position, Probes
@@ -347,10 +346,8 @@ class BatchCursor:
         elif position.epoch:
             if previous is not None:
                 set_epoch(loader, position.epoch - 1)
-            # Without workers, the script may already have reseeded the dataset for the next epoch.
-            kept = ("version", "next_counts")
-            seek = {key: value for key, value in current.seek.items() if workers_of(loader) or key in kept}
-            resume_between_passes(tracker, seek, stateful, from_tree(previous), exhausted=exhausted)
+            state = from_tree(previous)
+            resume_between_passes(tracker, current.seek, stateful, state, exhausted=exhausted, may_be_reseeded=True)
         tracker.set_rng(rng)
         position.rng = None
         self._restoring = False

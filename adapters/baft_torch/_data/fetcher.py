@@ -26,7 +26,7 @@ from baft_torch._util.patching import patch_attribute
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import FormatError
 
-__all__ = ["Loaded", "Record", "RecordingFetcher", "Restore", "patch_fetchers"]
+__all__ = ["Loaded", "Record", "RecordingFetcher", "Restore", "patch_fetchers", "paths_in"]
 
 SEARCH_GROWTH = 8
 """The dataset is searched for generators around its first two batches, and then at counts that grow by this factor."""
@@ -120,10 +120,20 @@ class RecordingFetcher:
         if self.watch is not None:
             self.watch.begin_pass({"dataset": dataset, "collate_fn": self.collate_fn})
         self._numbers_at_start = self._read_numbers()
-        self._fetcher = create()
+        self._fetcher = self._create_watched(create)
         if self.report is not None:
             self.report(Record(0, self._pending or self.state(), None, 0.0, self.findings(), has_batch=False))
         return self
+
+    def _create_watched(self, create: Callable[[], Any]) -> Any:
+        """A stream's `__iter__` may change state before its first fetch."""
+        if self.watch is None or not self._is_stream:
+            return create()
+        self.watch.before_fetch(self._saved_objects())
+        fetcher = create()
+        self._compare_numbers(self._numbers_at_start)
+        self._update_watch(self.watch)
+        return fetcher
 
     @property
     def dataset_iter(self) -> Any:
@@ -158,7 +168,7 @@ class RecordingFetcher:
         self._next_index += 1 if self.report is not None else getattr(get_worker_info(), "num_workers", 1)
         began = perf_counter()
         try:
-            batch = self._fetch_watched(indices) if self.keeps_state else self._fetcher.fetch(indices)
+            batch = self._fetch_watched(indices) if self.keeps_state or self.watch else self._fetcher.fetch(indices)
         except StopIteration:
             if not (self._is_stream and self.reports_end):
                 raise
@@ -245,6 +255,9 @@ class RecordingFetcher:
             self.watch.before_fetch(self._saved_objects())
         try:
             return self._fetcher.fetch(indices)
+        except StopIteration:
+            self._has_ended = self._is_stream and self.reports_end
+            raise
         finally:
             if unused:
                 self._used_generators.update(dict(self._read_generators(unused).items() - unused.items()))
@@ -257,20 +270,27 @@ class RecordingFetcher:
 
     def _update_watch(self, watch: LoadingWatch) -> None:
         keys = {path: self._numbers[path].key for path in self._changing_numbers if path in self._numbers}
-        counters = [key for path, key in keys.items() if self._changing_numbers[path]]
-        is_last = self.pass_length is not None and self._next_index >= self.pass_length
+        counters = [key for path, key in keys.items() if self._changing_numbers[path] and self._restores_objects]
+        is_last = self._has_ended or (self.pass_length is not None and self._next_index >= self.pass_length)
         watch.after_fetch(self._saved_objects(), counters, is_last=is_last)
         if keys:
             watch.add_unsaved_numbers(key for path, key in keys.items() if not self._is_saved(path))
 
+    @property
+    def _restores_objects(self) -> bool:
+        """Whether a resume sets the generators and counters. A stream's are set only in persistent workers."""
+        return not self._is_stream or self.reports_end
+
     def _saved_objects(self) -> list[object]:
+        if not self._restores_objects:
+            return self._saved_elsewhere
         generators = (slot.get() for slot in self._generators.values())
         return [*self._saved_elsewhere, *filter(is_generator, generators)]
 
     def _is_saved(self, path: str) -> bool:
         """Return True for a counter that is safe to restore by itself, as the size of a cache is not."""
         may_describe_cache = self.watch is not None and self.watch.may_describe_cache(self._numbers[path].key)
-        return self._changing_numbers[path] and not may_describe_cache
+        return self._changing_numbers[path] and (self._is_stream or not may_describe_cache)
 
     def _compare_numbers(self, before: list[Any]) -> None:
         """A counter grows with every batch or, in a stream, by one per pass."""
@@ -322,6 +342,14 @@ class RecordingFetcher:
     def _changed_numbers(self) -> dict[str, Any]:
         found = {path: self._numbers[path].get() for path in self._changing_numbers if path in self._numbers}
         return {path: value for path, value in found.items() if type(value) in NUMBERS}
+
+
+def paths_in(encoded: bytes) -> list[str]:
+    """Return the paths of the generators and counters in a result of `RecordingFetcher.state()`."""
+    if not encoded:
+        return []
+    state = decode(encoded)
+    return [*state["generators"], *(path for path, count in state["numbers"].items() if count is not None)]
 
 
 def _numbers_in(slots: Mapping[str, Slot]) -> dict[str, Slot]:

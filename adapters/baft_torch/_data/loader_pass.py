@@ -13,6 +13,7 @@ from time import perf_counter
 from typing import Any
 
 from baft_client.process._data_restore import ReplayEstimate
+from baft_torch._data.changes.samplers import SamplerWatch
 from baft_torch._data.digest import batch_digest, quick_digest
 from baft_torch._data.holdings import find_slots, is_opaque_iterator
 from baft_torch._data.loader import (
@@ -90,6 +91,7 @@ class LoaderPass:
         self._is_map_style = is_map_style(loader)
         self.is_indexed = self._is_map_style and getattr(self._inner, "in_order", True)
         self._sampler_iterator = _find_sampler_iterator(self._inner) if self.is_indexed else ""
+        self._samplers = SamplerWatch()
         self._is_prepared = prepared_loader(loader) is not None
         self._is_persistent = is_persistent(loader)
         self._checks_output = self.recorder is not None and not self.wrapper.is_known
@@ -150,6 +152,7 @@ class LoaderPass:
         if batch is END:
             self._check_restarted()
             self.wrapper.end_pass()
+            self._samplers.end_pass()
             if self.recorder is not None:
                 self.recorder.end_local_pass()
             return END
@@ -208,7 +211,7 @@ class LoaderPass:
             return {}
         recorder.finish_pass()
         recorder.end_local_pass()
-        carried = self.verdict().select(lambda _, finding: finding.outlives_pass)
+        carried = self.verdict().select(lambda _, finding: finding.outlives_pass).adding(self._samplers.end_pass())
         seek = {"version": VERSION, "verdict": carried.to_state()}
         if recorder.workers and not self._is_persistent:
             return seek if carried.unsaved else {}
@@ -224,6 +227,7 @@ class LoaderPass:
         self._length = length_of(self._inner) if needs_length else None
         if self.recorder is not None:
             self.recorder.expect_iterator(self._length)
+            self._samplers.begin_pass(self._inner, map(_rng.unwrap, self.generators.values()))
         self.wrapper.begin_pass()
 
     def batches(self) -> Iterator[Any]:
@@ -302,7 +306,10 @@ class LoaderPass:
     def _why_replayed(self, verdict: Verdict) -> str:
         """Return why a resume would read this pass again and what to do about it, or "" if it would not."""
         if self.loads_position and not self.own_state.is_stateless:
-            return ""
+            omitted = self.own_state.omitted(verdict)
+            may_replay = self.may_replay and self.own_state.can_replay(self.position)
+            is_replayed = omitted.way(None, may_replay=may_replay) is Way.REPLAY
+            return omitted.format_forecast(self.timeout) if is_replayed else ""
         if self.can_skip and not (self.may_replay and self.is_indexed):
             return ""
         if obstacle := self._why_unmarked():
@@ -354,10 +361,9 @@ class LoaderPass:
     def report_unverified(self, paths: list[str]) -> None:
         """Report state that may not be as it was in the saved run, if there is any."""
         if paths:
-            self.warn(
-                "dataloader_unverified",
-                f"this resume cannot be verified: checkpoints omit {format_paths(paths)}, which loading may have "
-                f"changed. {format_declaration(paths)}. Otherwise, {STATELESS}",
+            self.replay.unverified(
+                f"checkpoints omit {format_paths(paths)}, which loading may have changed. "
+                f"{format_declaration(paths)}. Otherwise, {STATELESS}"
             )
 
     @property

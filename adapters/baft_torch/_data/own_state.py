@@ -17,11 +17,13 @@ from typing import Any, Literal
 
 from baft_client.process._data_restore import restoring_data
 from baft_client.process._pauses import pause_while, working
+from baft_torch._data.changes.code import names_used_by
 from baft_torch._data.digest import batch_digest
 from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import (
     components,
     generators_of,
+    has_state,
     inner_loader,
     is_map_style,
     is_persistent,
@@ -33,6 +35,7 @@ from baft_torch._data.loader import (
 from baft_torch._data.position import Position, Probes, RngState, Target
 from baft_torch._data.recorder import Recorder
 from baft_torch._data.replay import END, LoaderReplay
+from baft_torch._data.verdict import Finding, Verdict
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._util.patching import wrap_method
@@ -79,24 +82,30 @@ class OwnState:
         """Other loaders may rely on their workers' initial RNG state to find a position, so a probe decides."""
         # Indexed datasets have no buffer to omit, and a probe would start their workers once more.
         needs_probes = self._is_stream or not workers_of(loader)
-        self._can_probe = self._library.is_known or (needs_probes and not _holds_iterator(loader))
+        self._can_rewind = self._library.is_known or not _holds_iterator(loader)
+        self._can_probe = self._library.is_known or (needs_probes and self._can_rewind)
         # These libraries leave each batch with its worker only if all workers had delivered equally many.
         self._round = max(workers_of(loader), 1) if self._library.is_known else 1
         self._interval = ceil(PROBE_INTERVAL / self._round) * self._round
+        self._first_full_round = max(workers_of(loader), 1)
+        """An earlier probe tests only the initial state of a worker."""
+        self.has_replayed = False
+        """Whether the resume has read the pass from its start."""
         self._has_restored_workers = False
         self._has_just_loaded = False
         """Some loaders report an outdated state until their first fetch after a load."""
 
     def fetch(self, iterator: Iterator[Any], index: int, probes: Probes, generators: dict[str, Any]) -> Any:
         """Return batch `index` of the pass, or END. Record the fetch in `probes` if one is due."""
-        is_due = index == self._round or index % self._interval == 0
+        is_due = index in (self._round, self._first_full_round) or index % self._interval == 0
         is_outdated = index > 0 and self._has_just_loaded
         self._has_just_loaded = False
         if self.is_stateless is None and index and hasattr(self._loader, "next_iter_state"):
             with _rng.preserved(generators):
                 state = self._encoded_state()
             self.is_stateless = state is None or stream_is_stateless(self._loader, decode(state))
-        if not (self._can_probe and is_due) or is_outdated:
+        can_record = self._can_probe if index else self._can_rewind
+        if not (can_record and is_due) or is_outdated:
             return next(iterator, END)
         with _rng.preserved(generators):
             state = self._encoded_state()
@@ -108,7 +117,34 @@ class OwnState:
             probes["latest" if index else "first"] = {**probe, "batch": digest}
         return batch
 
-    def resume(self, target: Target) -> Iterator[Any]:
+    def omitted(self, verdict: Verdict) -> Verdict:
+        """Return the findings that the loader's state does not cover.
+
+        A custom `state_dict()` is trusted with the dataset's attributes, and with the objects that its code names.
+        """
+        dataset = getattr(inner_loader(self._loader), "dataset", None)
+        owners = [owner for owner in (self._loader, dataset) if _has_custom_state(owner)]
+        if not (verdict.findings and owners):
+            return verdict
+        named = {name for owner in owners for name in names_used_by(type(owner), ("state_dict", "load_state_dict"))}
+
+        def is_omitted(path: str, finding: Finding) -> bool:
+            root, _, rest = path.partition(".")
+            attribute, _, nested = rest.partition(".")
+            return finding.cause == "declared" or root != "dataset" or (bool(nested) and attribute not in named)
+
+        return verdict.select(is_omitted)
+
+    def can_replay(self, position: Position) -> bool:
+        """Return True if a resume may read the pass again in order to rebuild omitted state."""
+        is_too_far = self._is_stream and bool(self._why_not_replayed(position))
+        return self._library.allows_retries and "first" in position.probes and not is_too_far
+
+    def is_before_probe(self, batches: int) -> bool:
+        """Return True if a stream's state after this many batches is too early for any probe to have tested it."""
+        return self._is_stream and self._can_probe and 0 < batches <= self._first_full_round
+
+    def resume(self, target: Target, *, needs_replay: bool) -> Iterator[Any]:
         """Return an iterator at a position that has the loader's state."""
         position = target.position
         if self._library.regroups(position.loader):
@@ -117,8 +153,8 @@ class OwnState:
             return self._load_saved(position)
         if not self._library.allows_retries:
             return self._resume_in_one_pass(target)
-        is_short = self._is_short(position)
-        if is_short and (iterator := self._try_from("first", target)) is not None:
+        replays_first = self._is_short(position) or (needs_replay and self.can_replay(position))
+        if replays_first and (iterator := self._try_from("first", target)) is not None:
             return iterator
         is_approximate = self._library.is_approximate(position.loader)
         if self._is_stream and not is_approximate and (iterator := self._try_from("latest", target)) is not None:
@@ -126,7 +162,7 @@ class OwnState:
         if is_approximate or not self._trusts_state(position):
             if limit := self._why_not_replayed(position):
                 self.report_incomplete(limit)
-            elif not is_short and (iterator := self._try_from("first", target)) is not None:
+            elif not replays_first and (iterator := self._try_from("first", target)) is not None:
                 return iterator
             else:
                 self.report_incomplete("A replay did not reach the saved position either")
@@ -174,7 +210,7 @@ class OwnState:
 
     def report_incomplete(self, detail: str) -> None:
         """Report that a state which failed its probe is loaded."""
-        self._replay.inexact(
+        self._replay.report_mismatch(
             "loading the loader's state_dict() does not reproduce the batch that followed it: the state omits "
             "something, such as a shuffle buffer, or the data has changed. Samples may be skipped or repeated. "
             f"{detail}"
@@ -191,7 +227,7 @@ class OwnState:
         iterator = self._open_at(probe, position)
         differences = list(self._read_on(iterator, probe, target))
         if any(differences):
-            self._replay.inexact(_NOT_REPRODUCED)
+            self._replay.report_mismatch(_NOT_REPRODUCED)
         return iterator
 
     def _try_from(self, name: Literal["first", "latest"], target: Target) -> Iterator[Any] | None:
@@ -210,6 +246,7 @@ class OwnState:
             return None
         if differs:
             return None
+        self.has_replayed = not probe["index"]
         if probe["index"] and workers_of(self._loader) and not self._has_restored_workers:
             self._replay.report_worker_rng()
         return iterator
@@ -305,6 +342,11 @@ class OwnState:
             return bytes(encode(to_tree(self._loader.state_dict(), "dataloader")))
         except Exception:  # noqa: BLE001  a loader may have no state before its first batch; snapshots report the rest
             return None
+
+
+def _has_custom_state(owner: Any) -> bool:
+    """Return False for torchdata's own `state_dict()`, which has only what the dataset gives it."""
+    return has_state(owner) and not str(getattr(owner.state_dict, "__module__", "")).startswith("torchdata.")
 
 
 def _former_probe_index(batches: int) -> int:

@@ -19,7 +19,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.process._pauses import pause_while, working
 from baft_torch._data.changes.watch import LoadingWatch
-from baft_torch._data.fetcher import Loaded, Record, RecordingFetcher, Restore, patch_fetchers
+from baft_torch._data.fetcher import Loaded, Record, RecordingFetcher, Restore, patch_fetchers, paths_in
 from baft_torch._data.loader import (
     generators_of,
     has_running_workers,
@@ -33,7 +33,7 @@ from baft_torch._state import rng as _rng
 from baft_torch._util.patching import patch_attribute
 from baftd.telemetry import get_logger
 
-__all__ = ["MAX_READ_AHEAD", "Recorder", "recorder_of", "recording"]
+__all__ = ["MAX_READ_AHEAD", "Recorder", "local_paths", "recorder_of", "recording"]
 
 MAX_READ_AHEAD = 8
 """Number of batches by which a wrapper may be ahead of the loop. Each needs an RNG state in the checkpoint."""
@@ -255,11 +255,13 @@ class Recorder:
         else:
             fetcher = self.local = copy(self.local) if self.local else RecordingFetcher(self._saved_generators)
             fetcher.report = lambda record: self._accept(record) if self._iterator is reference else None
+            fetcher.keeps_state = is_map_style(loader)
             self._begin_pass()
         fetcher.collate_fn, fetcher.restore = iterator._collate_fn, self._restore
         fetcher.pass_length = self._pass_length
-        if fetcher.watch is None and self.is_claimed and is_map_style(loader):
-            fetcher.watch = LoadingWatch()
+        # Workers that keep no state are replayed from a fresh copy of their stream.
+        if fetcher.watch is None and self.is_claimed and (fetcher.keeps_state or not self.workers):
+            fetcher.watch = LoadingWatch(allows_set_up=is_map_style(loader))
 
         def next_index() -> Any:
             if self._iterator is reference:
@@ -321,6 +323,11 @@ class Recorder:
         for path, finding in findings.items():
             if finding.outlives_pass and finding.cause != "set_up":
                 self._lasting[path] = finding
+
+
+def local_paths(saved: Mapping[str, Any] | None) -> list[str]:
+    """Return the paths of what `Recorder.load_local` restores."""
+    return paths_in(_local_state(saved))
 
 
 def _local_state(saved: Mapping[str, Any] | None) -> bytes:
@@ -385,5 +392,5 @@ def _is_supported(iterator: Any, loader: Any) -> bool:
     if type(iterator._collate_fn) is RecordingFetcher:
         return False
     if not loader.num_workers:
-        return is_map_style(loader)
+        return True
     return "MultiProcessing" in type(iterator).__name__ and hasattr(iterator, "_process_data")

@@ -30,6 +30,8 @@ class LoaderReplay:
         """Wrap a loader that has not been iterated yet. `set_rng` restores the global RNGs and its generators."""
         self.shared_rngs: list[str] = []
         """The global RNGs from which both the training step and the latest replay's batches draw."""
+        self.lacks_state = False
+        """Whether the checkpoint omits state that loading changes."""
         self._loader = loader
         self._warn = warn
         self._set_rng = set_rng
@@ -41,7 +43,7 @@ class LoaderReplay:
 
     def report_worker_rng(self) -> None:
         """Report that the workers do not continue with the random numbers of the saved run."""
-        self.inexact(
+        self.unverified(
             "the RNG state inside the loader's workers is not restored, so random transforms, if any, differ from an "
             "uninterrupted run"
         )
@@ -49,6 +51,17 @@ class LoaderReplay:
     def inexact(self, message: str) -> None:
         """Report a reason why the batches may differ from those of an uninterrupted run."""
         self._warn("dataloader_inexact", message)
+
+    def unverified(self, message: str) -> None:
+        """Report why baftd cannot tell whether the batches differ."""
+        self._warn("dataloader_unverified", f"this resume cannot be verified: {message}")
+
+    def report_mismatch(self, message: str) -> None:
+        """Report that a trained batch was not reproduced. The effect of lost state or of other draws may have ended."""
+        if self.lacks_state or self.shared_rngs:
+            self.unverified(message)
+        else:
+            self.inexact(message)
 
     def discard(
         self, iterator: Iterator[Any], target: Target, *, start: int = 0, is_indexed: bool = False

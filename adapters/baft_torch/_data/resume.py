@@ -15,14 +15,15 @@ from typing import Any
 from baft_client.process._data_restore import restoring_data
 from baft_torch._data.changes.inventory import Inventory
 from baft_torch._data.libraries import library_of
-from baft_torch._data.loader import has_state, inner_loader, is_persistent, workers_of
+from baft_torch._data.loader import is_persistent, workers_of
 from baft_torch._data.loader_pass import STATELESS, LoaderPass
 from baft_torch._data.pass_counts import load_pass_counts
 from baft_torch._data.position import Mark, Position, RngState, Target, check_version
+from baft_torch._data.recorder import local_paths
 from baft_torch._data.seek import Seeker
 from baft_torch._data.verdict import Finding, Verdict, Way, format_paths
 
-__all__ = ["resume_between_passes", "resume_pass"]
+__all__ = ["report_omitted", "report_unrestored", "resume_between_passes", "resume_pass"]
 
 TIMED_SHARE = 0.1
 """A replay of unknown length runs for this share of the collectives' timeout before its total time is estimated."""
@@ -66,10 +67,9 @@ def resume_pass(
         if tracker.can_load(saved.loader):
             tracker.expect_iterator(saved.index)
             prepare()
-            tracker.iterator = tracker.own_state.resume(Target(saved, final_rng))
-            if "verdict" in saved.seek:
-                tracker.report_unverified(_without_own_state(tracker, verdict).unsaved)
+            _resume_from_own_state(tracker, Target(saved, final_rng), verdict if "verdict" in saved.seek else Verdict())
         else:
+            tracker.replay.lacks_state = "verdict" in saved.seek and bool(verdict.unsaved)
             load_pass_counts(tracker.loader, saved.seek.get("start_counts", {}))
             with Seeker(tracker, saved, prepare) as seeker:
                 _Resume(tracker, seeker, Target(saved, final_rng, may_end_early), verdict, exact=exact).run()
@@ -77,14 +77,23 @@ def resume_pass(
 
 
 def resume_between_passes(
-    tracker: LoaderPass, seek: Mapping[str, Any], owner: Any = None, state: Any = None, *, exhausted: bool = True
+    tracker: LoaderPass,
+    seek: Mapping[str, Any],
+    owner: Any = None,
+    state: Any = None,
+    *,
+    exhausted: bool = True,
+    may_be_reseeded: bool = False,
 ) -> None:
-    """Restore what the saved pass carries into the next: the workers, and the `state` of the stateful `owner`."""
+    """Restore what the saved pass carries into the next: the workers, and the `state` of the stateful `owner`.
+
+    `may_be_reseeded` says that the script may already have prepared the dataset for the next pass.
+    """
     check_version(seek)
     recorder, workers = tracker.recorder, seek.get("latest")
     with restoring_data():
         carried = _verdict_of(tracker, seek).select(lambda _, finding: finding.outlives_pass)
-        tracker.expect_carried(carried if state is None else _without_own_state(tracker, carried))
+        tracker.expect_carried(carried if state is None else tracker.own_state.omitted(carried))
         if recorder is not None and is_persistent(tracker.loader):
             recorder.stop_workers()
             if not recorder.continue_from(workers, with_loader_state=state is not None):
@@ -97,7 +106,27 @@ def resume_between_passes(
         if recorder is not None:
             recorder.start_workers()
             recorder.continue_from(None)
-            recorder.load_local(workers)
+            if may_be_reseeded:
+                report_unrestored(tracker, workers)
+            else:
+                recorder.load_local(workers)
+
+
+def report_unrestored(tracker: LoaderPass, workers: Mapping[str, Any] | None) -> None:
+    """Report the generators and counters of a loader without workers, which are left as the script has set them."""
+    if paths := local_paths(workers):
+        tracker.replay.unverified(
+            f"a resume between two epochs does not restore {format_paths(paths)}. Unless the script resets that state "
+            "for each epoch, pass it in extra"
+        )
+
+
+def report_omitted(tracker: LoaderPass, saved: Mapping[str, Any], *, has_ended: bool) -> None:
+    """Report the state in `saved["verdict"]` that is lost if the loader only loads its own."""
+    verdict = tracker.own_state.omitted(_verdict_of(tracker, saved))
+    lost = verdict.select(lambda _, finding: finding.outlives_pass or not has_ended).unsaved
+    tracker.replay.lacks_state = bool(lost)
+    tracker.report_unverified(lost)
 
 
 def _verdict_of(tracker: LoaderPass, seek: Mapping[str, Any]) -> Verdict:
@@ -119,10 +148,16 @@ def _verdict_of(tracker: LoaderPass, seek: Mapping[str, Any]) -> Verdict:
     return verdict.adding({path: saved.get(path, declared)._replace(cause="declared") for path in paths})
 
 
-def _without_own_state(tracker: LoaderPass, verdict: Verdict) -> Verdict:
-    """Leave out a dataset that the loader's `load_state_dict()` restores."""
-    restores_dataset = has_state(getattr(inner_loader(tracker.loader), "dataset", None))
-    return verdict.select(lambda path, _: not (restores_dataset and path.startswith("dataset.")))
+def _resume_from_own_state(tracker: LoaderPass, target: Target, verdict: Verdict) -> None:
+    """Load the loader's state, which takes the place of a seek."""
+    omitted = tracker.own_state.omitted(verdict)
+    tracker.replay.lacks_state = bool(omitted.unsaved)
+    way = omitted.way(tracker.timeout, may_replay=tracker.may_replay)
+    tracker.iterator = tracker.own_state.resume(target, needs_replay=way is Way.REPLAY)
+    if tracker.own_state.has_replayed:
+        tracker.report_unverified(omitted.unconfirmed(tracker.verdict(), is_repeatable=not tracker.replay.shared_rngs))
+    else:
+        tracker.report_unverified(omitted.unsaved)
 
 
 class _SlowReplay(Exception):
@@ -200,7 +235,7 @@ class _Resume:
                 self._skip_unverified()
             return
         if self._verdict.unsaved:
-            self._report([self._format_loss()])
+            self._tracker.replay.inexact(self._format_loss())
         elif not self._has_same_workers(mark):
             self._report(["num_workers has changed, so random transforms differ" if result.problem else ""])
         elif result.problem:
@@ -292,6 +327,6 @@ class _Resume:
         """Report each of `problems` that is not empty. Return True if there was one."""
         found = False
         for problem in filter(None, problems):
-            self._tracker.replay.inexact(problem)
+            self._tracker.replay.report_mismatch(problem)
             found = True
         return found

@@ -105,7 +105,8 @@ def test_the_next_batch_and_the_next_numbers_are_those_of_the_uninterrupted_run(
 
     torch.manual_seed(99)
     again = _loader(kind, workers)
-    other = LoaderState(again, fail)
+    events: list[str] = []
+    other = LoaderState(again, lambda event, _: events.append(event))
 
     def put_back() -> None:
         _rng.restore(saved["rng"], other.generators())
@@ -119,6 +120,8 @@ def test_the_next_batch_and_the_next_numbers_are_those_of_the_uninterrupted_run(
         strip = lambda steps: [([row[0] for row in batch], number) for batch, number in steps]  # noqa: E731
         found, expected = strip(found), strip(expected)
     assert found == expected
+    is_untested = kind == "stream" and (at == 1 or workers > 0)
+    assert events == (["dataloader_unverified"] if is_untested else [])
 
 
 def test_asking_an_untouched_loader_for_its_state_draws_nothing() -> None:

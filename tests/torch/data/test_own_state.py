@@ -13,9 +13,10 @@ from baft_torch._data.loader import inner_loader, unwrap_fabric
 from baft_torch._restore.shared_state import select_shared_state
 from baftd.settings.isolation import CHECK_VARIABLE
 from tests.support.loader_attempts import resume, train, without_baftd
-from tests.support.loaders import READS
+from tests.support.loaders import count_read
 
 BATCHES = 12
+baft_state = {"count_read": "cache"}
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +32,7 @@ def disguised(kind, package, name):
 
 def shuffled(epoch, start=0):
     for sample in random.Random(epoch).sample(range(2 * BATCHES), 2 * BATCHES)[start:]:
-        READS.value += 1
+        count_read()
         yield {"x": sample}
 
 

@@ -50,11 +50,13 @@ class PackedTokens(IterableDataset):
 
 @pytest.mark.parametrize("start_method", ["fork", pytest.param("spawn", marks=pytest.mark.full)])
 def test_a_resume_repeats_no_tokens_if_the_worker_was_ahead_of_its_queue(start_method):
+    events = []
+
     def run(saved, batches):
         loader = StatefulDataLoader(
             PackedTokens(), batch_size=None, num_workers=1, multiprocessing_context=start_method, timeout=120
         )
-        with closing(LoaderState(loader, lambda event, message: pytest.fail(message))) as state:
+        with closing(LoaderState(loader, lambda event, _: events.append(event))) as state:
             if saved:
                 state.load(saved, lambda: None)
             try:
@@ -65,3 +67,4 @@ def test_a_resume_repeats_no_tokens_if_the_worker_was_ahead_of_its_queue(start_m
     before, saved = run(None, 1)
     after, _ = run(saved, 3)
     assert before + after == [[0, 1], [2, 3], [4, 5], [6, 7]]
+    assert events == ["dataloader_unverified"]  # no probe precedes the second batch

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from tests.torch.generator.cases import FRONT_ENDS, draw_case
 from tests.torch.generator.oracle import Outcome
+from tests.torch.generator.regressions import REGRESSIONS
 
 
 def parse_seeds(text: str) -> range:
@@ -21,7 +22,8 @@ def parse_seeds(text: str) -> range:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.torch.generator", description=__doc__)
-    parser.add_argument("seeds", nargs="+", type=parse_seeds, help="a seed, or FIRST:END, which excludes END")
+    parser.add_argument("seeds", nargs="*", type=parse_seeds, help="a seed, or FIRST:END, which excludes END")
+    parser.add_argument("--regressions", action="store_true", help="add the cases that once failed")
     parser.add_argument("--front-end", action="append", choices=FRONT_ENDS, help="run only the seeds that use it")
     parser.add_argument("--source", type=Path, help="test the adapter of this source tree")
     parser.add_argument("--reduce", action="store_true", help="simplify each failing case before describing it")
@@ -32,6 +34,8 @@ def parse_arguments() -> argparse.Namespace:
     if arguments.source and not (arguments.source / "adapters/baft_torch").is_dir():
         parser.error(f"{arguments.source} is not a source tree of baftd")
     cases = [draw_case(seed) for seeds in arguments.seeds for seed in seeds]
+    if arguments.regressions:
+        cases += REGRESSIONS
     arguments.cases = [case for case in cases if case.front_end in (arguments.front_end or FRONT_ENDS)]
     if not arguments.cases:
         parser.error("no seed is selected")

@@ -5,13 +5,15 @@ from __future__ import annotations
 import dis
 import functools
 import weakref
+from collections.abc import Iterable
 from contextlib import suppress
+from inspect import unwrap
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, NamedTuple
 
 from baft_torch._data.holdings import has_type
 
-__all__ = ["Names", "closure_of", "names_in", "read_cell", "targets_of"]
+__all__ = ["Names", "closure_of", "names_in", "names_used_by", "read_cell", "targets_of"]
 
 _TARGETS: dict[Any, tuple[str, ...]] = {
     MethodType: ("__self__", "__func__"),
@@ -58,6 +60,19 @@ def names_in(code: CodeType) -> Names:
             imports |= nested.imports
             assigns |= nested.assigns
     return Names(frozenset(variables), frozenset(attributes), frozenset(imports), assigns)
+
+
+def names_used_by(kind: type, methods: Iterable[str]) -> set[str]:
+    """Return the attribute names in some methods of a class, and in its other methods that those refer to."""
+    found: set[str] = set()
+    pending = set(methods)
+    while pending:
+        found.add(name := pending.pop())
+        for base in kind.__mro__:
+            method = vars(base).get(name)
+            if isinstance(method, FunctionType):
+                pending |= names_in(getattr(unwrap(method), "__code__", method.__code__)).attributes - found
+    return found
 
 
 def closure_of(function: FunctionType) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import ctypes
 import enum
 import operator
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
 from pathlib import PurePath
@@ -19,6 +19,7 @@ import xxhash
 
 from baft_torch._data.changes import kinds
 from baft_torch._data.holdings import has_type, instance_dict, is_generator
+from baft_torch._state.rng import get_generator_state
 
 __all__ = ["MISSING", "SCALARS", "array_bytes", "array_digest", "attributes_of", "contents_of", "value_digest"]
 
@@ -91,8 +92,11 @@ def _tensor_digest(tensor: torch.Tensor) -> int:
     return int(digest.intdigest())
 
 
-def value_digest(root: object, max_values: int, max_bytes: int) -> int | None:
-    """Hash a value so that an equal one in another process matches. Return None if it is too large or unreadable."""
+def value_digest(root: object, max_values: int, max_bytes: int, saved_objects: Collection[object] = ()) -> int | None:
+    """Hash a value so that an equal one in another process matches. Return None if it is too large or unreadable.
+
+    The states of the generators among `saved_objects` are left out.
+    """
     digest = xxhash.xxh3_64()
     pending: list[Any] = [root]
     visited: set[int] = set()
@@ -105,8 +109,11 @@ def value_digest(root: object, max_values: int, max_bytes: int) -> int | None:
             text = repr(value).encode()
             max_bytes -= len(text)
             digest.update(text)
-        elif kinds.is_constant_type(kind) or kinds.is_file(value) or issubclass(kind, _CODE) or is_generator(value):
+        elif kinds.is_constant_type(kind) or kinds.is_file(value) or issubclass(kind, _CODE):
             continue
+        elif is_generator(value):
+            if all(value is not saved for saved in saved_objects):
+                digest.update(get_generator_state(value))
         elif issubclass(kind, np.ndarray) and value.dtype.hasobject:
             children = list(value.flat[: max_values + 1])
         elif issubclass(kind, kinds.ARRAYS):

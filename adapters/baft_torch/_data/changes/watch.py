@@ -105,7 +105,7 @@ class LoadingWatch:
             self._take_inventory()
         for path, variable in self._changed.items():
             if self.findings[path].digest is not None:  # one that was too large once is not hashed again
-                digest = _digest(variable, DIGEST_VALUES, DIGEST_BYTES)
+                digest = _digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
                 self.findings[path] = self.findings[path]._replace(digest=digest)
 
     def add_unsaved_numbers(self, keys: Iterable[SlotKey]) -> None:
@@ -230,11 +230,11 @@ class LoadingWatch:
             return
         digest = None
         if cause == "set_up":
-            digest = _digest(variable, MAX_REFERENCES, MAX_BYTES)
+            digest = _digest(variable, MAX_REFERENCES, MAX_BYTES, self._saved_objects)
             if digest is None:
                 cause = "changed"
         elif cause == "changed" and not variable.is_shared:
-            digest = _digest(variable, DIGEST_VALUES, DIGEST_BYTES)
+            digest = _digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
         if cause != "set_up":
             self._changed[variable.path] = variable
         is_carried = variable.path in self.findings and self.findings[variable.path].is_carried
@@ -252,9 +252,9 @@ def _compare(parts: list[Part]) -> list[Change]:
     return changes
 
 
-def _digest(variable: Variable, max_values: int, max_bytes: int) -> int | None:
+def _digest(variable: Variable, max_values: int, max_bytes: int, saved_objects: Collection[object]) -> int | None:
     try:
-        return value_digest(variable.read(), max_values, max_bytes)
+        return value_digest(variable.read(), max_values, max_bytes, saved_objects)
     except Exception as error:  # noqa: BLE001  as in `_compare`; a resume reports what it cannot verify
         get_logger("torch").debug("loader_part_not_searched", path=variable.path, error=repr(error))
         return None

@@ -138,7 +138,7 @@ class TrainingData:
         self._loop = trainer.fit_loop
         self._val_loop = trainer.fit_loop.epoch_loop.val_loop
         self._warn = warn
-        self.extra_generators: dict[str, Any] = {}
+        self._extra_generators: dict[str, Any] = {}
         """The generators in `extra`. The dataset may draw from them, so a replay must not leave them advanced."""
         self._loaders: list[TrackedLoader] = []
         self._created: dict[str, Any] | None = None
@@ -166,6 +166,13 @@ class TrainingData:
         finally:
             self._waits = None
             self._watch()
+
+    def use_generators(self, generators: dict[str, Any]) -> None:
+        """Rewind the generators in `extra` with each pass."""
+        self._extra_generators = generators
+        for tracked in self._loaders:
+            tracked.tracker.extra_generators = generators
+            tracked.tracker.find_generators()
 
     def ensure_tracked(self) -> None:
         """Track loaders that were created before the callback's `setup`. This restarts their first pass."""
@@ -286,8 +293,13 @@ class TrainingData:
     def _generators(self) -> dict[str, Any]:
         groups = {f"train{i}": each.tracker.generators for i, each in enumerate(self._loaders)}
         groups.update({f"val{i}": generators_of(each) for i, each in enumerate(self._val_loaders())})
-        found = {f"{prefix}.{name}": each for prefix, group in groups.items() for name, each in group.items()}
-        return found | self.extra_generators
+        found = {
+            f"{prefix}.{name}": each
+            for prefix, group in groups.items()
+            for name, each in group.items()
+            if name not in self._extra_generators
+        }
+        return found | self._extra_generators
 
     def _position(self) -> dict[str, Any]:
         return {
@@ -313,6 +325,7 @@ class TrainingData:
         self._loaders = [
             TrackedLoader(loader, self._warn, is_restoring=self._is_restoring) for loader in combined.flattened
         ]
+        self.use_generators(self._extra_generators)
 
         class TrackedCombinedLoader(base):  # type: ignore[misc]
             def __iter__(self) -> Any:

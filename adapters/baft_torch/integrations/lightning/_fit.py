@@ -135,7 +135,7 @@ class FitHooks:
         self._state.requires_grad = self.checkpointer._state.requires_grad
         self.checkpointer._session.run_specific += RUN_SPECIFIC
         self.checkpointer._saved_elsewhere(self._state.saved_objects)
-        self._data.extra_generators = self.checkpointer._extra.generators()
+        self._data.use_generators(self.checkpointer._extra.generators())
         hooks.enter_context(self._data.watched(self.checkpointer.waits))
 
     def _detach(self, *error: Any) -> None:

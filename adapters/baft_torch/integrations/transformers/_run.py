@@ -214,14 +214,14 @@ class TrainingRun:
         trainer, is_first = self._trainer, self._epoch is None
         self._overridden_args.close()
         self._epoch = self._loop.epoch if self._epoch is None else self._epoch + 1
+        if self._skips_epoch and not is_first:
+            self._data.skip_epoch()  # before the callbacks, which may reseed the dataset
         trainer.control = original(*args, **kwargs)
         if is_first and self._resuming:
             self._resume_epoch()
         elif is_first:
             self._data.begin_epoch(self._epoch, self._loop.steps * trainer.args.gradient_accumulation_steps)
         else:
-            if self._skips_epoch:
-                self._data.skip_epoch()
             self._epoch_first_step, self._skips_epoch = self._last_step, False
             self._data.begin_epoch(self._epoch)
         return trainer.control
