@@ -61,7 +61,7 @@ def run_check(
             show_output(run.output)
             raise _explain(run, name, options.job, problem)
 
-    plan = Plan(timeout=options.timeout, job=options.job)
+    plan = Plan(timeout=options.timeout, job=options.job, reports_seeks=True)
     report(f"run 1: {options.steps} steps without interruption.")
     with open_launcher() as launcher:
         reference = launcher.run(replace(plan, max_steps=options.steps, epoch_loop="report"), options.steps)

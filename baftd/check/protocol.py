@@ -23,6 +23,7 @@ __all__ = [
     "Plan",
     "Record",
     "Resumed",
+    "Sought",
     "State",
 ]
 
@@ -45,6 +46,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     """Stop at the first saved step that is not below this one."""
     epoch_loop: Literal["", "report", "skip"] = ""
     """Send `EpochLoop`, which older checks cannot read; or yield nothing from `batches()` and stop at its next call."""
+    reports_seeks: bool = False
+    """Send `Sought`, which older checks cannot read."""
 
 
 class _Record(Struct, frozen=True, tag=True):
@@ -63,6 +66,12 @@ class Resumed(_Record, frozen=True):
     """A session is about to load `step`, or starts from the beginning if that is 0."""
 
     step: int
+
+
+class Sought(_Record, frozen=True):
+    """A resume has to skip trained batches. If it `is_too_early` in the epoch for that, it reads them again."""
+
+    is_too_early: bool
 
 
 class State(_Record, frozen=True):
@@ -109,4 +118,4 @@ class Logged(_Record, frozen=True):
     fields: dict[str, str]
 
 
-Record: TypeAlias = Attached | Resumed | State | Observed | Committed | EpochLoop | Finished | Logged
+Record: TypeAlias = Attached | Resumed | Sought | State | Observed | Committed | EpochLoop | Finished | Logged

@@ -14,6 +14,7 @@ from baftd.check.protocol import (
     Observed,
     Record,
     Resumed,
+    Sought,
     State,
 )
 
@@ -36,6 +37,7 @@ class Trace:
     warnings: list[Logged] = field(default_factory=list)
     epoch_loops: set[str] = field(default_factory=set)
     """The jobs that call `batches()` once per epoch."""
+    seeks: list[Sought] = field(default_factory=list)
     _objects: dict[tuple[str, int, int], dict[str, LiveObject]] = field(default_factory=dict)
     _resumed: dict[str, int] = field(default_factory=dict)
     _committed: set[int] = field(default_factory=set)
@@ -50,6 +52,8 @@ class Trace:
                 self.attached.setdefault(record.job, {})[record.rank] = record
             case Resumed():
                 self._resumed.setdefault(record.job, record.step)
+            case Sought():
+                self.seeks.append(record)
             case State():
                 self.job = record.job
                 self.states.setdefault(record.step, {})[record.rank] = record

@@ -23,6 +23,10 @@ _UNFENCED_EVENT = "unfenced_update"
 _SPECULATIVE_EVENT = "dataloader_unverified"
 """This reports no difference, only that one is possible, so it rules out no other cause."""
 _MAX_NAMES = 4
+_NO_SEEK = (
+    "A resume late in an epoch, which skips the trained batches. Every kill was so early in its epoch that they were "
+    "read again instead. Use fewer loader workers, or kill after at least three batches per worker."
+)
 
 _VALUE_CAUSES = (
     (
@@ -164,6 +168,9 @@ def judge(
 
     unknown = _warning_causes(logged, Effect.UNKNOWN)
     gaps = [Cause(*gap) for gap in describe_gaps(reference, kills)] + unknown
+    seeks = [seek for restart in restarts for seek in restart.seeks]
+    if seeks and all(seek.is_too_early for seek in seeks):
+        gaps.append(Cause("data_position", _NO_SEEK))
     if not reference.has_objects:
         gaps.append(Cause("unsaved_state", _OBJECTS_NOT_READ))
     warnings = [*verdict.warnings, *(each.text for each in unknown)]

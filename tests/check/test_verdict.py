@@ -12,7 +12,7 @@ from baftd.check._warnings import RESUME_WARNINGS
 from baftd.check.compare import Difference, Value
 from baftd.check.launcher import Run
 from baftd.check.procedure import _explain
-from baftd.check.protocol import Attached, Committed, Finished, LiveObject, Logged, Observed, Resumed, State
+from baftd.check.protocol import Attached, Committed, Finished, LiveObject, Logged, Observed, Resumed, Sought, State
 from baftd.check.trace import Trace
 from baftd.check.verdict import Verdict, judge, needs_control_run
 from baftd.errors import BaftError
@@ -115,6 +115,16 @@ def test_a_constant_that_differs_between_runs_is_compared_with_its_saved_value()
     assert (found.result, found.not_compared_values) == ("exact", ["lr"])
     runs = [trace(steps, lambda *_, text=text: {"F": text}, resumed=3) for steps, text in ((ALL, "a"), (BEFORE, "b"))]
     assert judge(*runs, [trace(AFTER, lambda *_: {"F": "c"}, resumed=3)]).result == "mismatch"
+
+
+@pytest.mark.parametrize(("too_early", "is_gap"), [([], False), ([True], True), ([True, False], False)])
+def test_kills_that_are_all_too_early_for_a_seek_leave_it_untested(too_early: list[bool], is_gap: bool) -> None:
+    restarted = trace(AFTER, resumed=3)
+    for is_too_early in too_early:
+        restarted.add(Sought("j", 0, is_too_early))
+    found = judge(trace(ALL), trace(BEFORE), [restarted])
+    assert found.result == "exact"
+    assert any(gap.kind == "data_position" for gap in found.not_tested) == is_gap
 
 
 def test_a_warning_is_a_cause_only_if_the_runs_differ() -> None:

@@ -51,7 +51,7 @@ def check_resumes(jobs, reference, stops, **config):
         run = runs[start] = jobs.run(**config, job=job, stop=stop).check()
         for report, expected in zip(run.reports, reference.check().reports, strict=True):
             assert report["seen"] == expected["seen"][start:stop], f"resumed at step {start}\n{run.output}"
-        assert "dataloader_inexact" not in run.output, f"resumed at step {start}\n{run.output}"
+        assert "[dataloader_" not in run.output, f"resumed at step {start}\n{run.output}"
     return runs
 
 

@@ -67,6 +67,11 @@ class CheckProbe:
         """Report the step that the rank is about to load."""
         self._write(protocol.Resumed(self._job, self._rank, step))
 
+    def sought(self, *, is_too_early: bool) -> None:
+        """Report a resume that skips the trained batches, or that would later in the epoch."""
+        if self._plan.reports_seeks:
+            self._write(protocol.Sought(self._job, self._rank, is_too_early))
+
     def sealed(self, step: int, tensors: Mapping[str, Any], aux_state: bytes, ignored: Collection[str]) -> None:
         """Report a sealed slot: a buffer for each tensor, and the auxiliary state without the `ignored` patterns."""
         digests = {name: xxhash.xxh3_64_hexdigest(data) for name, data in tensors.items()}
