@@ -167,7 +167,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "slow_replay": Entry(
             "A restart would spend over a minute reading trained batches again, or a seek has just failed.",
-            "Remove the cause that the message names, or allow for the time in the timeout of collectives.",
+            "Remove or [declare](pytorch.md#state-that-loading-changes) the cause that the message names, or allow for "
+            "the time in the timeout of collectives.",
         ),
         "replay_progress": Entry(
             "A resume is reading trained batches again. Ranks take turns to log how much is left.",
