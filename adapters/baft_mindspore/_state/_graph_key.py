@@ -29,7 +29,8 @@ from baftd.bootstrap._baftd_libraries import distributions
 TIMEOUT = 30.0
 _LIBRARIES = sys.stdlib_module_names | {"mindspore", "numpy", "mindformers"}
 """Packages that count as installed wherever they are. MindFormers is usually run from a checkout."""
-_VOLATILE = frozenset({"_create_time", "_exist_objs", "_abc_impl", "__slotnames__"})
+_VOLATILE = frozenset({"_create_time", "_exist_objs", "_abc_impl", "__slotnames__", "_generator_impl"})
+"""Attributes that differ between equal networks. A generator's native object only wraps its two parameters."""
 _NODE_VARIABLES = PLACEMENT_VARIABLES | {"MS_WORKER_IP"}
 _PARAMETER_FIELDS = (
     "name", "requires_grad", "layerwise_parallel", "parallel_optimizer", "parallel_optimizer_comm_recompute",

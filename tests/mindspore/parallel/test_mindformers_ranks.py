@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from baft_mindspore.integrations import mindformers as integration
+from baftd.supervision._environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
 from scripts.harness.auto_parallel import environment
 from scripts.harness.daemon import ROOT, Daemon
 from scripts.harness.zygote import Zygote
@@ -87,6 +88,27 @@ def test_resumes_with_data_and_tensor_parallelism_and_a_sharded_optimizer(traine
     name = "adam_m.decoder.layers.0.mlp.linear_fc1.weight"
     assert len({steps_of(restart, rank)[12]["state"][name] for rank in range(4)}) == 4
     assert "other_draws" not in restart.output
+
+
+@pytest.mark.parametrize(
+    "layout", [{"stages": 2, "micro_batches": 2}, {"model": "qwen3", "shards": 2}], ids=["llama", "qwen3"]
+)
+def test_a_restart_loads_the_graph(trainer: GraphJobs, layout: dict[str, Any]) -> None:
+    env = {**COMMON["env"], GRAPH_CACHE_VARIABLE: "graphs", RUN_ID_VARIABLE: "run"}
+    _, restart = assert_resumes(trainer, world=2, sink_size=1, epochs=2, kill=9, env=env, **layout)
+    assert [line for line in restart.output.splitlines() if "graph_not_cached" in line] == []
+    assert [report["is_cached"] for report in restart.reports] == [True, True]
+
+
+def test_the_base_weights_of_lora_come_from_the_checkpoint(trainer: GraphJobs) -> None:
+    lora = {"pet_type": "lora", "lora_rank": 2, "lora_alpha": 4, "lora_dropout": 0.0, "target_modules": ".*wq|.*wv"}
+    config = {"model.model_config.pet_config": lora | {"param_init_type": "float32", "compute_dtype": "float32"}}
+    options = {**COMMON, "world": 2, "sink_size": 1}
+    reference = trainer.run(config=config, **options).check()
+    assert any("lora" in name for name in steps_of(reference)[1]["state"])
+    trainer.run(job="job", kill=9, config=config, **options).check_killed()
+    other_weights = config | {"model.model_config.init_method_std": 0.5}
+    assert_same_steps(trainer.run(job="job", config=other_weights, **options).check(), reference)
 
 
 def test_resumes_gradient_accumulation_without_sinking(trainer: GraphJobs) -> None:

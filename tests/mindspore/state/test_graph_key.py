@@ -20,6 +20,8 @@ class Net(ms.nn.Cell):
     def __init__(self):
         super().__init__()
         self.dense, self.mask = ms.nn.Dense(2, 2), ms.Tensor([1.0, 0.0])
+        self.generator = ms.Generator()
+        self.generator._seed.name, self.generator._offset.name = "seed", "offset"  # by default, they are numbered
 
     def construct(self, x):
         return self.dense(x) * self.mask * config.scale * len(os.getenv("MODEL_SIZE", "x"))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -19,6 +21,7 @@ from mindspore.mindrecord import FileWriter
 from baft_mindspore._launch.native import install_if_enabled
 from tests.support import framework_jobs
 from tests.support.programs import mindspore_graph_job as graph_job
+from tests.support.programs.mindspore_graph_cache_job import is_cached
 from tests.support.programs.mindspore_graph_gaps_job import GapReport
 
 VOCABULARY, WIDTH, LENGTH, BATCH, EPOCH_STEPS = 64, 32, 8, 8, 6
@@ -133,6 +136,9 @@ def make_config(options: Options, data: Path) -> dict[str, Any]:
 
 def main() -> None:
     options = Options(**framework_jobs.options())
+    result = Path(sys.argv[2])
+    del sys.argv[1:]  # they are part of a cached graph's key, and a real restart has the same ones
+    framework_jobs.report = lambda **values: result.write_text(json.dumps(values | {"is_cached": is_cached()}))
     os.environ.update(RANK_ID=os.environ["RANK"], RANK_SIZE=os.environ["WORLD_SIZE"])
     directory = Path(f"rank-{os.environ['RANK']}").resolve()
     directory.mkdir(exist_ok=True)
