@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import os
+import sys
 from itertools import pairwise, product
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
 
+from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs, framework_path
 from tests.support.torch_jobs import shared_daemon
 
@@ -33,6 +38,14 @@ def jobs(make_torch_zygote):
         jobs = Jobs(zygote, PROGRAM, daemon.dirs)
         jobs.run().check()  # writes the datasets
         yield jobs
+
+
+def remove_mosaic_memory(directory):
+    """Remove the shared memory that killed processes have left for the datasets in `directory`."""
+    for registry in Path("/dev/shm").glob("*_locals"):
+        if os.fsencode(directory) in registry.read_bytes():
+            for path in registry.parent.glob(registry.name.replace("locals", "*")):
+                path.unlink(missing_ok=True)
 
 
 def seen_in(run):
@@ -125,6 +138,17 @@ def test_a_mixture_in_persistent_workers_resumes_as_it_does_itself_and_is_report
     run = jobs.run(**config, job=name)
     assert samples_in(run, 1) == samples_in(jobs.run(**config, own_state=name), 0)
     assert "dataloader_inexact" in run.output
+
+
+@pytest.mark.parametrize("library", STATEFUL)
+def test_check_says_exact(jobs, library):
+    config = {"library": library, "front_end": "batches", "workers": 2, "batch_size": 40, "job": "job"}
+    command = [sys.executable, "-c", f"from {PROGRAM} import main; main()", json.dumps(config), "report.json", "600"]
+    env = {**os.environ, "PYTHONPATH": str(framework_path("streams"))}
+    try:
+        assert_exact(command, options=("--steps", "14", "--kill-after", "9"), env=env, cwd=jobs.dirs.base)
+    finally:
+        remove_mosaic_memory(jobs.dirs.base)
 
 
 def test_a_shuffle_that_is_seeded_from_the_clock_is_reported(jobs):

@@ -65,6 +65,7 @@ class Collator:
     """Counts the batches of all workers, and adds a random fraction to each sample's number."""
 
     def __init__(self, is_random):
+        self.baft_state = {"reads": "cache"}
         self.is_random = is_random
         self.reads = multiprocessing.RawValue("i", 0)
 
@@ -74,12 +75,27 @@ class Collator:
         return batch + torch.rand(len(rows)) / 2 if self.is_random else batch
 
 
+class Decoding:
+    """Scripts usually subclass a library's dataset in this way."""
+
+    def __getitem__(self, index):
+        return {"x": float(super().__getitem__(index)["x"])}
+
+
+class MosaicRows(Decoding, streaming.StreamingDataset):
+    pass
+
+
+class LitdataRows(Decoding, litdata.StreamingDataset):
+    pass
+
+
 def make_loader(name, **arguments):
     if name.startswith("mosaic"):
-        dataset = streaming.StreamingDataset(local="mds", shuffle=True, batch_size=arguments["batch_size"])
+        dataset = MosaicRows(local="mds", shuffle=True, batch_size=arguments["batch_size"])
         return (streaming.StreamingDataLoader if name == "mosaic" else DataLoader)(dataset, **arguments)
     if name == "litdata":
-        return litdata.StreamingDataLoader(litdata.StreamingDataset("lit", shuffle=True), **arguments)
+        return litdata.StreamingDataLoader(LitdataRows("lit", shuffle=True), **arguments)
     if name.startswith("litdata"):
         parts = [litdata.StreamingDataset(part, shuffle=True) for part in ("lit-a", "lit-b")]
         mixing = {"weights": (0.4, 0.6), "iterate_over_all": False} if name == "litdata_weighted" else {}
