@@ -15,7 +15,7 @@ from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs, framework_path
 from tests.support.torch_jobs import shared_daemon
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PROGRAM = "tests.support.programs.stream_job"
 BATCHES = 120
@@ -68,6 +68,17 @@ def check_resumes(jobs, reference, stops, **config):
     return runs
 
 
+def test_litdata_resumes_twice_under_lightning_and_then_with_another_batch_size(jobs):
+    config = {"library": "litdata", "front_end": "lightning", "batch_size": 24}
+    reference = jobs.run(**config)
+    config["job"] = uuid4().hex
+    for start, stop in pairwise([0, 13, 15, 24]):
+        assert seen_in(jobs.run(**config, stop=stop)) == seen_in(reference)[start:stop], start
+    regrouped = jobs.run(**config | {"batch_size": 48})
+    assert sorted(samples_in(regrouped, 2)) == sorted(samples_in(reference, 2)[4 * 24 :])
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(("library", "front_end", "workers"), CASES)
 def test_repeated_resumes_are_exact(jobs, library, front_end, workers):
     # A replayed stream cannot share the training process's RNG with the model.
@@ -82,6 +93,7 @@ def test_repeated_resumes_are_exact(jobs, library, front_end, workers):
     assert library not in STATEFUL or runs[second + late].reports[0]["reads"] <= MAX_READS
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("workers", WORKERS)
 @pytest.mark.parametrize("library", [*STATEFUL, "mosaic_in_dataloader", "webdataset"])
 def test_a_resume_between_epochs_is_exact(jobs, library, workers):
@@ -89,6 +101,7 @@ def test_a_resume_between_epochs_is_exact(jobs, library, workers):
     check_resumes(jobs, jobs.run(**config), [BATCHES, 2 * BATCHES, 3 * BATCHES], between_epochs=True, **config)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("workers", ["none", "three"])
 @pytest.mark.parametrize("library", STATEFUL)
 def test_an_attached_loader_keeps_its_position(jobs, library, workers):
@@ -96,6 +109,7 @@ def test_an_attached_loader_keeps_its_position(jobs, library, workers):
     check_resumes(jobs, jobs.run(**config), [LATE, BATCHES, BATCHES + 7, BATCHES + 11, 2 * BATCHES + 3], **config)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("library", STATEFUL)
 def test_two_ranks_resume_with_a_partial_last_batch(jobs, library):
     config = {"library": library, "front_end": "batches", "world": 2, "workers": 2, "batch_size": 7, "is_random": True}
@@ -104,6 +118,7 @@ def test_two_ranks_resume_with_a_partial_last_batch(jobs, library):
     check_resumes(jobs, reference, [5, length, length + 1, 2 * length - 1, 2 * length + 3], **config)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("change", [{"world": 2}, {"batch_size": 4}, {"workers": 2}], ids=lambda change: min(change))
 @pytest.mark.parametrize("front_end", ["batches", "lightning"])
 @pytest.mark.parametrize("library", STATEFUL)
@@ -120,6 +135,7 @@ def test_another_layout_gets_the_samples_that_the_loaders_own_resume_gives(jobs,
     assert samples == samples_in(expected, 1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("library", STATEFUL)
 def test_a_job_continues_from_a_state_that_the_script_has_loaded(jobs, library):
     config, name = {"library": library, "front_end": "batches", "workers": 3}, uuid4().hex
@@ -130,6 +146,7 @@ def test_a_job_continues_from_a_state_that_the_script_has_loaded(jobs, library):
         assert [step["batch"] for step in seen_in(run)] == expected[start:stop], start
 
 
+@pytest.mark.full
 def test_a_mixture_in_persistent_workers_resumes_as_it_does_itself_and_is_reported(jobs):
     """Only the workers know which of their datasets have finished an epoch."""
     config, name = {"library": "litdata_weighted", "front_end": "batches", **WORKERS["persistent"]}, uuid4().hex
@@ -140,6 +157,7 @@ def test_a_mixture_in_persistent_workers_resumes_as_it_does_itself_and_is_report
     assert "dataloader_inexact" in run.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("library", STATEFUL)
 def test_check_says_exact(jobs, library):
     config = {"library": library, "front_end": "batches", "workers": 2, "batch_size": 40, "job": "job"}
@@ -151,6 +169,7 @@ def test_check_says_exact(jobs, library):
         remove_mosaic_memory(jobs.dirs.base)
 
 
+@pytest.mark.full
 def test_a_shuffle_that_is_seeded_from_the_clock_is_reported(jobs):
     config = {"library": "webdataset_unseeded", "front_end": "batches", "batch_size": 12, "job": uuid4().hex}
     jobs.run(**config, stop=5).check()

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from baft_client.process import fork_hooks
+from baft_client.session import Session
 from baft_torch._data.loader import length_of
 from baft_torch._data.position import Position
 from baft_torch._data.verdict import Verdict
@@ -25,5 +26,5 @@ def verdict_for_check(verdict: Verdict, saved: Position, loader: Any) -> Verdict
 def report_to_check(*, is_too_early: bool) -> None:
     """Tell the check, if there is one, whether a resume that would seek later in the epoch has to replay."""
     for session in fork_hooks.active_sessions():
-        if session._check is not None:
+        if isinstance(session, Session) and session._check is not None:
             session._check.probe.sought(is_too_early=is_too_early)
