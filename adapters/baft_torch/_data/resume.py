@@ -202,10 +202,13 @@ class _Resume:
         if not self._has_same_workers(mark):  # a replay would draw other random numbers too
             self._force_seek(mark)
             return
-        problem = self._seeker.seek(mark).problem or self._find_changed_state()
+        result = self._seeker.seek(mark)
+        problem = result.problem or self._find_changed_state(result.changed_early)
         if not problem:
             self._read_on_from(mark)
             return
+        if not workers_of(tracker.loader):  # the backup cannot undo what the seek has written to large state
+            tracker.report_unverified(tracker.verdict().paths(lambda finding: finding.digest is None))
         problems = self._discard(self._seeker.restart())
         if self._report([next(problems, "")]):  # a replay is pointless if even its first batch differs
             del problems
@@ -216,13 +219,16 @@ class _Resume:
         tracker.warn("slow_replay", f"skipping the trained batches {problem}, {effect}")
         self._finish_replay(problems)
 
-    def _find_changed_state(self) -> str:
-        """Compare what the seek's own fetches have changed with what the saved run's first fetch had set up."""
+    def _find_changed_state(self, changed_early: frozenset[str]) -> str:
+        """Compare what the seek's own fetches have changed with what the saved run's first fetch had set up.
+
+        A verified batch may change large state, as it did in the saved run before that was compared.
+        """
         if "verdict" not in self._saved.seek:
             return ""
         resumed = self._tracker.verdict()
         expected = self._verdict.paths(lambda _: True)
-        unexpected = [path for path in resumed.paths(lambda _: True) if path not in expected]
+        unexpected = sorted(changed_early.difference(expected))
         paths = self._verdict.unconfirmed(resumed, is_repeatable=False) + unexpected
         return f"did not reproduce {format_paths(paths)}" if paths else ""
 

@@ -22,6 +22,8 @@ class SeekResult(NamedTuple):
     has_arrived: bool
     problem: str = ""
     """What went wrong, as the end of a sentence about the seek."""
+    changed_early: frozenset[str] = frozenset()
+    """The paths of the state that changed in the batches before the verified ones, which are read to no end."""
 
 
 class Seeker(ExitStack):
@@ -67,9 +69,12 @@ class Seeker(ExitStack):
         if batch is END:
             return SeekResult(False, "reached the end of the epoch")
         assert tracker.recorder is not None
+        early = [record for index, record in tracker.recorder.recent.items() if index < mark["first"]]
+        changed_early = frozenset(path for record in early for path in record.findings)
         tracker.recorder.complete_seek()
         has_output = mark["output"] is None or mark["output"] == quick_digest(batch, may_synchronize=True)
-        return SeekResult(True, "" if has_output and self.has_batches_of(mark) else "did not reproduce a recent batch")
+        problem = "" if has_output and self.has_batches_of(mark) else "did not reproduce a recent batch"
+        return SeekResult(True, problem, changed_early)
 
     def has_batches_of(self, mark: Mark) -> bool:
         """Return True if the workers' latest batches are those that `mark` covers."""

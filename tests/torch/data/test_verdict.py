@@ -158,6 +158,29 @@ def test_seek_stops_at_the_last_comparison_of_large_state(monkeypatch, workers):
     resume(make, 14, 24)
 
 
+class AddsToLargeArray(loaders.Rows):
+    def __init__(self, when):
+        super().__init__()
+        self.array = np.zeros(1 << 18)
+        self.when = when
+
+    def __getitem__(self, index):
+        self.array[7] += self.when(index)
+        return loaders.sample(index, self.array[7] if index == READ_AT else 0.0)
+
+
+def test_first_change_of_large_state_in_a_verified_batch_applies_once(monkeypatch):
+    monkeypatch.setattr(watch, "thread_time", itertools.count(0, 1000).__next__)
+    assert resume(lambda: DataLoader(AddsToLargeArray(lambda index: index == 16), 2), 12, 24).reads < 12
+
+
+def test_large_state_that_a_failed_seek_has_changed_is_reported_as_unverified(monkeypatch):
+    monkeypatch.setattr(watch, "thread_time", itertools.count(0, 1000).__next__)
+    saved = train(lambda: DataLoader(AddsToLargeArray(lambda _: False), 2), 12).saved
+    resumed = train(lambda: DataLoader(AddsToLargeArray(lambda index: index == 14), 2), 13, saved)
+    assert re.match("dataloader_unverified: .*dataset.array", resumed.warnings)
+
+
 def test_state_beyond_the_limit_counts_as_changed(monkeypatch, timeout):
     monkeypatch.setattr(inventory, "MAX_BYTES", 1 << 20)
     assert "cannot tell whether loading changes dataset.state" in train(rare("large_array"), 8).warnings
