@@ -215,7 +215,8 @@ class LoaderState:
             report_unrestored(self._pass, saved)
             return
         is_restored = self._own_state.restore_workers(saved)
-        workers_continue = loader.num_workers and (loader.persistent_workers or not has_ended)
+        has_batches_left = not has_ended and self._yielded != length_of(loader)
+        workers_continue = loader.num_workers and (loader.persistent_workers or has_batches_left)
         if not has_ended and self._own_state.is_before_probe(self._yielded):
             self._pass.replay.unverified(
                 f"the pass had only just begun, so the stream's state_dict() is untested. {USE_BATCHES} instead"

@@ -98,6 +98,12 @@ class RecordingFetcher:
         """Collate without a record, if the loader does not create its fetcher as PyTorch does."""
         return self.collate_fn(samples)
 
+    def __copy__(self) -> RecordingFetcher:
+        """Avoid `__setstate__`, which would add a patch for every pass."""
+        copied = RecordingFetcher()
+        vars(copied).update(vars(self))
+        return copied
+
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         patch_fetchers()  # a spawned worker does not inherit the patch

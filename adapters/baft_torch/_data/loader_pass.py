@@ -41,6 +41,7 @@ from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
+from baftd.settings.isolation import check_directory
 
 __all__ = ["STATELESS", "LoaderPass"]
 
@@ -158,6 +159,8 @@ class LoaderPass:
             return END
         if not position.index:
             position.first_batch = batch_digest(batch)
+            if check_directory():  # it extrapolates from a few batches, so the workers' start must not count
+                self._seconds = 0.0
         position.index += 1
         position.last_fetch_rng = rng if self._is_prepared else None
         self._has_yielded = True
@@ -344,7 +347,7 @@ class LoaderPass:
     def continue_at(self, saved: Position, verdict: Verdict) -> None:
         """Go on tracking from a position that a resume has reached."""
         self.position = replace(saved, loader=None, probes=dict(saved.probes))
-        self._seconds = max(self._seconds, verdict.seconds)
+        self._seconds = verdict.seconds if check_directory() else max(self._seconds, verdict.seconds)
         if self.recorder is not None and "start" in saved.seek:
             self.recorder.continue_pass(saved.seek["start"], saved.seek.get("latest"))
 

@@ -120,18 +120,20 @@ class OwnState:
     def omitted(self, verdict: Verdict) -> Verdict:
         """Return the findings that the loader's state does not cover.
 
-        A custom `state_dict()` is trusted with the dataset's attributes, and with the objects that its code names.
+        A custom `state_dict()` is trusted with the dataset's iterators, and with the attributes that its code names.
         """
         dataset = getattr(inner_loader(self._loader), "dataset", None)
         owners = [owner for owner in (self._loader, dataset) if _has_custom_state(owner)]
         if not (verdict.findings and owners):
             return verdict
         named = {name for owner in owners for name in names_used_by(type(owner), ("state_dict", "load_state_dict"))}
+        names_all = not named.isdisjoint(("__dict__", "vars"))
 
         def is_omitted(path: str, finding: Finding) -> bool:
             root, _, rest = path.partition(".")
-            attribute, _, nested = rest.partition(".")
-            return finding.cause == "declared" or root != "dataset" or (bool(nested) and attribute not in named)
+            if root != "dataset" or finding.cause == "declared":
+                return True
+            return not (names_all or finding.cause == "iterator" or rest.partition(".")[0] in named)
 
         return verdict.select(is_omitted)
 
@@ -210,7 +212,7 @@ class OwnState:
 
     def report_incomplete(self, detail: str) -> None:
         """Report that a state which failed its probe is loaded."""
-        self._replay.report_mismatch(
+        self._replay.inexact(
             "loading the loader's state_dict() does not reproduce the batch that followed it: the state omits "
             "something, such as a shuffle buffer, or the data has changed. Samples may be skipped or repeated. "
             f"{detail}"
@@ -227,7 +229,7 @@ class OwnState:
         iterator = self._open_at(probe, position)
         differences = list(self._read_on(iterator, probe, target))
         if any(differences):
-            self._replay.report_mismatch(_NOT_REPRODUCED)
+            self._replay.inexact(_NOT_REPRODUCED)
         return iterator
 
     def _try_from(self, name: Literal["first", "latest"], target: Target) -> Iterator[Any] | None:
@@ -267,6 +269,7 @@ class OwnState:
                     progress.advance(done, remaining)
         else:
             yield from map(bool, self._replay.discard(iterator, target))
+            yield self._replay.stream_may_differ
         yield self._encoded_state() != encode(to_tree(from_tree(target.position.loader)))
 
     # ------------------------------------------------------------ loading

@@ -30,8 +30,8 @@ class LoaderReplay:
         """Wrap a loader that has not been iterated yet. `set_rng` restores the global RNGs and its generators."""
         self.shared_rngs: list[str] = []
         """The global RNGs from which both the training step and the latest replay's batches draw."""
-        self.lacks_state = False
-        """Whether the checkpoint omits state that loading changes."""
+        self.stream_may_differ = False
+        """Whether those draws may have an effect that no verdict covers."""
         self._loader = loader
         self._warn = warn
         self._set_rng = set_rng
@@ -56,12 +56,13 @@ class LoaderReplay:
         """Report why baftd cannot tell whether the batches differ."""
         self._warn("dataloader_unverified", f"this resume cannot be verified: {message}")
 
-    def report_mismatch(self, message: str) -> None:
-        """Report that a trained batch was not reproduced. The effect of lost state or of other draws may have ended."""
-        if self.lacks_state or self.shared_rngs:
-            self.unverified(message)
-        else:
-            self.inexact(message)
+    def report_shared_rngs(self) -> None:
+        """Report it if the latest replay of a stream has drawn other numbers than the saved run."""
+        for name in self.shared_rngs if self.stream_may_differ else ():
+            self.unverified(
+                f"the data stream and the training step both draw from the global {name} RNG, so the rest of this "
+                "epoch may differ. Give the dataset its own generator"
+            )
 
     def discard(
         self, iterator: Iterator[Any], target: Target, *, start: int = 0, is_indexed: bool = False
@@ -75,6 +76,7 @@ class LoaderReplay:
         fetch_rngs = position.fetch_rngs
         after_first: RngState | None = None
         self.shared_rngs = []
+        self.stream_may_differ = False
         with restoring_data() as progress:
             for index in range(start, position.index):
                 if index in fetch_rngs and (index > start or (start and is_indexed)):
@@ -92,12 +94,8 @@ class LoaderReplay:
         self.shared_rngs += _diverged_rngs(after_first, target.final_rng)
         # A wrapper that hides its dataset may read ahead, which makes it a stream.
         shows_dataset = any(path.endswith("dataset") for path in components(self._loader))
-        if not (is_indexed or (shows_dataset and is_map_style(self._loader))):
-            for name in self.shared_rngs:
-                yield (
-                    f"the data stream and the training step both draw from the global {name} RNG, so the rest of this "
-                    "epoch may differ. Give the dataset its own generator"
-                )
+        is_stream = not (is_indexed or (shows_dataset and is_map_style(self._loader)))
+        self.stream_may_differ = is_stream and bool(self.shared_rngs)
 
 
 def _diverged_rngs(after_first: RngState | None, expected: RngState) -> list[str]:

@@ -14,6 +14,7 @@ from typing import Any
 
 from baft_client.process._data_restore import restoring_data
 from baft_torch._data.changes.inventory import Inventory
+from baft_torch._data.late_resume import report_to_check, verdict_for_check
 from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import is_persistent, workers_of
 from baft_torch._data.loader_pass import STATELESS, LoaderPass
@@ -69,10 +70,10 @@ def resume_pass(
             prepare()
             _resume_from_own_state(tracker, Target(saved, final_rng), verdict if "verdict" in saved.seek else Verdict())
         else:
-            tracker.replay.lacks_state = "verdict" in saved.seek and bool(verdict.unsaved)
             load_pass_counts(tracker.loader, saved.seek.get("start_counts", {}))
             with Seeker(tracker, saved, prepare) as seeker:
                 _Resume(tracker, seeker, Target(saved, final_rng, may_end_early), verdict, exact=exact).run()
+            tracker.replay.report_shared_rngs()
     tracker.continue_at(saved, verdict)
 
 
@@ -125,7 +126,6 @@ def report_omitted(tracker: LoaderPass, saved: Mapping[str, Any], *, has_ended: 
     """Report the state in `saved["verdict"]` that is lost if the loader only loads its own."""
     verdict = tracker.own_state.omitted(_verdict_of(tracker, saved))
     lost = verdict.select(lambda _, finding: finding.outlives_pass or not has_ended).unsaved
-    tracker.replay.lacks_state = bool(lost)
     tracker.report_unverified(lost)
 
 
@@ -150,14 +150,26 @@ def _verdict_of(tracker: LoaderPass, seek: Mapping[str, Any]) -> Verdict:
 
 def _resume_from_own_state(tracker: LoaderPass, target: Target, verdict: Verdict) -> None:
     """Load the loader's state, which takes the place of a seek."""
-    omitted = tracker.own_state.omitted(verdict)
-    tracker.replay.lacks_state = bool(omitted.unsaved)
+    omitted = verdict_for_check(tracker.own_state.omitted(verdict), target.position, tracker.loader)
     way = omitted.way(tracker.timeout, may_replay=tracker.may_replay)
     tracker.iterator = tracker.own_state.resume(target, needs_replay=way is Way.REPLAY)
     if tracker.own_state.has_replayed:
         tracker.report_unverified(omitted.unconfirmed(tracker.verdict(), is_repeatable=not tracker.replay.shared_rngs))
+    elif way is Way.FORCED_SEEK and omitted.unsaved:
+        tracker.replay.inexact(_format_loss(omitted, tracker.timeout, may_replay=tracker.may_replay))
     else:
         tracker.report_unverified(omitted.unsaved)
+
+
+def _format_loss(verdict: Verdict, timeout: float | None, *, may_replay: bool) -> str:
+    loss = f"{verdict.format_cause()}, and that state is lost, so later batches may differ"
+    if not may_replay:
+        return f"the trained batches are skipped, because replay_data is False. However, {loss}"
+    return (
+        f"the trained batches are skipped, because reading them again would take {verdict.seconds:.0f} s, "
+        f"and collectives time out after {timeout:g} s. However, {loss}. Raise that timeout, or "
+        'declare the state as "cache" or "replay" in baft_state'
+    )
 
 
 class _SlowReplay(Exception):
@@ -179,13 +191,17 @@ class _Resume:
     def run(self) -> None:
         """Leave the tracker's iterator at the target."""
         mark = self._mark
-        if mark is None or not self._seeker.skipped_for(mark):
+        is_too_early = mark is None or not self._seeker.skipped_for(mark)
+        self._verdict = verdict_for_check(self._verdict, self._saved, self._tracker.loader)
+        way = self._verdict.way(self._tracker.timeout, may_replay=self._may_replay)
+        if "mark" in self._saved.seek and self._tracker.can_restart and way is not Way.REPLAY:
+            report_to_check(is_too_early=is_too_early)
+        if mark is None or is_too_early:
             if self._may_replay:
                 self._replay()
             else:
                 self._skip_unverified()
             return
-        way = self._verdict.way(self._tracker.timeout, may_replay=self._may_replay)
         if way is Way.SEEK:
             self._seek_or_replay(mark)
         elif way is Way.FORCED_SEEK:
@@ -228,7 +244,7 @@ class _Resume:
             return ""
         resumed = self._tracker.verdict()
         expected = self._verdict.paths(lambda _: True)
-        unexpected = sorted(changed_early.difference(expected))
+        unexpected = [path for path in resumed.paths(lambda _: True) if path in changed_early and path not in expected]
         paths = self._verdict.unconfirmed(resumed, is_repeatable=False) + unexpected
         return f"did not reproduce {format_paths(paths)}" if paths else ""
 
@@ -241,7 +257,7 @@ class _Resume:
                 self._skip_unverified()
             return
         if self._verdict.unsaved:
-            self._tracker.replay.inexact(self._format_loss())
+            self._report([_format_loss(self._verdict, self._tracker.timeout, may_replay=self._may_replay)])
         elif not self._has_same_workers(mark):
             self._report(["num_workers has changed, so random transforms differ" if result.problem else ""])
         elif result.problem:
@@ -249,16 +265,6 @@ class _Resume:
         else:
             self._tracker.report_unverified(self._verdict.unconfirmed(self._tracker.verdict(), is_repeatable=False))
         self._read_on_from(mark)
-
-    def _format_loss(self) -> str:
-        loss = f"{self._verdict.format_cause()}, and that state is lost, so later batches may differ"
-        if not self._may_replay:
-            return f"the trained batches are skipped, because replay_data is False. However, {loss}"
-        return (
-            f"the trained batches are skipped, because reading them again would take {self._verdict.seconds:.0f} s, "
-            f"and collectives time out after {self._tracker.timeout:g} s. However, {loss}. Raise that timeout, or "
-            'declare the state as "cache" or "replay" in baft_state'
-        )
 
     def _read_on_from(self, mark: Mark) -> None:
         tracker = self._tracker
@@ -333,6 +339,6 @@ class _Resume:
         """Report each of `problems` that is not empty. Return True if there was one."""
         found = False
         for problem in filter(None, problems):
-            self._tracker.replay.report_mismatch(problem)
+            self._tracker.replay.inexact(problem)
             found = True
         return found

@@ -11,7 +11,7 @@ from baftd.display import join_limited
 
 __all__ = ["Cause", "Finding", "Verdict", "Way", "format_declaration", "format_paths"]
 
-Cause = Literal["changed", "uncomparable", "declared", "set_up"]
+Cause = Literal["changed", "uncomparable", "iterator", "declared", "set_up"]
 """Why state is listed. "set_up" is what only a process's first fetch has assigned, which a seek must reproduce."""
 
 
@@ -103,7 +103,7 @@ class Verdict:
         causes = []
         if changed := self.paths(lambda finding: finding.cause == "changed"):
             causes.append(f"loading changes {format_paths(changed)}")
-        if uncomparable := self.paths(lambda finding: finding.cause == "uncomparable"):
+        if uncomparable := self.paths(lambda finding: finding.cause in ("uncomparable", "iterator")):
             causes.append(f"baftd cannot tell whether loading changes {format_paths(uncomparable)}")
         return ", and ".join(causes)
 

@@ -39,6 +39,8 @@ def shuffled(epoch, start=0):
 class CountsPasses(IterableDataset):
     """Ignores a state from a pass that it has already begun."""
 
+    baft_state = {"passes": "cache", "offset": "cache"}  # noqa: RUF012
+
     def __init__(self):
         self.next_epoch = self.offset = self.passes = 0
         self.state = None

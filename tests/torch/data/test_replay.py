@@ -25,6 +25,8 @@ SIZE = 150
 class Stream(IterableDataset[int]):
     """Saves how far it has read. From sample `buffered_from` on, samples wait in a buffer that it does not save."""
 
+    baft_state = {"reads": "cache"}  # noqa: RUF012
+
     def __init__(self, buffered_from: int = SIZE, *, seeded: bool = True) -> None:
         self.buffered_from, self.seeded = buffered_from, seeded
         self.epoch = self.read = self.start = self.reads = 0

@@ -267,7 +267,7 @@ def test_sampler_that_shares_an_rng_with_the_step_is_reported_if_workers_read_ah
 
     resume(make)
     warnings = train(lambda: make(1), 24, train(lambda: make(1), 20).saved).warnings
-    assert "dataloader_unverified: this resume cannot be verified: reading the epoch again" in warnings
+    assert "dataloader_inexact: reading the epoch again" in warnings
 
 
 def indices(seen):

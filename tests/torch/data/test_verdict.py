@@ -21,7 +21,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset, default_collate
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    IterableDataset,
+    Subset,
+    TensorDataset,
+    _DatasetKind,
+    default_collate,
+)
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 from baft_torch._data import loader_pass
 from baft_torch._data import resume as resume_module
@@ -179,6 +188,70 @@ def test_large_state_that_a_failed_seek_has_changed_is_reported_as_unverified(mo
     saved = train(lambda: DataLoader(AddsToLargeArray(lambda _: False), 2), 12).saved
     resumed = train(lambda: DataLoader(AddsToLargeArray(lambda index: index == 14), 2), 13, saved)
     assert re.match("dataloader_unverified: .*dataset.array", resumed.warnings)
+
+
+def test_later_passes_leave_no_patch_behind():
+    original = _DatasetKind.create_fetcher
+    train(loaders.indexed, loaders.BATCHES + 1)
+    assert _DatasetKind.create_fetcher is original
+
+
+class SavesTooLittle(AddsToLargeArray):
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+def test_attribute_that_a_state_dict_never_names_is_rebuilt_unless_that_times_out(request):
+    def make():
+        return StatefulDataLoader(SavesTooLittle(lambda index: index == WRITTEN_AT), 2)
+
+    assert resume(make, 20, 24).reads > 20
+    request.getfixturevalue("timeout")
+    warnings = train(make, 21, train(make, 20).saved).warnings
+    assert re.match(r"dataloader_inexact: .*after 100 s.*dataset.array", warnings)
+
+
+class LibraryStream(IterableDataset):
+    __module__ = "streaming.dataset"
+
+    def __init__(self, transform=float):
+        self.transform = transform
+        self.downloaded = []
+
+    def __iter__(self):
+        for index in range(8):
+            self.downloaded.append(index)
+            self.transform()
+            yield self[index]
+
+    def __getitem__(self, index):
+        return {"x": index}
+
+
+class LibrarySubclass(LibraryStream):
+    total = 0
+
+    def __getitem__(self, index):
+        self.total += len(self.downloaded)
+        return super().__getitem__(index)
+
+
+@pytest.mark.parametrize(
+    ("stream", "omitted"),
+    [
+        (LibraryStream, []),
+        (LibrarySubclass, ["dataset.total"]),
+        (lambda: LibraryStream(loaders.History()), ["dataset.transform.seen"]),
+    ],
+)
+def test_only_what_a_script_adds_to_a_library_stream_is_watched(stream, omitted):
+    def make():
+        return DataLoader(stream(), 2)
+
+    assert re.findall("checkpoints omit (.*?), which", train(make, 7, train(make, 6).saved).warnings) == omitted
 
 
 def test_state_beyond_the_limit_counts_as_changed(monkeypatch, timeout):

@@ -17,6 +17,7 @@ NOT_RESUMABLE = "dataloader_not_resumable"
 class Outcome(Enum):
     EXACT = "exact"
     EXACT_UNVERIFIED = "exact, reported as unverified"
+    EXACT_AFTER_MISMATCH = "exact, but a replayed batch differed"
     WARNED = "different, warned"
     SILENTLY_WRONG = "silently wrong"
     FALSELY_WARNED = "falsely warned"
@@ -25,7 +26,7 @@ class Outcome(Enum):
 
     @property
     def passes(self) -> bool:
-        return self in (Outcome.EXACT, Outcome.EXACT_UNVERIFIED, Outcome.WARNED)
+        return self in (Outcome.EXACT, Outcome.EXACT_UNVERIFIED, Outcome.EXACT_AFTER_MISMATCH, Outcome.WARNED)
 
 
 class Step(NamedTuple):
@@ -75,11 +76,14 @@ def judge(case: Case, expected: list[Step], history: History) -> Verdict:
     if first is None:
         if not claims:
             return Verdict(Outcome.EXACT, True)
-        if any(claim.code == INEXACT or claim.step < first_resume for claim in claims):
+        # Lost state can change a batch that a resume reads again, and yet none that it trains.
+        inexact = [claim for claim in claims if claim.code == INEXACT]
+        is_premature = any(claim.step < first_resume for claim in claims)
+        if is_premature or any("not reproduce" not in claim.reason for claim in inexact):
             return Verdict(Outcome.FALSELY_WARNED, True, "all steps are equal")
         if case.must_be_exact:
             return Verdict(Outcome.FALSELY_WARNED, True, "all steps are equal, and nothing prevents verifying that")
-        return Verdict(Outcome.EXACT_UNVERIFIED, True)
+        return Verdict(Outcome.EXACT_AFTER_MISMATCH if inexact else Outcome.EXACT_UNVERIFIED, True)
 
     detail = f"step {first + 1} should be {pairs[first][0]}, but is {pairs[first][1]}"
     timely = [claim for claim in claims if first_resume <= claim.step <= first]

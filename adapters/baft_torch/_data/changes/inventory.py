@@ -20,7 +20,7 @@ from torch.utils.data import Dataset
 
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.graph import _is_user_code
-from baft_torch._data.changes import kinds
+from baft_torch._data.changes import kinds, library_streams
 from baft_torch._data.changes.code import closure_of, names_in, read_cell, targets_of
 from baft_torch._data.changes.declarations import ATTRIBUTE, Declarations
 from baft_torch._data.changes.parts import BASE_COST, Contents, Members, Part, Stamp, Variable
@@ -157,6 +157,8 @@ class Inventory:
                 self._queue.append((target, target_place._replace(is_known=False)))
         elif kinds.package_of(kind) == "pandas" and hasattr(kind, "iloc"):  # reading a table fills many caches
             self._visit_data([getattr(block.values, "_ndarray", block.values) for block in value._mgr.blocks], place)
+        elif library_streams.is_library_stream(kind):
+            self._visit_library_stream(value, place)
         elif kinds.has_native_state(kind):
             place.variable.is_shared |= kinds.may_be_shared(value)
             is_library_function = place.is_global and callable(value)
@@ -195,6 +197,17 @@ class Inventory:
         self._add_variables(value, partial(attributes_of, value), place._replace(is_known=is_known), hidden)
         self._queue.append((kind, place))
 
+    def _visit_library_stream(self, stream: Any, place: _Place) -> None:
+        kind: Any = type(stream)
+        place = place._replace(is_known=False)
+        self._packages.update(map(kinds.package_of, kind.__mro__))
+        self.lazy_members.update((id(stream), name) for name in kinds.cached_properties(kind))
+        self.declarations.add(place.path, getattr_static(stream, ATTRIBUTE, None))
+        added = library_streams.added_attributes(kind)
+        self._add_variables(stream, partial(_select, instance_dict(stream), added), place)
+        self._queue.extend((value, place.child(path)) for path, value in library_streams.held_transforms(stream))
+        self._queue.append((kind, place))
+
     def _add_variables(
         self, holder: object, read: Callable[[], dict[str, Any]], place: _Place, hidden: Collection[str] = ()
     ) -> None:
@@ -220,7 +233,7 @@ class Inventory:
 
     def _is_followed(self, module_globals: dict[str, Any]) -> bool:
         package = str(module_globals.get("__name__", "")).partition(".")[0]
-        if package in sys.stdlib_module_names or kinds.is_known_package(package):
+        if package in sys.stdlib_module_names or kinds.is_known_package(package) or package in library_streams.PACKAGES:
             return False
         return package in self._packages or _is_user_code(module_globals)
 

@@ -38,12 +38,10 @@ _KNOWN_PACKAGES = frozenset((
 """Their datasets and transforms only read their large data, and keep no state in their classes or modules."""
 _SCRATCH_ATTRIBUTES = {"albumentations": ("params",)}
 """Attributes that each call overwrites before it reads them, by package."""
-_STREAM_PACKAGES = frozenset(("datasets", "litdata", "streaming", "webdataset"))
-"""Their streams begin each pass from a seed and a count. What they change while reading is only their position."""
 
 _FILE_PACKAGES = frozenset((
-    "boto3", "botocore", "fsspec", "h5py", "lmdb", "pyarrow", "requests", "safetensors", "socket", "sqlite3",
-    "tarfile", "tempfile", "urllib3", "zarr", "zipfile",
+    "boto3", "botocore", "filelock", "fsspec", "h5py", "lmdb", "pyarrow", "requests", "safetensors", "socket",
+    "sqlite3", "tarfile", "tempfile", "urllib3", "zarr", "zipfile",
 ))  # fmt: skip
 _FILE_CLASSES = frozenset(("builtins.Environment", "builtins.Transaction", "builtins.safe_open"))
 """The native classes of lmdb and safetensors, which do not name their package."""
@@ -99,8 +97,6 @@ def is_constant_type(kind: type) -> bool:
         return True
     if issubclass(kind, type):
         return False
-    if torch.utils.data.IterableDataset in kind.__mro__ and _STREAM_PACKAGES & set(map(package_of, kind.__mro__)):
-        return True
     if package_of(kind) in _CONSTANT_PACKAGES:
         return not hasattr(kind, "__next__")
     packages = (package_of(base) for base in kind.__mro__ if base.__name__ in _CONSTANT_CLASSES)

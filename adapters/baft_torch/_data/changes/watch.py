@@ -235,6 +235,8 @@ class LoadingWatch:
                 cause = "changed"
         elif cause == "changed" and not variable.is_shared:
             digest = _digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
+        if digest is None and hasattr(type(variable.read()), "__next__"):
+            cause = "iterator"
         if cause != "set_up":
             self._changed[variable.path] = variable
         is_carried = variable.path in self.findings and self.findings[variable.path].is_carried
