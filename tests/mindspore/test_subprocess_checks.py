@@ -47,6 +47,7 @@ FURTHER_CASES = {
     "epochs_of_uneven_length",
     "an_indexed_source_rereads_only_three_batches",
     "repeat_is_not_read_again",
+    "a_call_on_other_data_is_forgotten",
     "an_augmented_repeat_is_not_read_again",
     "one_call_per_epoch_reads_each_epoch_once",
     "a_slow_replay_is_predicted_and_shown",

@@ -181,6 +181,7 @@ class DataPosition:
             if saved.begin != begin or (saved.size, saved.position) == (pipeline.size, start + done):
                 return
             self._cursors.clear()
+            self._calls = {}
         if done <= 0 or start >= epochs * pipeline.size or pipeline.is_countable(start + done):
             return
         report_reread(pipeline, start + done, self._log)
@@ -204,6 +205,7 @@ class DataPosition:
         resumes = self._resuming and done > 0
         cursor = self._prepare(pipeline, start, self.trained - done, done, epoch_steps)
         self._sinks = sinks
+        self._calls = {}
         if sinks:
             self._seek_sink(pipeline, cursor, undo, resumes=resumes)
             return undo

@@ -118,7 +118,10 @@ def run_model(case: Case, job: str, failure: int) -> None:
         callbacks = [LambdaCallback(on_train_step_begin=lambda _: fail_at(failure, baft.ckpt)), baft]
     if case.loop == "sink":
         emulate_sink_mode([], build=False)
-        model.train(EPOCHS * script.size, script.data, callbacks, dataset_sink_mode=True, sink_size=1)
+        # MindSpore itself runs out of data if the epochs are shorter than the one that it has counted.
+        has_uneven_epochs = case.order == "pooled" and "filter" in case.operations
+        spare_steps = script.size // 2 if has_uneven_epochs else 0
+        model.train(EPOCHS * script.size - spare_steps, script.data, callbacks, dataset_sink_mode=True, sink_size=1)
     else:
         model.train(EPOCHS, script.data, callbacks)
 

@@ -383,6 +383,14 @@ def check_the_golden_call_restores_its_rng() -> None:
     position.release()
 
 
+def check_a_call_on_other_data_is_forgotten() -> None:
+    def longer() -> Any:
+        return indexed().shuffle(4).batch(2)
+
+    loop("job", noisy_and_shuffled, 10, by_epoch=True)
+    assert loop("job", longer) == loop("", longer)[10:]
+
+
 def _compare_source(source: str, shuffles: Sequence[Any], shardings: Sequence[dict[str, Any]] = ({}, SHARD)) -> None:
     emulate_sink_mode([], build=False)
     for shuffle, sharding in itertools.product(shuffles, shardings):
