@@ -358,7 +358,7 @@ class DataPosition:
         if was_uncorrected and cursor.batch and not cursor.is_last and cursor.epoch == epochs - 1:
             cursor = cursor._replace(is_uncorrected=True, digests=())
         first_epoch = cursor.epoch + cursor.is_last
-        if done and cursor.until == first_epoch:
+        if done and 0 < cursor.until == first_epoch:
             self._begin_call(done, Call(first_epoch, rng.capture() if pipeline.can_switch_rng else {}))
         expects_more = bool(self._exhausted_at) or first_epoch == epochs - 1
         keep = _keeps_iterator(pipeline, keep_iterator, expects_more=expects_more)
