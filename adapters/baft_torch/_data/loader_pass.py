@@ -309,7 +309,7 @@ class LoaderPass:
     def _why_replayed(self, verdict: Verdict) -> str:
         """Return why a resume would read this pass again and what to do about it, or "" if it would not."""
         if self.loads_position and not self.own_state.is_stateless:
-            omitted = self.own_state.omitted(verdict)
+            omitted = self.own_state.worth_replaying(self.own_state.omitted(verdict))
             may_replay = self.may_replay and self.own_state.can_replay(self.position)
             is_replayed = omitted.way(None, may_replay=may_replay) is Way.REPLAY
             return omitted.format_forecast(self.timeout) if is_replayed else ""

@@ -56,6 +56,7 @@ MAX_REPLAY_BATCHES = 10_000
 The limit is a count and not a time, so that ranks that read the same data make the same choice.
 """
 
+_LOADER_PARTS = ("dataset", "collate_fn", "wrapper")
 _REGROUPED = "the loader divides the rest of this epoch into other batches, because its layout has changed"
 _NOT_REPRODUCED = (
     "the loader continues from its own state, but did not reproduce a recent batch: the data has changed, or a "
@@ -136,6 +137,15 @@ class OwnState:
             return not (names_all or finding.cause == "iterator" or rest.partition(".")[0] in named)
 
         return verdict.select(is_omitted)
+
+    def worth_replaying(self, omitted: Verdict) -> Verdict:
+        """Leave out the global variables that a stream changes, such as statistics. They are only reported.
+
+        A stream saves its position in order to avoid a replay, and its probe shows whether that has worked.
+        """
+        if not self._is_stream:
+            return omitted
+        return omitted.select(lambda path, finding: finding.cause == "declared" or path.startswith(_LOADER_PARTS))
 
     def can_replay(self, position: Position) -> bool:
         """Return True if a resume may read the pass again in order to rebuild omitted state."""

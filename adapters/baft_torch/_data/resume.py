@@ -151,7 +151,7 @@ def _verdict_of(tracker: LoaderPass, seek: Mapping[str, Any]) -> Verdict:
 def _resume_from_own_state(tracker: LoaderPass, target: Target, verdict: Verdict) -> None:
     """Load the loader's state, which takes the place of a seek."""
     omitted = verdict_for_check(tracker.own_state.omitted(verdict), target.position, tracker.loader)
-    way = omitted.way(tracker.timeout, may_replay=tracker.may_replay)
+    way = tracker.own_state.worth_replaying(omitted).way(tracker.timeout, may_replay=tracker.may_replay)
     tracker.iterator = tracker.own_state.resume(target, needs_replay=way is Way.REPLAY)
     if tracker.own_state.has_replayed:
         tracker.report_unverified(omitted.unconfirmed(tracker.verdict(), is_repeatable=not tracker.replay.shared_rngs))

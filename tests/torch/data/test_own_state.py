@@ -6,7 +6,7 @@ import random
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from baft_torch._data import own_state
 from baft_torch._data.loader import inner_loader, unwrap_fabric
@@ -16,6 +16,7 @@ from tests.support.loader_attempts import resume, train, without_baftd
 from tests.support.loaders import count_read
 
 BATCHES = 12
+STATISTICS = []
 baft_state = {"count_read": "cache"}
 
 
@@ -119,6 +120,19 @@ def test_resharding_keeps_such_a_state_outside_batches():
         {0: aux_state}, modules={}, saved_modules={}, data_mismatch="more ranks", extra_loaders=aux_state["extra"]
     )
     assert (shared.loader, shared.extra) == (aux_state["loader"], {"elastic": state})
+
+
+def test_a_global_variable_is_reported_but_causes_no_replay():
+    def collate(rows):
+        STATISTICS.append(len(rows))
+        return default_collate(rows)
+
+    def make():
+        return LazyLoader(CountsPasses(), 2, collate_fn=collate)
+
+    resumed = train(make, 11, train(make, 9).saved)
+    assert (resumed.seen, resumed.reads) == (without_baftd(make, 11)[9:], 2)
+    assert "STATISTICS" in resumed.warnings
 
 
 class Shuffle:
