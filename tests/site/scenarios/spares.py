@@ -69,7 +69,10 @@ def _drain(site, node, *spares, within=40, is_paced=False):
     step = _take_over(site, *spares, within=within)
     assert step >= finished, f"step {finished} had finished, but the job resumed from {step}"
     assert not any(_logged(site, spare, "failure") for spare in spares)
-    assert is_paced or not site.log.find("restore_plan")[-1].fields["lost_steps"]
+    # The nodes stop up to a poll apart, so one rank may finish a further step that the others do not.
+    last_steps = {event.fields["rank"]: event.fields["step"] for event in site.log.find("rank_terminated")}
+    is_split = set(last_steps.values()) == {step, step + 1}
+    assert is_paced or site.log.find("restore_plan")[-1].fields["lost_steps"] <= int(is_split)
     assert not site.log.find("durable")
     _wait_until_empty(site, node)
 
