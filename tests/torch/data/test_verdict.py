@@ -398,6 +398,14 @@ def test_declaration_insists_on_the_replay(timeout):
     assert train(make, 24, train(rare("attribute"), 20).saved).seen == without_baftd(make, 24)[20:]
 
 
+def test_declaration_insists_on_state_that_cannot_be_compared(timeout):
+    assert "baft_state asks for a replay" in train(rare("writable_map", {"state": "replay"}), 20).warnings
+
+
+def test_declared_state_is_verified_in_a_later_epoch():
+    assert resume(rare("list", {"state": "replay"}), 44).warnings == ""
+
+
 @pytest.mark.parametrize("declared", ["state", {"state": "Cache"}, {1: "cache"}])
 def test_invalid_declaration_is_refused(declared):
     with pytest.raises(UsageError, match=r'invalid dataset.baft_state: expected a dict from names to "cache" or'):

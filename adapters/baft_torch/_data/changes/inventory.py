@@ -83,6 +83,8 @@ class Inventory:
         self.parts: list[Part] = []
         self.uncomparable: dict[str, Variable] = {}
         self.declarations = Declarations()
+        self.replayed: dict[str, Variable] = {}
+        """The variables for which the user insists on a replay, as far as they exist."""
         self.cache_holders: set[int] = set()
         """The IDs of the objects that have a declared cache."""
         self.lazy_members: set[SlotKey] = set()
@@ -219,6 +221,8 @@ class Inventory:
         for name, value in list(part.values.items()):
             variable = part.variable_of(name)
             key = (id(holder), name)
+            if variable.path in self.declarations.replayed.values():
+                self.replayed[variable.path] = variable
             is_cache = self.declarations.is_cache(variable.path)
             if is_cache:
                 self.cache_holders.add(id(holder))

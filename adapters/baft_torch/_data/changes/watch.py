@@ -135,10 +135,10 @@ class LoadingWatch:
         began = thread_time()
         inventory = self._inventory = Inventory(self._roots, self._saved_objects, self._changed)
         self._listing_seconds += thread_time() - began
+        for path in inventory.declarations.replayed.values():
+            self._add(inventory.replayed.get(path) or Variable(path, lambda: MISSING), "declared")
         for variable in inventory.uncomparable.values():
             self._add(variable, "uncomparable")
-        for path in inventory.declarations.replayed.values():
-            self._add(Variable(path, lambda: None), "declared")
         self._frequent, self._periodic = [], []
         if _FURTHER_STATE.path in self.findings:
             return
@@ -229,13 +229,14 @@ class LoadingWatch:
         if variable.path in self._changed:
             return
         digest = None
+        is_readable = cause == "changed" or (cause == "declared" and variable.read() is not MISSING)
         if cause == "set_up":
             digest = _digest(variable, MAX_REFERENCES, MAX_BYTES, self._saved_objects)
             if digest is None:
                 cause = "changed"
-        elif cause == "changed" and not variable.is_shared:
+        elif is_readable and not variable.is_shared:
             digest = _digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
-        if digest is None and hasattr(type(variable.read()), "__next__"):
+        if cause != "declared" and digest is None and hasattr(type(variable.read()), "__next__"):
             cause = "iterator"
         if cause != "set_up":
             self._changed[variable.path] = variable
