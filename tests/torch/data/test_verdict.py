@@ -14,6 +14,7 @@ import types
 import weakref
 from collections import OrderedDict, deque
 from contextlib import ExitStack, closing
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -108,6 +109,7 @@ STATES = {
     "new_attribute": lambda: labeled(types.SimpleNamespace()),
     "slot": lambda: labeled(Slotted()),
     "class": lambda: labeled(type("Labels", (), {})(), type),
+    "context": lambda: (ContextVar("label", default=0), lambda state: state.set(1), ContextVar.get),
     "closure": in_closure,
     "module": lambda: in_module("labels.py"),
     "installed_module": lambda: in_module("site-packages/labels.py"),
@@ -307,6 +309,7 @@ UNCHANGED = {
     "arrays": lambda: Reading([np.zeros((9, 9)).T[::2], torch.zeros(99, 99).T, np.array(["a"]), np.zeros(())]),
     "known_types": lambda: Reading(Subset(ConcatDataset([TensorDataset(torch.zeros(1 << 20))]), np.arange(1 << 19))),
     "tools": lambda: Reading((re.compile("a"), logging.getLogger("data"), sys.stderr, np.add, torch.float32, torch)),
+    "context": lambda: Reading(ContextVar("step")),
     "model": lambda: Reading(torch.nn.Linear(1024, 1024)),
     "maps_in_dict": lambda: OpensShards(map_this_file, {}),
     "maps_in_long_list": lambda: OpensShards(map_this_file, [None] * 500),

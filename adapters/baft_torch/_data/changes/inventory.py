@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextvars import ContextVar
 from functools import partial
 from inspect import getattr_static
 from types import FunctionType, ModuleType
@@ -147,6 +148,8 @@ class Inventory:
             self._visit_data([value], place)
         elif kinds.container_base(kind):
             self._visit_container(value, place)
+        elif kind is ContextVar:
+            self._add_variables(value, lambda: {"value": value.get(None)}, place)
         elif kind is FunctionType:
             self._visit_function(value, place)
         elif issubclass(kind, type):
