@@ -162,11 +162,11 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Keep the data and the number of ranks unchanged, and derive any shuffling from `set_epoch()`.",
         ),
         "dataloader_unverified": Entry(
-            "baftd saw no difference, but cannot verify that the batches are those of an uninterrupted run.",
+            "baftd cannot verify that the batches are those of an uninterrupted run.",
             "Nothing, if the state that the message names does not affect the samples. `baftd check` tests a resume.",
         ),
         "slow_replay": Entry(
-            "A restart would spend over a minute reading trained batches again, or a seek has just failed.",
+            "A restart would spend a long time reading trained batches again, or a seek has just failed.",
             "Remove or [declare](pytorch.md#state-that-loading-changes) the cause that the message names, or allow for "
             "the time in the timeout of collectives.",
         ),

@@ -13,6 +13,7 @@ from time import perf_counter
 from typing import Any
 
 from baft_client.process._data_restore import ReplayEstimate
+from baft_torch._data.changes.inventory import Inventory
 from baft_torch._data.changes.samplers import SamplerWatch
 from baft_torch._data.digest import batch_digest, quick_digest
 from baft_torch._data.holdings import find_slots, is_opaque_iterator
@@ -28,6 +29,7 @@ from baft_torch._data.loader import (
     prepared_loader,
     reseed_collator,
     stream_is_stateless,
+    workers_of,
 )
 from baft_torch._data.own_state import OwnState
 from baft_torch._data.pass_counts import read_pass_counts
@@ -363,11 +365,20 @@ class LoaderPass:
 
     def report_unverified(self, paths: list[str]) -> None:
         """Report state that may not be as it was in the saved run, if there is any."""
-        if paths:
-            self.replay.unverified(
-                f"checkpoints omit {format_paths(paths)}, which loading may have changed. "
-                f"{format_declaration(paths)}. Otherwise, {STATELESS}"
-            )
+        if not paths:
+            return
+        declared = Inventory(self.loading_roots(), lists_data=False).declarations.replayed.values()
+        if self._is_persistent:
+            advice = "turn off persistent_workers, so that each epoch begins without it"
+        elif workers_of(self.loader):
+            advice = STATELESS
+        else:
+            advice = "reset it in the dataset's set_epoch(), and let it draw only from generators of its own"
+        if undeclared := [path for path in paths if path not in declared]:
+            advice = f"{format_declaration(undeclared)}. Otherwise, {advice}"
+        else:
+            advice = f"To avoid this, {advice}"
+        self.replay.unverified(f"checkpoints omit {format_paths(paths)}, which loading may have changed. {advice}")
 
     @property
     def can_restart(self) -> bool:

@@ -19,7 +19,8 @@ END = object()
 
 _FIRST_BATCH_DIFFERS = (
     "the loader did not reproduce the first batch of the epoch: the data has changed, or the dataset, sampler or "
-    "collator has state that is not saved. Derive such state from set_epoch()"
+    "collator has state that is not saved. Derive such state from the set_epoch() of the sampler or, without "
+    "persistent workers, of the dataset"
 )
 
 

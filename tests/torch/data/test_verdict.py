@@ -405,6 +405,12 @@ def test_declaration_insists_on_state_that_cannot_be_compared(timeout):
     assert "baft_state asks for a replay" in train(rare("writable_map", {"state": "replay"}), 20).warnings
 
 
+def test_state_that_needs_a_replay_is_not_suggested_as_a_cache():
+    make = rare("large_array", {"state": "replay"})
+    warnings = train(make, 45, train(make, 44).saved).warnings
+    assert ("the dataset's set_epoch()" in warnings, "cache" in warnings) == (True, False)
+
+
 def test_declared_state_is_verified_in_a_later_epoch():
     assert resume(rare("list", {"state": "replay"}), 44).warnings == ""
 
