@@ -76,7 +76,8 @@ class LoaderState:
         recorder = self._pass.recorder
         if recorder is None or self._undo_iter_hook is not None:
             return self._saved_workers
-        if (verdict := self._pass.verdict()).unsaved:
+        verdict = self._pass.verdict()
+        if any(verdict.findings.values()):
             return {**recorder.saved_workers(), "verdict": verdict.to_state()}
         return recorder.saved_workers() if any(recorder.latest.values()) else None
 
@@ -109,6 +110,7 @@ class LoaderState:
             self._probes.clear()
         self._yielded = yielded
         self._probe_stream()
+        self._pass.check_set_up()
 
     def _count_yielded(self) -> int:
         return getattr(getattr(self._base, "_iterator", None), "_num_yielded", 0)

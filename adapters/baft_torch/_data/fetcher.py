@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import IterableDataset, _DatasetKind, get_worker_info
 
+from baft_torch._data.changes.code import is_in_state_dict
 from baft_torch._data.changes.watch import LoadingWatch
 from baft_torch._data.digest import quick_digest
 from baft_torch._data.holdings import NUMBERS, Slot, changed_slots, find_slots, is_generator
@@ -86,6 +87,7 @@ class RecordingFetcher:
         self._worker = self._fetches = 0
         self._next_search = 1
         self._generators: dict[str, Slot] = {}
+        self._initial_generators: dict[str, bytes] = {}
         self._used_generators: set[str] = set()
         self._numbers: dict[str, Slot] = {}
         self._changing_numbers: dict[str, bool] = {}
@@ -114,7 +116,8 @@ class RecordingFetcher:
         if self.report is None:
             self._worker = getattr(get_worker_info(), "id", 0)
             patch_worker_states()
-        self._initial_generators: dict[str, bytes] = {}
+        if not self.restore.with_loader_state:  # otherwise this may be a further trial of the same pass
+            self._initial_generators = {}
         self._generators, self._has_ended = {}, False
         slots = self._search()
         self._numbers = _numbers_in(slots)
@@ -214,23 +217,25 @@ class RecordingFetcher:
         state = decode(encoded)
         if state["rng"] is not None:
             _rng.restore(state["rng"], {})
-        if self._dataset_restores_itself:
+        if self._is_stream and self.restore.with_loader_state:
             return
         self._set_generators(self._initial_generators | state["generators"])
         self._used_generators, self._is_lazy = set(state["generators"]), state["lazy"]
         self._changing_numbers = {path: count is not None for path, count in state["numbers"].items()}
         self._has_restored_numbers = bool(self._changing_numbers)
         for path, count in state["numbers"].items():
-            if count is not None and path in self._numbers and (write := self._numbers[path].set):
+            is_restored = count is not None and path in self._numbers and not self._is_left_to_dataset(path)
+            if is_restored and (write := self._numbers[path].set):
                 write(count)
 
     def load_generators(self, encoded: bytes) -> None:
         """Restore only the generators in the result of `state()`."""
-        if not self._dataset_restores_itself:
-            self._set_generators(decode(encoded)["generators"])
+        self._set_generators(decode(encoded)["generators"])
 
     def _set_generators(self, states: Mapping[str, bytes]) -> None:
         for path, saved in states.items():
+            if self._is_left_to_dataset(path):
+                continue
             if path in self._generators and is_generator(generator := self._generators[path].get()):
                 with suppress(FormatError, KeyError, TypeError, ValueError, RuntimeError):  # the script was edited
                     _rng.set_generator_state(generator, saved)
@@ -238,6 +243,12 @@ class RecordingFetcher:
     @property
     def _dataset_restores_itself(self) -> bool:
         return self.restore.with_loader_state and (self._is_stream or has_state(self._dataset))
+
+    def _is_left_to_dataset(self, path: str) -> bool:
+        """Return True if the dataset's `load_state_dict()` restores the generator or the counter at `path`."""
+        if not self._dataset_restores_itself:
+            return False
+        return self._is_stream or is_in_state_dict(path, [type(self._dataset)])
 
     def _apply_pending(self, encoded: bytes, indices: Any) -> None:
         """Load the state just before a fetch, unless `begin_pass` has loaded it and nothing has happened since."""
@@ -335,7 +346,7 @@ class RecordingFetcher:
             if is_generator(slot.value) and id(slot.value) not in known:
                 known.add(id(slot.value))
                 self._generators[path] = slot
-                self._initial_generators |= self._read_generators([path])
+                self._initial_generators = self._read_generators([path]) | self._initial_generators
         return slots
 
     def _read_generators(self, paths: Iterable[str]) -> dict[str, bytes]:

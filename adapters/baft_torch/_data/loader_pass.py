@@ -171,7 +171,7 @@ class LoaderPass:
         verdict = self.verdict()
         start_counts = position.seek.get("start_counts") or position.seek.get("next_counts")
         position.seek = self._seek_after(batch, rng, verdict) | _seek_entry("start_counts", start_counts)
-        self._check_set_up(verdict)
+        self.check_set_up()
         if self._estimate.is_due(self._seconds) and (reason := self._why_replayed(verdict)):
             self._estimate.report(reason)
         return batch
@@ -353,15 +353,17 @@ class LoaderPass:
         if self.recorder is not None and "start" in saved.seek:
             self.recorder.continue_pass(saved.seek["start"], saved.seek.get("latest"))
 
-    def expect_carried(self, carried: Verdict) -> None:
-        """Report the state that the saved run took into its next pass. What it had only set up is compared later."""
-        self.report_unverified(carried.unsaved)
-        self._expected_set_up = carried.select(lambda _, finding: finding.cause == "set_up")
+    def report_lost(self, lost: Verdict) -> None:
+        """Report state that a resume does not rebuild. What the saved run had only set up is compared later."""
+        self.report_unverified(lost.unsaved)
+        self._expected_set_up = lost.select(lambda _, finding: finding.cause == "set_up")
 
-    def _check_set_up(self, verdict: Verdict) -> None:
-        if self._expected_set_up is not None and self.position.index >= len(self._expected_set_up.findings):
-            self.report_unverified(self._expected_set_up.unconfirmed(verdict, is_repeatable=False))
+    def check_set_up(self) -> None:
+        """Make that comparison, once every worker has delivered a batch."""
+        expected, recorder = self._expected_set_up, self.recorder
+        if expected is not None and recorder is not None and recorder.count >= (recorder.workers or 1):
             self._expected_set_up = None
+            self.report_unverified(expected.unconfirmed(self.verdict(), is_repeatable=False))
 
     def report_unverified(self, paths: list[str]) -> None:
         """Report state that may not be as it was in the saved run, if there is any."""

@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from baft_client.process._data_restore import restoring_data
 from baft_client.process._pauses import pause_while, working
-from baft_torch._data.changes.code import names_used_by
+from baft_torch._data.changes.code import is_in_state_dict
 from baft_torch._data.digest import batch_digest
 from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import (
@@ -43,7 +43,7 @@ from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.settings.isolation import check_directory
 from baftd.telemetry import get_logger
 
-__all__ = ["OwnState"]
+__all__ = ["SHORT_REPLAY_BATCHES", "OwnState"]
 
 PROBE_INTERVAL = 32
 """Number of batches between probes. An early one is not enough: a state may be complete until a buffer is refilled."""
@@ -127,14 +127,11 @@ class OwnState:
         owners = [owner for owner in (self._loader, dataset) if _has_custom_state(owner)]
         if not (verdict.findings and owners):
             return verdict
-        named = {name for owner in owners for name in names_used_by(type(owner), ("state_dict", "load_state_dict"))}
-        names_all = not named.isdisjoint(("__dict__", "vars"))
 
         def is_omitted(path: str, finding: Finding) -> bool:
-            root, _, rest = path.partition(".")
-            if root != "dataset" or finding.cause == "declared":
+            if not path.startswith("dataset") or finding.cause == "declared":
                 return True
-            return not (names_all or finding.cause == "iterator" or rest.partition(".")[0] in named)
+            return not (finding.cause == "iterator" or is_in_state_dict(path, map(type, owners)))
 
         return verdict.select(is_omitted)
 

@@ -18,6 +18,7 @@ from baft_torch._data.late_resume import report_to_check, verdict_for_check
 from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import is_persistent, workers_of
 from baft_torch._data.loader_pass import STATELESS, LoaderPass
+from baft_torch._data.own_state import SHORT_REPLAY_BATCHES
 from baft_torch._data.pass_counts import load_pass_counts
 from baft_torch._data.position import Mark, Position, RngState, Target, check_version
 from baft_torch._data.recorder import local_paths
@@ -94,7 +95,7 @@ def resume_between_passes(
     recorder, workers = tracker.recorder, seek.get("latest")
     with restoring_data():
         carried = _verdict_of(tracker, seek).select(lambda _, finding: finding.outlives_pass)
-        tracker.expect_carried(carried if state is None else tracker.own_state.omitted(carried))
+        tracker.report_lost(carried if state is None else tracker.own_state.omitted(carried))
         if recorder is not None and is_persistent(tracker.loader):
             recorder.stop_workers()
             if not recorder.continue_from(workers, with_loader_state=state is not None):
@@ -125,8 +126,7 @@ def report_unrestored(tracker: LoaderPass, workers: Mapping[str, Any] | None) ->
 def report_omitted(tracker: LoaderPass, saved: Mapping[str, Any], *, has_ended: bool) -> None:
     """Report the state in `saved["verdict"]` that is lost if the loader only loads its own."""
     verdict = tracker.own_state.omitted(_verdict_of(tracker, saved))
-    lost = verdict.select(lambda _, finding: finding.outlives_pass or not has_ended).unsaved
-    tracker.report_unverified(lost)
+    tracker.report_lost(verdict.select(lambda _, finding: finding.outlives_pass or not has_ended))
 
 
 def _verdict_of(tracker: LoaderPass, seek: Mapping[str, Any]) -> Verdict:
@@ -151,6 +151,8 @@ def _verdict_of(tracker: LoaderPass, seek: Mapping[str, Any]) -> Verdict:
 def _resume_from_own_state(tracker: LoaderPass, target: Target, verdict: Verdict) -> None:
     """Load the loader's state, which takes the place of a seek."""
     omitted = verdict_for_check(tracker.own_state.omitted(verdict), target.position, tracker.loader)
+    if target.position.index <= SHORT_REPLAY_BATCHES:  # a load cannot be undone if the set-up turns out to differ
+        omitted = omitted.distrusting_set_up()
     way = tracker.own_state.worth_replaying(omitted).way(tracker.timeout, may_replay=tracker.may_replay)
     tracker.iterator = tracker.own_state.resume(target, needs_replay=way is Way.REPLAY)
     if tracker.own_state.has_replayed:
@@ -158,7 +160,7 @@ def _resume_from_own_state(tracker: LoaderPass, target: Target, verdict: Verdict
     elif way is Way.FORCED_SEEK and omitted.unsaved:
         tracker.replay.inexact(_format_loss(omitted, tracker.timeout, may_replay=tracker.may_replay))
     else:
-        tracker.report_unverified(omitted.unsaved)
+        tracker.report_lost(omitted)
 
 
 def _format_loss(verdict: Verdict, timeout: float | None, *, may_replay: bool) -> str:

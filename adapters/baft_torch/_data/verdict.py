@@ -74,6 +74,17 @@ class Verdict:
         }
         return replace(self, findings=findings)
 
+    def distrusting_set_up(self) -> Verdict:
+        """Return a verdict that counts what a first fetch has assigned as changed too."""
+        findings = {
+            worker: {
+                path: finding._replace(cause="changed") if finding.cause == "set_up" else finding
+                for path, finding in found.items()
+            }
+            for worker, found in self.findings.items()
+        }
+        return replace(self, findings=findings)
+
     def adding(self, added: Mapping[str, Finding]) -> Verdict:
         """Return a verdict that also has findings of the training process."""
         return replace(self, findings={**self.findings, 0: {**self.findings.get(0, {}), **added}}) if added else self

@@ -17,6 +17,8 @@ import baft_torch
 BATCHES_PER_STEP = 10
 EARLY_SAMPLE = 40
 """Trained before the saved step, and far from the batches that a seek compares."""
+baft_state = {"SAMPLES": "cache"}
+"""A checkpoint of 0.5.0 does not say that this tensor was only read, so it would be replayed."""
 
 run = Recording()
 early_read = run.args.output / "early-read"

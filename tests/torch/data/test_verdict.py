@@ -367,6 +367,14 @@ def test_set_up_that_depends_on_the_first_batch_is_replayed():
     assert "did not reproduce collate_fn.first" in resumed.warnings
 
 
+def test_set_up_that_a_loaders_own_state_omits_is_replayed_or_reported():
+    def make():
+        return StatefulDataLoader(loaders.Rows(float, batches=120), 2, collate_fn=KeepsFirstBatch())
+
+    resume(make, steps=24)
+    assert "checkpoints omit collate_fn.first" in train(make, 111, train(make, 110).saved).warnings
+
+
 def test_declared_cache_seeks_even_if_it_is_declared_after_the_failure(timeout):
     for name in ("state", "state.label", "dataset.state.label"):
         make = rare("attribute", {name: "cache"})
@@ -512,6 +520,25 @@ def test_wrapper_state_from_an_earlier_epoch_is_reported_as_unverified():
 
 def test_seek_compares_what_the_wrapper_has_made_of_the_batch():
     assert "did not reproduce a recent batch" in resume(lambda: loaders.Averaging(loaders.indexed(float))).warnings
+
+
+class SavesItsEpoch(loaders.Rows):
+    epoch = 0
+
+    def state_dict(self):
+        return {"epoch": self.epoch}
+
+    def load_state_dict(self, state):
+        self.epoch = state["epoch"]
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("noise", [loaders.Counter, loaders.OwnGenerators])
+def test_generators_and_counters_that_a_state_dict_omits_are_restored(noise, workers):
+    def make():
+        return StatefulDataLoader(SavesItsEpoch(noise()), 2, collate_fn=loaders.Masking(), num_workers=workers)
+
+    assert resume(make, steps=24).warnings == ""
 
 
 def as_version_1(saved):

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from baft_torch._data.holdings import has_type
 
-__all__ = ["Names", "closure_of", "names_in", "names_used_by", "read_cell", "targets_of"]
+__all__ = ["Names", "closure_of", "is_in_state_dict", "names_in", "read_cell", "targets_of"]
 
 _TARGETS: dict[Any, tuple[str, ...]] = {
     MethodType: ("__self__", "__func__"),
@@ -62,7 +62,16 @@ def names_in(code: CodeType) -> Names:
     return Names(frozenset(variables), frozenset(attributes), frozenset(imports), assigns)
 
 
-def names_used_by(kind: type, methods: Iterable[str]) -> set[str]:
+def is_in_state_dict(path: str, owners: Iterable[Any]) -> bool:
+    """Return True if the state methods of one of these classes name the dataset's attribute that holds `path`."""
+    root, _, rest = path.partition(".")
+    wanted = {rest.partition(".")[0], "__dict__", "vars"}
+    methods = ("state_dict", "load_state_dict")
+    return root == "dataset" and any(wanted & _names_used_by(kind, methods) for kind in owners)
+
+
+@functools.lru_cache(maxsize=64)
+def _names_used_by(kind: type, methods: tuple[str, ...]) -> set[str]:
     """Return the attribute names in some methods of a class, and in its other methods that those refer to."""
     found: set[str] = set()
     pending = set(methods)
