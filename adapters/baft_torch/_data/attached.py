@@ -29,7 +29,7 @@ from baft_torch._data.loader import (
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.position import Probes
 from baft_torch._data.replay import END
-from baft_torch._data.resume import report_omitted, report_unrestored
+from baft_torch._data.resume import report_copied, report_omitted, report_unrestored
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._util.patching import override_method
@@ -243,6 +243,7 @@ class LoaderState:
                     self._restore_workers(has_ended=bool(ended))
                     iterator = original_get_iterator()
                     self._own_state.restore_workers(None)
+                report_copied(self._pass, self._saved_workers)
                 _correct_count(iterator, self._yielded)
                 self._resumed_iterator = weakref.ref(iterator)
                 restore_rng()

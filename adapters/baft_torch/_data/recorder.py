@@ -18,6 +18,7 @@ from typing import Any
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.process._pauses import pause_while, working
+from baft_torch._data.changes.copied_state import digest_copied_state
 from baft_torch._data.changes.watch import LoadingWatch
 from baft_torch._data.fetcher import Loaded, Record, RecordingFetcher, Restore, patch_fetchers, paths_in
 from baft_torch._data.loader import (
@@ -68,6 +69,8 @@ class Recorder:
         """The number of batches to skip in the sampler, and the first batch for which `_restore` is in effect."""
         self._pass_length: int | None = None
         self.seed: int | None = None
+        self.copied: dict[str, int] = {}
+        """What the persistent workers have copied from the training process. See `digest_copied_state`."""
         self.passes = self.count = 0
         self.seconds = 0.0
         """The time that loading has taken, divided by the number of workers."""
@@ -146,7 +149,8 @@ class Recorder:
         states = dict(self.start if at_start else self.latest)
         if self.local is not None and not at_start:  # training or validation may have used the same generators since
             states = {0: self.local.state()}
-        return {"count": self.workers, "seed": self.seed, "states": states}
+        workers = {"count": self.workers, "seed": self.seed, "states": states}
+        return {**workers, "copied": self.copied} if self.copied and not at_start else workers
 
     def continue_from(self, saved: Mapping[str, Any] | None, *, with_loader_state: bool = False) -> bool:
         """Give the result of `saved_workers()` to the next workers. Return False if it does not apply to them."""
@@ -251,6 +255,8 @@ class Recorder:
             fetcher = RecordingFetcher()
             fetcher.keeps_state = is_map_style(loader) or is_persistent(loader) or has_state(loader)
             fetcher.reports_end = is_persistent(loader) and not has_state(loader)
+            if self.is_claimed and is_persistent(loader):
+                self.copied = digest_copied_state({"dataset": loader.dataset, "collate_fn": loader.collate_fn})
             self.latest, self.local = dict(self._restore.states), None
         else:
             fetcher = self.local = copy(self.local) if self.local else RecordingFetcher(self._saved_generators)

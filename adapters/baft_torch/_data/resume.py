@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any
 
 from baft_client.process._data_restore import restoring_data
+from baft_torch._data.changes.code import is_in_state_dict
 from baft_torch._data.changes.inventory import Inventory
 from baft_torch._data.late_resume import report_to_check, verdict_for_check
 from baft_torch._data.libraries import library_of
@@ -25,7 +26,7 @@ from baft_torch._data.recorder import local_paths
 from baft_torch._data.seek import Seeker
 from baft_torch._data.verdict import Finding, Verdict, Way, format_paths
 
-__all__ = ["report_omitted", "report_unrestored", "resume_between_passes", "resume_pass"]
+__all__ = ["report_copied", "report_omitted", "report_unrestored", "resume_between_passes", "resume_pass"]
 
 TIMED_SHARE = 0.1
 """A replay of unknown length runs for this share of the collectives' timeout before its total time is estimated."""
@@ -75,6 +76,7 @@ def resume_pass(
             with Seeker(tracker, saved, prepare) as seeker:
                 _Resume(tracker, seeker, Target(saved, final_rng, may_end_early), verdict, exact=exact).run()
             tracker.replay.report_shared_rngs()
+    report_copied(tracker, saved.seek.get("latest"))
     tracker.continue_at(saved, verdict)
 
 
@@ -108,10 +110,25 @@ def resume_between_passes(
         if recorder is not None:
             recorder.start_workers()
             recorder.continue_from(None)
+            report_copied(tracker, workers)
             if may_be_reseeded:
                 report_unrestored(tracker, workers)
             else:
                 recorder.load_local(workers)
+
+
+def report_copied(tracker: LoaderPass, workers: Mapping[str, Any] | None) -> None:
+    """Report it if the persistent workers have started with another dataset than the saved `workers`."""
+    if tracker.recorder is None or not workers:
+        return
+    copied = tracker.recorder.copied
+    paths = [path for path, digest in workers.get("copied", {}).items() if copied.get(path, digest) != digest]
+    dataset_type = type(tracker.loading_roots()["dataset"])
+    if paths := [path for path in paths if not is_in_state_dict(path, [dataset_type])]:
+        tracker.replay.unverified(
+            f"the saved run's persistent workers had started with other values of {format_paths(paths)}. Such workers "
+            "miss the changes that a script makes between epochs, so turn off persistent_workers if it makes any"
+        )
 
 
 def report_unrestored(tracker: LoaderPass, workers: Mapping[str, Any] | None) -> None:

@@ -24,6 +24,12 @@ REGRESSIONS = [
     _case(front_end="attached", transforms=_RARE_COUNTER, failures=_LATE),
     _case(front_end="attached", source="stateful_stream", transforms=_RARE_COUNTER, failures=_LATE),
     _case(front_end="attached", source="buffered_stateful_stream", workers=2, batches=18, failures=_LATE),
+    _case(stateful_loader=True, transforms=(Part("pool"),), failures=(Failure(0, "first"),)),
+    # New persistent workers see a schedule that the saved run's had missed.
+    _case(
+        front_end="attached", workers=1, persistent=True, transforms=(Part("schedule"),), failures=(Failure(1, "late"),)
+    ),
+    _case(workers=1, persistent=True, transforms=(Part("schedule"),), failures=_BETWEEN_EPOCHS),
     # torchdata counts the batches of a stateless stream twice after a resume.
     _case(front_end="attached", source="stream", failures=(Failure(0, "middle"), *_LATE)),
     # Equal batches that were reported as different.

@@ -84,6 +84,8 @@ class Inventory:
         self.parts: list[Part] = []
         self.uncomparable: dict[str, Variable] = {}
         self.declarations = Declarations()
+        self.own_variables: list[Variable] = []
+        """The variables outside of known types, nearest first."""
         self.replayed: dict[str, Variable] = {}
         """The variables for which the user insists on a replay, as far as they exist."""
         self.cache_holders: set[int] = set()
@@ -234,6 +236,8 @@ class Inventory:
                 self._skipped[id(value)] = value
             elif _may_affect_loading(str(name), value):
                 is_known = place.is_known or key in self.lazy_members
+                if not is_known:
+                    self.own_variables.append(variable)
                 self._queue.append((value, _Place(variable.path, variable, is_known, place.is_global)))
 
     # ------------------------------------------------------------ code

@@ -19,7 +19,7 @@ from baft_torch._data.holdings import SlotKey, is_generator
 from baft_torch._data.verdict import Cause, Finding
 from baftd.telemetry import get_logger
 
-__all__ = ["LoadingWatch"]
+__all__ = ["LoadingWatch", "try_digest"]
 
 COST_PER_FETCH = 8192
 """The total cost of the parts that are compared around every fetch. See `parts.BASE_COST`."""
@@ -105,7 +105,7 @@ class LoadingWatch:
             self._take_inventory()
         for path, variable in self._changed.items():
             if self.findings[path].digest is not None:  # one that was too large once is not hashed again
-                digest = _digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
+                digest = try_digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
                 self.findings[path] = self.findings[path]._replace(digest=digest)
 
     def add_unsaved_numbers(self, keys: Iterable[SlotKey]) -> None:
@@ -231,11 +231,11 @@ class LoadingWatch:
         digest = None
         is_readable = cause == "changed" or (cause == "declared" and variable.read() is not MISSING)
         if cause == "set_up":
-            digest = _digest(variable, MAX_REFERENCES, MAX_BYTES, self._saved_objects)
+            digest = try_digest(variable, MAX_REFERENCES, MAX_BYTES, self._saved_objects)
             if digest is None:
                 cause = "changed"
         elif is_readable and not variable.is_shared:
-            digest = _digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
+            digest = try_digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
         if cause != "declared" and digest is None and hasattr(type(variable.read()), "__next__"):
             cause = "iterator"
         if cause != "set_up":
@@ -255,7 +255,8 @@ def _compare(parts: list[Part]) -> list[Change]:
     return changes
 
 
-def _digest(variable: Variable, max_values: int, max_bytes: int, saved_objects: Collection[object]) -> int | None:
+def try_digest(variable: Variable, max_values: int, max_bytes: int, saved_objects: Collection[object]) -> int | None:
+    """Return the `value_digest` of a variable, or None if reading it fails."""
     try:
         return value_digest(variable.read(), max_values, max_bytes, saved_objects)
     except Exception as error:  # noqa: BLE001  as in `_compare`; a resume reports what it cannot verify
