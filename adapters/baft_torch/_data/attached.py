@@ -110,7 +110,6 @@ class LoaderState:
             self._probes.clear()
         self._yielded = yielded
         self._probe_stream()
-        self._pass.check_set_up()
 
     def _count_yielded(self) -> int:
         return getattr(getattr(self._base, "_iterator", None), "_num_yielded", 0)
@@ -291,9 +290,11 @@ def _batches_yielded(state: Mapping[str, Any]) -> int:
 
 
 def _correct_count(iterator: Any, yielded: int) -> None:
-    """Without workers, torchdata counts twice what it reads of a stateless stream. The next resume would skip that."""
-    if not getattr(iterator, "_num_workers", 0) and getattr(iterator, "_num_yielded", None) == 2 * yielded:
+    """torchdata counts twice what it reads of a stateless stream. The next resume would skip that."""
+    if getattr(iterator, "_num_yielded", None) == 2 * yielded:
         iterator._num_yielded = yielded
+        if snapshot := getattr(iterator, "_snapshot", None):  # with workers
+            snapshot["_snapshot_step"] = max(snapshot["_snapshot_step"] - yielded, 0)
 
 
 def _first_nonempty_pass(iterator: Iterator[Any], loader: Any) -> Iterator[Any]:

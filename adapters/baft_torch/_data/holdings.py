@@ -26,7 +26,7 @@ from baftd.telemetry import get_logger
 
 __all__ = [
     "MAX_ITEMS", "NUMBERS", "Backup", "Slot", "SlotKey", "changed_slots", "find_slots", "has_type", "instance_dict",
-    "is_generator", "is_opaque_iterator",
+    "is_accelerate_pass", "is_generator", "is_opaque_iterator",
 ]  # fmt: skip
 
 MAX_SLOTS = 2000
@@ -91,6 +91,13 @@ def is_generator(value: object) -> bool:
 def is_opaque_iterator(value: object) -> bool:
     """Return True for an iterator whose position can be neither seen nor undone."""
     return hasattr(type(value), "__next__") and not has_type(value, io.IOBase) and not instance_dict(value)
+
+
+def is_accelerate_pass(value: object) -> bool:
+    """Return True for the iterator of a prepared loader. It counts its batches, but only to skip some on request."""
+    if type(value) is not GeneratorType or value.__qualname__ != "DataLoaderShard.__iter__":
+        return False
+    return not any(instance_dict(referent).get("skip_batches") for referent in gc.get_referents(value))
 
 
 class Backup:
@@ -181,6 +188,8 @@ def _is_searched(value: Any) -> bool:
     kind: Any = type(value)
     if issubclass(kind, torch.nn.Module):  # transforms are modules too
         return next(value.parameters(), None) is None
+    if is_accelerate_pass(value):
+        return False
     return _is_searched_type(kind) and not rng.is_generator(value)
 
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from time import perf_counter
 from typing import Any
+from weakref import WeakMethod
 
 from baft_client.process._data_restore import ReplayEstimate
 from baft_torch._data.changes.inventory import Inventory
@@ -36,7 +37,7 @@ from baft_torch._data.pass_counts import read_pass_counts
 from baft_torch._data.position import VERSION, Mark, Position, RngState
 from baft_torch._data.recorder import recorder_of, recording
 from baft_torch._data.replay import END, LoaderReplay
-from baft_torch._data.verdict import Verdict, Way, format_declaration, format_paths
+from baft_torch._data.verdict import Finding, Verdict, Way, format_declaration, format_paths
 from baft_torch._data.wrappers import WrapperCheck
 from baft_torch._dist.group import collective_timeout
 from baft_torch._state import rng as _rng
@@ -100,7 +101,7 @@ class LoaderPass:
         self._checks_output = self.recorder is not None and not self.wrapper.is_known
         """Whether marks have the digest of the batch that the loop received, besides those from the workers."""
         self._estimate = ReplayEstimate(warn, self.timeout)
-        self._expected_set_up: Verdict | None = None
+        self._expected_set_up: dict[int, Mapping[str, Finding]] = {}
         self._has_yielded = False
         self._count = 0
         self._seconds = 0.0
@@ -171,7 +172,6 @@ class LoaderPass:
         verdict = self.verdict()
         start_counts = position.seek.get("start_counts") or position.seek.get("next_counts")
         position.seek = self._seek_after(batch, rng, verdict) | _seek_entry("start_counts", start_counts)
-        self.check_set_up()
         if self._estimate.is_due(self._seconds) and (reason := self._why_replayed(verdict)):
             self._estimate.report(reason)
         return batch
@@ -356,14 +356,14 @@ class LoaderPass:
     def report_lost(self, lost: Verdict) -> None:
         """Report state that a resume does not rebuild. What the saved run had only set up is compared later."""
         self.report_unverified(lost.unsaved)
-        self._expected_set_up = lost.select(lambda _, finding: finding.cause == "set_up")
+        self._expected_set_up = dict(lost.select(lambda _, finding: finding.cause == "set_up").findings)
+        if self.recorder is not None:
+            self.recorder.batch_listener = WeakMethod(self._check_set_up)
 
-    def check_set_up(self) -> None:
-        """Make that comparison, once every worker has delivered a batch."""
-        expected, recorder = self._expected_set_up, self.recorder
-        if expected is not None and recorder is not None and recorder.count >= (recorder.workers or 1):
-            self._expected_set_up = None
-            self.report_unverified(expected.unconfirmed(self.verdict(), is_repeatable=False))
+    def _check_set_up(self, worker: int) -> None:
+        """Make that comparison at a worker's first batch."""
+        if expected := self._expected_set_up.pop(worker, None):
+            self.report_unverified(Verdict({worker: expected}).unconfirmed(self.verdict(), is_repeatable=False))
 
     def report_unverified(self, paths: list[str]) -> None:
         """Report state that may not be as it was in the saved run, if there is any."""

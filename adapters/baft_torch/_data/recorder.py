@@ -75,6 +75,8 @@ class Recorder:
         self.seconds = 0.0
         """The time that loading has taken, divided by the number of workers."""
         self.thread = 0
+        self.batch_listener: weakref.WeakMethod[Callable[[int], None]] | None = None
+        """Receives the worker of each batch."""
         self.recent: dict[int, Record] = {}
         """The records of the latest batches, by index."""
         self._findings: dict[int, dict[str, Finding]] = {}
@@ -321,6 +323,8 @@ class Recorder:
         self.thread = threading.get_ident()
         if record.findings or self._findings:
             self._set_findings(record.worker, record.findings)
+        if record.has_batch and self.batch_listener is not None and (listener := self.batch_listener()):
+            listener(record.worker)
 
     def _set_findings(self, worker: int, findings: dict[str, Finding]) -> None:
         if not self.workers or is_persistent(self._loader()):

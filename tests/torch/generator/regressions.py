@@ -32,9 +32,13 @@ REGRESSIONS = [
     _case(workers=1, persistent=True, transforms=(Part("schedule"),), failures=_BETWEEN_EPOCHS),
     # torchdata counts the batches of a stateless stream twice after a resume.
     _case(front_end="attached", source="stream", failures=(Failure(0, "middle"), *_LATE)),
+    _case(front_end="attached", source="stream", workers=2, failures=(Failure(0, "middle"), *_LATE)),
+    # The warning about a first batch's state must precede the next batch.
+    _case(front_end="attached", transforms=(Part("average"),), failures=(Failure(0, "first"),)),
     # Equal batches that were reported as different.
     _case(source="stream", transforms=(Part("global_noise"),), model_draws=True, failures=_LATE),
     _case(front_end="accelerate", wrapper="prefetching", failures=_LATE),
+    _case(front_end="accelerate", wrapper="noisy", model_draws=True, failures=_LATE),
     # The sampler's generator is in `extra`.
     _case(front_end="lightning", sampler="numpy", failures=_LATE),
     # A callback reseeds the dataset for the epoch after the saved one.

@@ -15,7 +15,7 @@ from baft_torch._data.changes import kinds
 from baft_torch._data.changes.declarations import ATTRIBUTE
 from baft_torch._data.changes.values import SCALARS, attributes_of
 from baft_torch._data.changes.watch import LoadingWatch
-from baft_torch._data.holdings import find_slots, has_type
+from baft_torch._data.holdings import find_slots, has_type, is_accelerate_pass
 from baft_torch._data.verdict import Finding
 
 __all__ = ["WrapperWatch"]
@@ -96,7 +96,9 @@ class WrapperWatch:
         if is_first:  # a resume assigns these first values too
             values = (slot.value for slot in find_slots({_LOCALS: iterator}, self._skipped).values())
             generators = (value for value in (iterator, *values) if type(value) is GeneratorType)
-            self._generators = list(map(weakref.ref, dict.fromkeys(generators)))
+            self._generators = [
+                weakref.ref(generator) for generator in dict.fromkeys(generators) if not is_accelerate_pass(generator)
+            ]
             self._read_locals(iterator)
         if not is_ending:
             self._state.update(path for path in self._candidates() if not self._holds_batches(path, read_ahead))
