@@ -270,10 +270,12 @@ class RecordingFetcher:
         numbers = self._read_numbers()
         if self.watch is not None:
             self.watch.before_fetch(self._saved_objects())
+        is_exhausted = False
         try:
             return self._fetcher.fetch(indices)
         except StopIteration:
             self._has_ended = self._is_stream and self.reports_end
+            is_exhausted = True
             raise
         finally:
             if unused:
@@ -283,12 +285,12 @@ class RecordingFetcher:
                 self._next_search *= 2 if self._fetches == 1 else SEARCH_GROWTH
                 self._compare_slots(slots)
             if self.watch is not None:
-                self._update_watch(self.watch)
+                self._update_watch(self.watch, is_exhausted=is_exhausted)
 
-    def _update_watch(self, watch: LoadingWatch) -> None:
+    def _update_watch(self, watch: LoadingWatch, *, is_exhausted: bool = False) -> None:
         keys = {path: self._numbers[path].key for path in self._changing_numbers if path in self._numbers}
         counters = [key for path, key in keys.items() if self._changing_numbers[path] and self._restores_objects]
-        is_last = self._has_ended or (self.pass_length is not None and self._next_index >= self.pass_length)
+        is_last = is_exhausted or (self.pass_length is not None and self._next_index >= self.pass_length)
         watch.after_fetch(self._saved_objects(), counters, is_last=is_last)
         if keys:
             watch.add_unsaved_numbers(key for path, key in keys.items() if not self._is_saved(path))

@@ -203,7 +203,12 @@ class LoaderPass:
     def saved_seek(self) -> Mapping[str, Any]:
         """Return `position.seek` for a checkpoint that is taken now."""
         recorder, seek = self.recorder, self.position.seek
-        return {**seek, "latest": recorder.saved_workers()} if seek and recorder and recorder.local else seek
+        if not (seek and recorder and recorder.local):
+            return seek
+        if self.position.index == 1 and "rngs" in seek:  # Lightning may have run the epoch's hooks since that fetch
+            recorder.refresh_local()
+            seek = {**seek, "version": VERSION, "verdict": self.verdict().to_state()}
+        return {**seek, "latest": recorder.saved_workers()}
 
     def between_passes(self) -> dict[str, Any]:
         """End the pass, even if it has batches left. Return the `Position.seek` from which the next one begins."""

@@ -202,6 +202,12 @@ class Recorder:
         fetcher.restore = Restore({0: state})
         fetcher.begin_pass(self._loader().dataset, lambda: None)
 
+    def refresh_local(self) -> None:
+        """Look at the findings of a loader without workers again."""
+        if self.local is not None and self.local.watch is not None:
+            self.local.watch.refresh()
+            self._set_findings(0, self.local.findings())
+
     def end_local_pass(self) -> None:
         """Finish watching a loader without workers, before the script changes its dataset for the next pass."""
         if self.local is not None and self.local.watch is not None:
@@ -274,7 +280,12 @@ class Recorder:
         def next_index() -> Any:
             if self._iterator is reference:
                 self._before_index(reference())
-            return kind._next_index(reference())
+            try:
+                return kind._next_index(reference())
+            except StopIteration:
+                if self._iterator is reference:
+                    self.end_local_pass()
+                raise
 
         def process_data(*args: Any) -> Any:
             loaded = kind._process_data(reference(), *args)

@@ -23,7 +23,7 @@ class Finding(NamedTuple):
     """Digest of its value after the latest fetch, if it is small enough."""
     outlives_pass: bool
     is_carried: bool
-    """Whether an earlier pass may have changed it, which no replay of this pass repeats."""
+    """Whether it may have changed in a way that no replay of this pass repeats, as in an earlier pass."""
 
 
 class Way(enum.Enum):

@@ -375,6 +375,28 @@ def test_set_up_that_a_loaders_own_state_omits_is_replayed_or_reported():
     assert "checkpoints omit collate_fn.first" in train(make, 111, train(make, 110).saved).warnings
 
 
+class CountsFirstSample(loaders.Rows):
+    seen = 0
+
+    def __getitem__(self, index):
+        self.seen += index == 0
+        return loaders.sample(index, float(self.seen * (index == READ_AT)))
+
+
+def test_number_that_only_the_first_fetch_raises_is_rebuilt():
+    assert resume(lambda: DataLoader(CountsFirstSample(), 2), steps=24).reads > 20
+
+
+def test_large_state_that_the_script_resets_after_the_first_fetch_is_reported_as_unverified():
+    counts = torch.zeros(1 << 20)
+
+    def make():
+        return DataLoader(Reading(counts.zero_(), lambda state: state[0].add_(1)), 2)
+
+    saved = train(make, 20, before_step=lambda: lambda step: step or len(counts.zero_())).saved
+    assert "checkpoints omit dataset.state" in train(make, 21, saved).warnings
+
+
 def test_declared_cache_seeks_even_if_it_is_declared_after_the_failure(timeout):
     for name in ("state", "state.label", "dataset.state.label"):
         make = rare("attribute", {name: "cache"})

@@ -39,6 +39,9 @@ REGRESSIONS = [
     _case(source="stream", transforms=(Part("global_noise"),), model_draws=True, failures=_LATE),
     _case(front_end="accelerate", wrapper="prefetching", failures=_LATE),
     _case(front_end="accelerate", wrapper="noisy", model_draws=True, failures=_LATE),
+    _case(front_end="attached", transforms=(Part("schedule", "large_array"),), failures=(Failure(1, "late"),)),
+    # Lightning reads one batch of a stream ahead, even before the restore.
+    _case(front_end="lightning", source="counting_stream", failures=_LATE),
     # The sampler's generator is in `extra`.
     _case(front_end="lightning", sampler="numpy", failures=_LATE),
     # A callback reseeds the dataset for the epoch after the saved one.

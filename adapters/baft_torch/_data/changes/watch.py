@@ -30,6 +30,7 @@ FREE_LISTING_SECONDS = 1.0
 """The time that new inventories may take before `TIME_SHARE` limits them too."""
 DIGEST_VALUES, DIGEST_BYTES = 512, 1 << 18
 """A changed variable up to this size is hashed after every fetch, so that a resume can verify it."""
+EARLY_DIGEST_VALUES = 1 << 16
 MAX_FINDINGS = 32
 _FURTHER_STATE = Variable("further state", lambda: None)
 
@@ -47,6 +48,7 @@ class LoadingWatch:
         self._frequent: list[Part] = []
         self._periodic: list[Part] = []
         self._changed: dict[str, Variable] = {}
+        self._early_digests: dict[str, int | None] = {}
         self._unsaved_numbers: set[SlotKey] = set()
         self._counters: Collection[SlotKey] = ()
         self._saved_objects: Collection[object] = ()
@@ -83,6 +85,8 @@ class LoadingWatch:
             self._take_inventory()
         elif changes := _compare(self._frequent):
             self._accept(changes)
+        if self._early_digests:
+            self._note_late_resets()
         self._fetch_began = monotonic()
 
     def after_fetch(self, saved_objects: Collection[object], counters: Collection[SlotKey], *, is_last: bool) -> None:
@@ -93,6 +97,8 @@ class LoadingWatch:
             counters: The numbers that a checkpoint has.
             is_last: Whether this process has no further fetch in the pass.
         """
+        if self._allows_set_up and self._fetches == 1:
+            self._add_numbers_set_once(set(self._counters) - set(counters))
         self._saved_objects, self._counters = saved_objects, counters
         self._fetches += 1
         self._fetches_in_pass += 1
@@ -103,10 +109,15 @@ class LoadingWatch:
             changes += self._compare_periodic()
         if changes and self._judge(changes):
             self._take_inventory()
-        for path, variable in self._changed.items():
-            if self.findings[path].digest is not None:  # one that was too large once is not hashed again
-                digest = try_digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
-                self.findings[path] = self.findings[path]._replace(digest=digest)
+        self._update_digests()
+        if self._fetches_in_pass <= 2:  # a stream's `__iter__` counts as a fetch
+            self._early_digests = self._digest_large_findings()
+
+    def refresh(self) -> None:
+        """Bring `findings` up to date with what the script has done to their state since the last fetch."""
+        self._update_digests()
+        if self._early_digests:
+            self._note_late_resets()
 
     def add_unsaved_numbers(self, keys: Iterable[SlotKey]) -> None:
         """Record numbers that loading has changed, and that have turned out not to be saved."""
@@ -201,6 +212,35 @@ class LoadingWatch:
                 self._add(variable, "set_up" if self._allows_set_up and self._fetches == 1 else "changed")
             is_outdated = True
         return is_outdated
+
+    def _add_numbers_set_once(self, keys: Iterable[SlotKey]) -> None:
+        """Record the numbers that the first fetch has raised, and that were taken for counters until the second."""
+        assert self._inventory is not None
+        for variable in filter(None, map(self._inventory.variable_at, keys)):
+            value = variable.read()
+            is_process_id = type(value) is int and value == os.getpid()
+            if not (is_process_id or self._inventory.declarations.is_cache(variable.path)):
+                self._add(variable, "set_up")
+
+    def _update_digests(self) -> None:
+        for path, variable in self._changed.items():
+            if self.findings[path].digest is not None:  # one that was too large once is not hashed again
+                digest = try_digest(variable, DIGEST_VALUES, DIGEST_BYTES, self._saved_objects)
+                self.findings[path] = self.findings[path]._replace(digest=digest)
+
+    def _digest_large_findings(self) -> dict[str, int | None]:
+        return {
+            path: try_digest(variable, EARLY_DIGEST_VALUES, MAX_BYTES, self._saved_objects)
+            for path, variable in self._changed.items()
+            if self.findings[path].cause == "changed" and self.findings[path].digest is None and not variable.is_shared
+        }
+
+    def _note_late_resets(self) -> None:
+        """Lightning fetches a stream's first batch before the epoch's hooks. A replay cannot repeat that order."""
+        for path, digest in self._digest_large_findings().items():
+            if self._early_digests.get(path, digest) != digest:
+                self.findings[path] = self.findings[path]._replace(is_carried=True)
+        self._early_digests = {}
 
     def _limit_listing(self, variable: Variable) -> None:
         """Give up on a variable that needs a new inventory, if those have become a burden."""

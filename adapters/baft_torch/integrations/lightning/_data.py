@@ -148,6 +148,8 @@ class TrainingData:
         self._cycled: list[bool] | None = None
         """Which loaders `max_size_cycle` had restarted in the saved epoch. The next iterator takes this over."""
         self._is_restoring = False
+        self._skips_prefetch = False
+        """Keeps Lightning from loading a batch that a restore discards, which could change the dataset's state."""
         self._waits: WaitTracker | None = None
         self._tracking = hooks.enter_context(ExitStack())
         self._watching = hooks.enter_context(ExitStack())
@@ -223,13 +225,16 @@ class TrainingData:
             progress.processed = progress.completed = saved["created"]["epoch"]
             _rng.restore(saved["created"]["rng"], {})
         self._is_restoring = True
+        self._skips_prefetch = saved is not None
         loop.setup_data()
-        self._is_restoring = False
+        self._is_restoring = self._skips_prefetch = False
         progress.processed, progress.completed = epochs
         self.ensure_tracked()
         if saved is None:
             return False
         if (saved["length"], len(saved["position"]["loaders"])) != (loop.max_batches, len(self._loaders)):
+            if loop._data_fetcher is not None and loop._data_fetcher.length is None:
+                iter(loop._data_fetcher)  # its first pass has ended without a batch
             return False
         loop._last_train_dl_reload_epoch = self._trainer.current_epoch  # no reload until restore()
         return True
@@ -341,6 +346,8 @@ class TrainingData:
                 return self
 
             def __next__(self) -> Any:
+                if data._skips_prefetch:
+                    raise StopIteration
                 if data._loop._data_fetcher.length is None:
                     data._before_prefetch = data._position()
                 return super().__next__()
