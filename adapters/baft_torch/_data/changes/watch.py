@@ -87,6 +87,7 @@ class LoadingWatch:
             self._accept(changes)
         if self._early_digests:
             self._note_late_resets()
+            self._early_digests = {}
         self._fetch_began = monotonic()
 
     def after_fetch(self, saved_objects: Collection[object], counters: Collection[SlotKey], *, is_last: bool) -> None:
@@ -240,7 +241,6 @@ class LoadingWatch:
         for path, digest in self._digest_large_findings().items():
             if self._early_digests.get(path, digest) != digest:
                 self.findings[path] = self.findings[path]._replace(is_carried=True)
-        self._early_digests = {}
 
     def _limit_listing(self, variable: Variable) -> None:
         """Give up on a variable that needs a new inventory, if those have become a burden."""

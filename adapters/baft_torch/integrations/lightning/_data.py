@@ -16,8 +16,10 @@ from baft_torch._data.loader import (
     generators_of,
     has_running_workers,
     has_state,
+    is_map_style,
     length_of,
     watch_loader,
+    workers_of,
 )
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.other_loaders import keep_workers, restart_workers
@@ -50,8 +52,9 @@ class TrackedLoader:
 
     def __init__(self, loader: Any, warn: Warn, *, is_restoring: bool) -> None:
         self.loader = loader
-        self._defers_iterator = is_restoring and not library_of(loader).allows_retries
-        """Lightning creates an iterator that a restore discards. Stopping its workers would break their barrier."""
+        is_local_stream = not (is_map_style(loader) or workers_of(loader) or has_state(loader))
+        self._defers_iterator = is_restoring and (is_local_stream or not library_of(loader).allows_retries)
+        """Lightning creates an iterator that a restore discards. A stream may count it, or wait for its workers."""
         self._must_open = False
         self.tracker = LoaderPass(loader, warn)
         dataset = getattr(loader, "dataset", None)
