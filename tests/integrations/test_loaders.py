@@ -68,7 +68,7 @@ def test_persistent_validation_workers_continue_their_random_transforms(jobs, fr
 @pytest.mark.full
 def test_one_rank_replays_while_another_seeks(jobs):
     """Accelerate begins each pass with a collective, which the second attempt of one rank must not repeat."""
-    config = {"front_end": "accelerate", "loaders": ["counter", "first_draw"], "world": 2}
+    config = {"front_end": "accelerate", "loaders": ["counter", "first_sample"], "world": 2}
     expected = jobs.run(**config, stop=30).check().reports
     jobs.run(**config, job="ranks", stop=22).check()
     run = jobs.run(**config, job="ranks", stop=30).check()

@@ -89,16 +89,15 @@ class History:
         return len(self.seen) / 50
 
 
-class FirstDraw:
-    """Keeps the number that its first call draws, which only the attempt of a seek reveals."""
+class AddsFirstSample:
+    """Keeps the first sample that it collates, which only the attempt of a seek reveals."""
 
-    value = None
+    first = None
 
-    def __call__(self):
-        drawn = random.random()
-        if self.value is None:
-            self.value = drawn
-        return self.value
+    def __call__(self, rows):
+        if self.first is None:
+            self.first = rows[0]["x"]
+        return {"x": torch.stack([row["x"] for row in rows]) + self.first}
 
 
 class Masking:
@@ -227,7 +226,7 @@ LOADERS = {
     "stateful_stream": lambda _: StatefulDataLoader(StatefulStream(), 2, num_workers=1),
     "counter": lambda _: indexed(Counter(), 1),
     "history": lambda _: indexed(History(), 1),
-    "first_draw": lambda _: indexed(FirstDraw(), 1),
+    "first_sample": lambda _: indexed(workers=1, collate_fn=AddsFirstSample()),
     "persistent_stream": lambda _: DataLoader(Stream(), 2, num_workers=2, persistent_workers=True),
     "self_iterating": lambda _: SelfIterating(indexed()),
     "prefetcher": lambda _: Erasing(indexed(workers=2, persistent=True)),
@@ -238,4 +237,4 @@ LOADERS = {
 """Each takes the class of loader that the front end needs."""
 ATTACHABLE = list(LOADERS)[:10]
 """The rows that can be a StatefulDataLoader whose state is their whole position."""
-REPLAYED = ("history", "first_draw", "persistent_stream", "stateful_stream", "limited", "averaging")
+REPLAYED = ("history", "first_sample", "persistent_stream", "stateful_stream", "limited", "averaging")
