@@ -19,7 +19,9 @@ WITHOUT_TRAINERS = "--front-end batches --front-end epoch_loop --front-end attac
     "arguments",
     [
         # Seed 149 must seek.
-        pytest.param(f"0:16 149 --regressions {WITHOUT_TRAINERS} --min-equal 65 --min-seeks 25", id="quick"),
+        pytest.param(f"0:16 149 {WITHOUT_TRAINERS} --min-equal 65 --min-seeks 25", id="quick"),
+        # Many of these can only warn, so they have no floor.
+        pytest.param(f"--regressions {WITHOUT_TRAINERS}", id="quick-regressions"),
         pytest.param("--regressions", id="regressions", marks=pytest.mark.full),
         # Release 0.4.0 has equal batches for 64% of these seeds.
         pytest.param("0:300 --min-equal 72 --min-seeks 40", id="wide", marks=pytest.mark.full),
