@@ -11,7 +11,9 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 from baft_torch._data import own_state
 from baft_torch._data.loader import inner_loader, unwrap_fabric
 from baft_torch._restore.shared_state import select_shared_state
+from baftd.checkpoint.serialization.state_tree import decode
 from baftd.settings.isolation import CHECK_VARIABLE
+from scripts.harness.daemon import ROOT
 from tests.support.loader_attempts import resume, train, without_baftd
 from tests.support.loaders import count_read
 
@@ -164,6 +166,14 @@ def test_a_replay_begins_from_the_saved_pass_count(make):
     saved = resume(make, BATCHES + 3, BATCHES + 5).saved
     assert train(make, 30, saved).seen == without_baftd(make, 30)[BATCHES + 5 :]
     assert type(inner_loader(make())) is DataLoader
+
+
+def test_stored_pass_counts_load():
+    def make():
+        return DataLoader(Mosaic(), 2)
+
+    saved = decode((ROOT / "tests/data/torch/loader-seek-v2-counts.bin").read_bytes())
+    assert train(make, 30, saved).seen == without_baftd(make, 30)[BATCHES + 3 :]
 
 
 @pytest.mark.slow
