@@ -17,19 +17,19 @@ import torch
 from torch.utils.data import DataLoader
 
 from baft_client.process._data_restore import restoring_data
+from baft_torch._data.length import length_of
 from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import (
     USE_BATCHES,
     base_loader,
     has_initial_iterator,
     is_map_style,
-    length_of,
     stream_is_stateless,
 )
 from baft_torch._data.loader_pass import LoaderPass
+from baft_torch._data.lost_state import report_copied, report_omitted, report_unrestored
 from baft_torch._data.position import Probes
 from baft_torch._data.replay import END
-from baft_torch._data.resume import report_copied, report_omitted, report_unrestored
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._util.patching import override_method

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from baft_torch._data.length import length_of
 from baft_torch._data.libraries import is_elastic, library_of
 from baft_torch._data.loader import (
     base_loader,
@@ -20,7 +21,6 @@ from baft_torch._data.loader import (
     inner_loader,
     is_persistent,
     is_reiterable,
-    length_of,
     prepared_loader,
     set_epoch,
     stream_is_stateless,
@@ -272,7 +272,7 @@ class BatchCursor:
                 position.initial_iterator = has_initial_iterator(prepared_loader(loader))
                 if not position.initial_iterator:
                     drop_initial_iterator(loader)  # it was created from an RNG state that was not recorded
-                tracker.begin(rng)
+                tracker.begin(rng, seek=position.current.seek)
                 position.current, position.length = tracker.position, length_of(loader)
                 set_epoch(loader, position.epoch)
                 tracker.open()
@@ -341,7 +341,7 @@ class BatchCursor:
             set_epoch(loader, 0)  # the workers keep the dataset as it was when they started
         if position.index:
             current.iter_rng = current.iter_rng or tracker.capture_rng()
-            resume_pass(tracker, current, rng, prepare, exact=self._is_exact)
+            resume_pass(tracker, current, rng, prepare, epoch=position.epoch, exact=self._is_exact)
             position.current = tracker.position
         elif position.epoch:
             if previous is not None:

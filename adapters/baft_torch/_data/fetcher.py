@@ -19,7 +19,7 @@ from baft_torch._data.changes.code import is_in_state_dict
 from baft_torch._data.changes.watch import LoadingWatch
 from baft_torch._data.digest import quick_digest
 from baft_torch._data.holdings import NUMBERS, Slot, changed_slots, find_slots, is_generator
-from baft_torch._data.loader import has_state
+from baft_torch._data.loader import has_state, loading_roots
 from baft_torch._data.verdict import Finding
 from baft_torch._data.worker_state import patch_worker_states
 from baft_torch._state import rng as _rng
@@ -27,7 +27,7 @@ from baft_torch._util.patching import patch_attribute
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import FormatError
 
-__all__ = ["Loaded", "Record", "RecordingFetcher", "Restore", "patch_fetchers", "paths_in"]
+__all__ = ["Loaded", "Record", "RecordingFetcher", "Restore", "has_changing_numbers", "patch_fetchers", "paths_in"]
 
 SEARCH_GROWTH = 8
 """The dataset is searched for generators around its first two batches, and then at counts that grow by this factor."""
@@ -127,7 +127,7 @@ class RecordingFetcher:
             self.load_state(self._pending)
         self._next_index = self.restore.skipped + self._worker
         if self.watch is not None:
-            self.watch.begin_pass({"dataset": dataset, "collate_fn": self.collate_fn})
+            self.watch.begin_pass(loading_roots(self))
         self._numbers_at_start = self._read_numbers()
         self._fetcher = self._create_watched(create)
         if self.report is not None:
@@ -342,7 +342,7 @@ class RecordingFetcher:
 
     def _search(self) -> dict[str, Slot]:
         """Return what the dataset and the collator hold, and add any new generators."""
-        slots = find_slots({"dataset": self._dataset, "collate_fn": self.collate_fn}) if self.keeps_state else {}
+        slots = find_slots(loading_roots(self)) if self.keeps_state else {}
         known = set(map(id, [*self._saved_elsewhere, *(slot.get() for slot in self._generators.values())]))
         for path, slot in slots.items():
             if is_generator(slot.value) and id(slot.value) not in known:
@@ -369,6 +369,11 @@ def paths_in(encoded: bytes) -> list[str]:
         return []
     state = decode(encoded)
     return [*state["generators"], *(path for path, count in state["numbers"].items() if count is not None)]
+
+
+def has_changing_numbers(encoded: bytes) -> bool:
+    """Return True if a result of `RecordingFetcher.state()` lists any number that loading changes."""
+    return bool(encoded and decode(encoded)["numbers"])
 
 
 def _numbers_in(slots: Mapping[str, Slot]) -> dict[str, Slot]:

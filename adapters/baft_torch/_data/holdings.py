@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
+from math import inf
 from types import CodeType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -103,7 +104,9 @@ def is_accelerate_pass(value: object) -> bool:
 class Backup:
     """Undoes the effects of a trial read on the objects that were added."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_items: float = inf) -> None:
+        """Leave out the containers and arrays with which the copies would have more than `max_items` items."""
+        self._items_left = max_items
         self._undo: list[Callable[[], object]] = []
 
     def add(self, roots: Mapping[str, object], skip: Iterable[object] = (), *, large_arrays: bool = False) -> None:
@@ -128,16 +131,24 @@ class Backup:
         if is_generator(value):
             self._undo.append(partial(set_generator_state, value, get_generator_state(value)))
         elif type(value) is np.ndarray:
-            if value.flags.writeable and (large_arrays or value.nbytes <= MAX_ARRAY_BYTES):
+            is_wanted = value.flags.writeable and (large_arrays or value.nbytes <= MAX_ARRAY_BYTES)
+            if is_wanted and self._reserve(value.size):
                 self._undo.append(partial(np.copyto, value, value.copy()))
         elif has_type(value, io.IOBase):
             with suppress(OSError, ValueError):  # closed, or not seekable
                 if not value.writable():
                     self._undo.append(partial(_seek, value, value.tell()))
         elif has_type(value, _CONTAINERS) and type(value).__module__ in ("builtins", "collections"):
-            self._undo.append(partial(_refill, value, value.copy()))
+            if self._reserve(len(value)):
+                self._undo.append(partial(_refill, value, value.copy()))
         elif _is_searched(value) and type(attributes := instance_dict(value)) is dict:
             self._undo.append(partial(_remove_new_keys, attributes, set(attributes)))
+
+    def _reserve(self, items: int) -> bool:
+        if items > self._items_left:
+            return False
+        self._items_left -= items
+        return True
 
 
 def _put_back(slot: Slot) -> None:

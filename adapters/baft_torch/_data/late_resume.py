@@ -7,17 +7,22 @@ from typing import Any
 
 from baft_client.process import fork_hooks
 from baft_client.session import Session
-from baft_torch._data.loader import length_of
+from baft_torch._data.length import length_of
 from baft_torch._data.position import Position
 from baft_torch._data.verdict import Verdict
 from baftd.settings.isolation import check_directory
 
-__all__ = ["report_to_check", "verdict_for_check"]
+__all__ = ["is_extrapolated", "report_to_check", "verdict_for_check"]
+
+
+def is_extrapolated() -> bool:
+    """Return True if a replay's time is estimated from a few batches. The workers' starts must then not count."""
+    return check_directory() is not None
 
 
 def verdict_for_check(verdict: Verdict, saved: Position, loader: Any) -> Verdict:
     """Under a check, return the verdict with the time of a replay up to the epoch's end. Otherwise, keep it."""
-    if check_directory() is None or saved.index < 2 or (length := length_of(loader)) is None:
+    if not is_extrapolated() or saved.index < 2 or (length := length_of(loader)) is None:
         return verdict
     seconds_per_batch = verdict.seconds / (saved.index - 1)  # under a check, the first batch is not timed
     return replace(verdict, seconds=seconds_per_batch * length)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = [
     "USE_BATCHES", "base_loader", "can_load_position", "components", "drop_initial_iterator", "generators_of",
     "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_instance",
-    "is_map_style", "is_persistent", "is_reiterable", "is_torch_loader", "length_of", "prepared_loader",
+    "is_map_style", "is_persistent", "is_reiterable", "is_torch_loader", "loading_roots", "prepared_loader",
     "reseed_collator", "set_epoch", "stream_is_stateless", "unsaved_sampler", "unwrap_fabric", "watch_loader",
     "workers_of", "wrapped_loader",
 ]  # fmt: skip
@@ -163,12 +163,9 @@ def is_data_source(value: object) -> bool:
     return "Loader" in type(value).__name__  # hand-written loaders often have only a method such as next_batch()
 
 
-def length_of(loader: Any) -> int | None:
-    """Return the number of batches per epoch, or None if it is unknown."""
-    try:
-        return len(loader)
-    except (TypeError, NotImplementedError):
-        return None
+def loading_roots(owner: Any) -> dict[str, object]:
+    """Return the parts of a DataLoader or a fetcher whose state a verdict covers, by path."""
+    return {"dataset": owner.dataset, "collate_fn": owner.collate_fn}
 
 
 def components(loader: Any) -> dict[str, Any]:

@@ -11,13 +11,14 @@ from dataclasses import replace
 from functools import partial
 from time import perf_counter
 from typing import Any
-from weakref import WeakMethod
 
 from baft_client.process._data_restore import ReplayEstimate
-from baft_torch._data.changes.inventory import Inventory
 from baft_torch._data.changes.samplers import SamplerWatch
 from baft_torch._data.digest import batch_digest, quick_digest
+from baft_torch._data.forecast import why_replayed
 from baft_torch._data.holdings import find_slots, is_opaque_iterator
+from baft_torch._data.late_resume import is_extrapolated
+from baft_torch._data.length import length_of
 from baft_torch._data.loader import (
     can_load_position,
     generators_of,
@@ -26,7 +27,6 @@ from baft_torch._data.loader import (
     is_map_style,
     is_persistent,
     is_torch_loader,
-    length_of,
     prepared_loader,
     reseed_collator,
     stream_is_stateless,
@@ -37,32 +37,18 @@ from baft_torch._data.pass_counts import read_pass_counts
 from baft_torch._data.position import VERSION, Mark, Position, RngState
 from baft_torch._data.recorder import recorder_of, recording
 from baft_torch._data.replay import END, LoaderReplay
-from baft_torch._data.verdict import Finding, Verdict, Way, format_declaration, format_paths
+from baft_torch._data.verdict import Verdict
 from baft_torch._data.wrappers import WrapperCheck
 from baft_torch._dist.group import collective_timeout
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
-from baftd.settings.isolation import check_directory
 
-__all__ = ["STATELESS", "LoaderPass"]
+__all__ = ["LoaderPass"]
 
 DEVICE_MARK_INTERVAL = 32
 """Number of batches between marks if hashing a batch has to wait for a device."""
-
-STATELESS = "make each batch depend only on its indices, the epoch and random generators"
-_STREAM = (
-    "the loader has neither an indexed dataset nor a saved position. Give it state_dict() and load_state_dict(), or "
-    "give them to its stream and use torchdata's StatefulDataLoader"
-)
-_PREPARED_STREAM = (
-    "a stream that Accelerate has prepared cannot skip batches. Use an indexed dataset, or shorter epochs"
-)
-_UNRECORDED = (
-    "the loader's iterator was created before baftd could follow it. Do not start it before resume(), and turn off "
-    "Accelerate's use_stateful_dataloader"
-)
 
 
 class LoaderPass:
@@ -94,14 +80,14 @@ class LoaderPass:
         self.wrapper = WrapperCheck(loader)
         self._is_map_style = is_map_style(loader)
         self.is_indexed = self._is_map_style and getattr(self._inner, "in_order", True)
-        self._sampler_iterator = _find_sampler_iterator(self._inner) if self.is_indexed else ""
+        self.sampler_iterator = _find_sampler_iterator(self._inner) if self.is_indexed else ""
+        """The path of an iterator that the sampler holds, or "". A resume could not rewind it."""
         self._samplers = SamplerWatch()
         self._is_prepared = prepared_loader(loader) is not None
         self._is_persistent = is_persistent(loader)
         self._checks_output = self.recorder is not None and not self.wrapper.is_known
         """Whether marks have the digest of the batch that the loop received, besides those from the workers."""
         self._estimate = ReplayEstimate(warn, self.timeout)
-        self._expected_set_up: dict[int, Mapping[str, Finding]] = {}
         self._has_yielded = False
         self._count = 0
         self._seconds = 0.0
@@ -127,13 +113,17 @@ class LoaderPass:
 
     # ------------------------------------------------------------ tracking
 
-    def begin(self, rng: RngState | None = None, *, skipped: int = 0) -> None:
-        """Record the start of a pass. Then call `open()`, or set `iterator` to one that omits `skipped` batches."""
+    def begin(self, rng: RngState | None = None, *, skipped: int = 0, seek: Mapping[str, Any] | None = None) -> None:
+        """Record the start of a pass. Then call `open()`, or set `iterator` to one that omits `skipped` batches.
+
+        `rng` and `seek` are the results of `capture_rng()` and `between_passes()`, if the caller has them.
+        """
         running = has_running_workers(self.loader)
         self.position = Position(skipped, iter_rng=rng or self.capture_rng(), workers_running=running)
-        self.position.seek = self.between_passes()
+        self.position.seek = self.between_passes() if seek is None else seek
         if self.recorder is not None:
             self.recorder.continue_from(None)
+        self.count_batches()
         self.expect_iterator(skipped)
 
     def open(self) -> None:
@@ -162,7 +152,7 @@ class LoaderPass:
             return END
         if not position.index:
             position.first_batch = batch_digest(batch)
-            if check_directory():  # it extrapolates from a few batches, so the workers' start must not count
+            if is_extrapolated():
                 self._seconds = 0.0
         position.index += 1
         position.last_fetch_rng = rng if self._is_prepared else None
@@ -172,7 +162,7 @@ class LoaderPass:
         verdict = self.verdict()
         start_counts = position.seek.get("start_counts") or position.seek.get("next_counts")
         position.seek = self._seek_after(batch, rng, verdict) | _seek_entry("start_counts", start_counts)
-        if self._estimate.is_due(self._seconds) and (reason := self._why_replayed(verdict)):
+        if self._estimate.is_due(self._seconds) and (reason := why_replayed(self, verdict)):
             self._estimate.report(reason)
         return batch
 
@@ -228,13 +218,16 @@ class LoaderPass:
         workers = recorder.saved_workers()
         return {**seek, "start": workers, "latest": workers, "new": recorder.is_new and recorder.passes < 2}
 
+    def count_batches(self) -> None:
+        """Read the length of the next pass. That may run a collective, so all ranks must call this equally often."""
+        needs_length = self.is_indexed and (self._inner.num_workers or not self.wrapper.is_known)
+        self._length = length_of(self._inner) if needs_length else None
+
     def expect_iterator(self, count: int) -> None:
         """Drop the iterator, and follow the next one, which omits `count` batches."""
         self.iterator = None
         self._count = count
         self._seconds = 0.0
-        needs_length = self.is_indexed and (self._inner.num_workers or not self.wrapper.is_known)
-        self._length = length_of(self._inner) if needs_length else None
         if self.recorder is not None:
             self.recorder.expect_iterator(self._length)
             self._samplers.begin_pass(self._inner, map(_rng.unwrap, self.generators.values()))
@@ -275,6 +268,12 @@ class LoaderPass:
         findings = {} if self.recorder is None else self.recorder.findings()
         return Verdict(findings, self._seconds).adding(self.wrapper.findings())
 
+    @property
+    def is_mark_overdue(self) -> bool:
+        """Return True if the pass still has no mark, because none of its batches could be hashed."""
+        expected_by = 2 * (DEVICE_MARK_INTERVAL + workers_of(self.loader))
+        return self._checks_output and self.position.index > expected_by and not self.position.seek.get("mark")
+
     def _seek_after(self, batch: object, rng: RngState, verdict: Verdict) -> dict[str, Any]:
         """Return `Position.seek` after a fetch."""
         recorder, previous = self.recorder, self.position.seek
@@ -313,84 +312,19 @@ class LoaderPass:
                 return None
         return Mark(index=index, first=first, digests=digests, workers=workers, rngs=rngs, output=output)
 
-    def _why_replayed(self, verdict: Verdict) -> str:
-        """Return why a resume would read this pass again and what to do about it, or "" if it would not."""
-        if self.loads_position and not self.own_state.is_stateless:
-            omitted = self.own_state.worth_replaying(self.own_state.omitted(verdict))
-            may_replay = self.may_replay and self.own_state.can_replay(self.position)
-            is_replayed = omitted.way(None, may_replay=may_replay) is Way.REPLAY
-            return omitted.format_forecast(self.timeout) if is_replayed else ""
-        if self.can_skip and not (self.may_replay and self.is_indexed):
-            return ""
-        if obstacle := self._why_unmarked():
-            return obstacle
-        if verdict.way(None, may_replay=self.may_replay) is Way.REPLAY:  # the text covers the timeout
-            return verdict.format_forecast(self.timeout)
-        return f"the last resume could not skip them. {STATELESS.capitalize()}" if self.seek_failed else ""
-
-    def _why_unmarked(self) -> str:
-        """Return why no position in this pass has a mark that a resume could use, or ""."""
-        recorder, position = self.recorder, self.position
-        if recorder is None or not self._is_map_style:
-            return _PREPARED_STREAM if self._is_prepared else _STREAM
-        if self.wrapper.problem or self.wrapper.name == "DataLoaderDispatcher":
-            problem = self.wrapper.problem or "gets its batches from another rank"
-            return f"{self.wrapper.name} {problem}. Use the DataLoader without it, or give it a state_dict()"
-        if not recorder.recent:
-            return _UNRECORDED if position.first_fetch_rng else ""
-        if self._sampler_iterator:
-            return f"{self._sampler_iterator} is an iterator, whose position cannot be saved. {STATELESS.capitalize()}"
-        is_mark_overdue = position.index > 2 * (DEVICE_MARK_INTERVAL + recorder.workers)
-        if self._checks_output and is_mark_overdue and not position.seek.get("mark"):
-            return "the batches cannot be compared. Return dense tensors, arrays, numbers or strings from collate_fn"
-        return ""
-
     # ------------------------------------------------------------ resume
-
-    def loading_roots(self) -> dict[str, object]:
-        """Return the objects whose state a verdict covers, by path."""
-        return {"dataset": self._inner.dataset, "collate_fn": self._inner.collate_fn}
 
     def continue_at(self, saved: Position, verdict: Verdict) -> None:
         """Go on tracking from a position that a resume has reached."""
         self.position = replace(saved, loader=None, probes=dict(saved.probes))
-        self._seconds = verdict.seconds if check_directory() else max(self._seconds, verdict.seconds)
+        self._seconds = verdict.seconds if is_extrapolated() else max(self._seconds, verdict.seconds)
         if self.recorder is not None and "start" in saved.seek:
             self.recorder.continue_pass(saved.seek["start"], saved.seek.get("latest"))
-
-    def report_lost(self, lost: Verdict) -> None:
-        """Report state that a resume does not rebuild. What the saved run had only set up is compared later."""
-        self.report_unverified(lost.unsaved)
-        self._expected_set_up = dict(lost.select(lambda _, finding: finding.cause == "set_up").findings)
-        if self.recorder is not None:
-            self.recorder.batch_listener = WeakMethod(self._check_set_up)
-
-    def _check_set_up(self, worker: int) -> None:
-        """Make that comparison at a worker's first batch."""
-        if expected := self._expected_set_up.pop(worker, None):
-            self.report_unverified(Verdict({worker: expected}).unconfirmed(self.verdict(), is_repeatable=False))
-
-    def report_unverified(self, paths: list[str]) -> None:
-        """Report state that may not be as it was in the saved run, if there is any."""
-        if not paths:
-            return
-        declared = Inventory(self.loading_roots(), lists_data=False).declarations.replayed.values()
-        if self._is_persistent:
-            advice = "turn off persistent_workers, so that each epoch begins without it"
-        elif workers_of(self.loader):
-            advice = STATELESS
-        else:
-            advice = "reset it in the dataset's set_epoch(), and let it draw only from generators of its own"
-        if undeclared := [path for path in paths if path not in declared]:
-            advice = f"{format_declaration(undeclared)}. Otherwise, {advice}"
-        else:
-            advice = f"To avoid this, {advice}"
-        self.replay.unverified(f"checkpoints omit {format_paths(paths)}, which loading may have changed. {advice}")
 
     @property
     def can_restart(self) -> bool:
         """Return True if a resume can open the pass again after a seek that has failed."""
-        return self.is_indexed and not self._sampler_iterator
+        return self.is_indexed and not self.sampler_iterator
 
     def can_load(self, state: object) -> bool:
         """Return True if the loader's own `state` restores its position."""
@@ -407,7 +341,7 @@ def _seek_entry(key: str, value: object) -> dict[str, Any]:
 
 
 def _find_sampler_iterator(loader: Any) -> str:
-    """Return the path of an iterator that the sampler holds, or "". A resume could not rewind it."""
+    """Return the path of an iterator that the sampler holds, if there is one."""
     slots = find_slots({"sampler": loader.sampler, "batch_sampler": loader.batch_sampler}, [loader.dataset])
     return next((path for path, slot in slots.items() if is_opaque_iterator(slot.value)), "")
 

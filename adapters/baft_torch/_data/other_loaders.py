@@ -16,13 +16,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from baft_torch._data.length import length_of
 from baft_torch._data.loader import (
     has_running_workers,
     inner_loader,
     is_map_style,
     is_persistent,
     is_torch_loader,
-    length_of,
 )
 from baft_torch._data.recorder import recorder_of, recording
 from baft_torch._util.patching import patch_attribute

@@ -19,6 +19,7 @@ from baft_client.process._data_restore import restoring_data
 from baft_client.process._pauses import pause_while, working
 from baft_torch._data.changes.code import is_in_state_dict
 from baft_torch._data.digest import batch_digest
+from baft_torch._data.length import length_of
 from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import (
     components,
@@ -28,7 +29,6 @@ from baft_torch._data.loader import (
     is_map_style,
     is_persistent,
     is_torch_loader,
-    length_of,
     stream_is_stateless,
     workers_of,
 )

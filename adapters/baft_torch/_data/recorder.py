@@ -28,6 +28,7 @@ from baft_torch._data.loader import (
     is_map_style,
     is_persistent,
     is_torch_loader,
+    loading_roots,
 )
 from baft_torch._data.verdict import Finding
 from baft_torch._state import rng as _rng
@@ -75,7 +76,7 @@ class Recorder:
         self.seconds = 0.0
         """The time that loading has taken, divided by the number of workers."""
         self.thread = 0
-        self.batch_listener: weakref.WeakMethod[Callable[[int], None]] | None = None
+        self.batch_listener: Callable[[int], None] | None = None
         """Receives the worker of each batch."""
         self.recent: dict[int, Record] = {}
         """The records of the latest batches, by index."""
@@ -175,11 +176,12 @@ class Recorder:
         workers = self.workers or 1
         self._restore.delays = {worker: len(range(skip + worker, first_valid, workers)) for worker in range(workers)}
         self._restore.skipped = skip
+        self._first_valid = first_valid
         return has_states
 
-    def skip_batches(self, skip: int, first_valid: int) -> None:
-        """Make the next iterator omit its first batches. Pass the same numbers as to `restart_from`."""
-        self._skip, self._first_valid = skip, first_valid
+    def skip_in_next_pass(self) -> None:
+        """Omit the batches that `restart_from` was given. Iterators in between, which only load a state, omit none."""
+        self._skip = self._restore.skipped
 
     def complete_seek(self) -> None:
         """Let the next marks begin from the restored states, instead of those of batches that were read to no end."""
@@ -264,7 +266,7 @@ class Recorder:
             fetcher.keeps_state = is_map_style(loader) or is_persistent(loader) or has_state(loader)
             fetcher.reports_end = is_persistent(loader) and not has_state(loader)
             if self.is_claimed and is_persistent(loader):
-                self.copied = digest_copied_state({"dataset": loader.dataset, "collate_fn": loader.collate_fn})
+                self.copied = digest_copied_state(loading_roots(loader))
             self.latest, self.local = dict(self._restore.states), None
         else:
             fetcher = self.local = copy(self.local) if self.local else RecordingFetcher(self._saved_generators)
@@ -334,8 +336,8 @@ class Recorder:
         self.thread = threading.get_ident()
         if record.findings or self._findings:
             self._set_findings(record.worker, record.findings)
-        if record.has_batch and self.batch_listener is not None and (listener := self.batch_listener()):
-            listener(record.worker)
+        if record.has_batch and self.batch_listener is not None:
+            self.batch_listener(record.worker)
 
     def _set_findings(self, worker: int, findings: dict[str, Finding]) -> None:
         if not self.workers or is_persistent(self._loader()):

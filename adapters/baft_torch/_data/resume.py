@@ -13,20 +13,26 @@ from time import monotonic
 from typing import Any
 
 from baft_client.process._data_restore import restoring_data
-from baft_torch._data.changes.code import is_in_state_dict
-from baft_torch._data.changes.inventory import Inventory
+from baft_torch._data.fetcher import has_changing_numbers
 from baft_torch._data.late_resume import report_to_check, verdict_for_check
 from baft_torch._data.libraries import library_of
 from baft_torch._data.loader import is_persistent, workers_of
-from baft_torch._data.loader_pass import STATELESS, LoaderPass
+from baft_torch._data.loader_pass import LoaderPass
+from baft_torch._data.lost_state import (
+    report_copied,
+    report_forced_seek,
+    report_lost,
+    report_unrestored,
+    report_unverified,
+)
 from baft_torch._data.own_state import SHORT_REPLAY_BATCHES
 from baft_torch._data.pass_counts import load_pass_counts
 from baft_torch._data.position import Mark, Position, RngState, Target, check_version
-from baft_torch._data.recorder import local_paths
+from baft_torch._data.saved_verdict import guess_verdict, read_verdict
 from baft_torch._data.seek import Seeker
-from baft_torch._data.verdict import Finding, Verdict, Way, format_paths
+from baft_torch._data.verdict import STATELESS, Verdict, Way, format_paths
 
-__all__ = ["report_copied", "report_omitted", "report_unrestored", "resume_between_passes", "resume_pass"]
+__all__ = ["resume_between_passes", "resume_pass"]
 
 TIMED_SHARE = 0.1
 """A replay of unknown length runs for this share of the collectives' timeout before its total time is estimated."""
@@ -40,8 +46,6 @@ _REPLAY_DIFFERS = (
     "reading the epoch again did not reproduce its latest batch, so samples may be repeated or skipped. If the sampler "
     "or a transform with a memory draws from a global RNG, give it a generator that set_epoch() seeds"
 )
-_UNJUDGED = {"the dataset or the collator": Finding("uncomparable", None, outlives_pass=False, is_carried=False)}
-"""Stands for whatever loading may have changed before a checkpoint of release 0.5.0."""
 
 
 def resume_pass(
@@ -50,6 +54,7 @@ def resume_pass(
     final_rng: RngState,
     prepare: Callable[[], None],
     *,
+    epoch: int,
     exact: bool = True,
     may_end_early: bool = False,
 ) -> None:
@@ -60,21 +65,28 @@ def resume_pass(
         saved: The position.
         final_rng: Reveals a stream that shares an RNG with training.
         prepare: Sets `iter_rng`, the epoch and whatever else the pass begins from. It precedes each attempt.
+        epoch: The number of earlier passes.
         exact: False if a replay would be no closer to the saved run than skipping, as after resharding.
         may_end_early: Whether the pass may have fewer batches than the position says.
     """
     check_version(saved.seek)
     tracker.replay.check_order()
     with restoring_data():
-        verdict = _verdict_of(tracker, saved.seek)
+        tracker.count_batches()
+        verdict = read_verdict(tracker.loader, saved.seek)
         if tracker.can_load(saved.loader):
             tracker.expect_iterator(saved.index)
             prepare()
-            _resume_from_own_state(tracker, Target(saved, final_rng), verdict if "verdict" in saved.seek else Verdict())
+            _resume_from_own_state(tracker, Target(saved, final_rng), verdict)
         else:
             load_pass_counts(tracker.loader, saved.seek.get("start_counts", {}))
+            target = Target(saved, final_rng, may_end_early)
+            is_unjudged = saved.seek.get("mark") and "verdict" not in saved.seek
             with Seeker(tracker, saved, prepare) as seeker:
-                _Resume(tracker, seeker, Target(saved, final_rng, may_end_early), verdict, exact=exact).run()
+                if is_unjudged and tracker.recorder is not None:
+                    _UnjudgedResume(tracker, seeker, target, epoch, exact=exact).run()
+                else:
+                    _Resume(tracker, seeker, target, verdict, exact=exact).run()
             tracker.replay.report_shared_rngs()
     report_copied(tracker, saved.seek.get("latest"))
     tracker.continue_at(saved, verdict)
@@ -96,8 +108,8 @@ def resume_between_passes(
     check_version(seek)
     recorder, workers = tracker.recorder, seek.get("latest")
     with restoring_data():
-        carried = _verdict_of(tracker, seek).select(lambda _, finding: finding.outlives_pass)
-        tracker.report_lost(carried if state is None else tracker.own_state.omitted(carried))
+        carried = read_verdict(tracker.loader, seek).select(lambda _, finding: finding.outlives_pass)
+        report_lost(tracker, carried if state is None else tracker.own_state.omitted(carried))
         if recorder is not None and is_persistent(tracker.loader):
             recorder.stop_workers()
             if not recorder.continue_from(workers, with_loader_state=state is not None):
@@ -117,54 +129,6 @@ def resume_between_passes(
                 recorder.load_local(workers)
 
 
-def report_copied(tracker: LoaderPass, workers: Mapping[str, Any] | None) -> None:
-    """Report it if the persistent workers have started with another dataset than the saved `workers`."""
-    if tracker.recorder is None or not workers:
-        return
-    copied = tracker.recorder.copied
-    paths = [path for path, digest in workers.get("copied", {}).items() if copied.get(path, digest) != digest]
-    dataset_type = type(tracker.loading_roots()["dataset"])
-    if paths := [path for path in paths if not is_in_state_dict(path, [dataset_type])]:
-        tracker.replay.unverified(
-            f"the saved run's persistent workers had started with other values of {format_paths(paths)}. Such workers "
-            "miss the changes that a script makes between epochs, so turn off persistent_workers if it makes any"
-        )
-
-
-def report_unrestored(tracker: LoaderPass, workers: Mapping[str, Any] | None) -> None:
-    """Report the generators and counters of a loader without workers, which are left as the script has set them."""
-    if paths := local_paths(workers):
-        tracker.replay.unverified(
-            f"a resume between two epochs does not restore {format_paths(paths)}. Unless the script resets that state "
-            "for each epoch, pass it in extra"
-        )
-
-
-def report_omitted(tracker: LoaderPass, saved: Mapping[str, Any], *, has_ended: bool) -> None:
-    """Report the state in `saved["verdict"]` that is lost if the loader only loads its own."""
-    verdict = tracker.own_state.omitted(_verdict_of(tracker, saved))
-    tracker.report_lost(verdict.select(lambda _, finding: finding.outlives_pass or not has_ended))
-
-
-def _verdict_of(tracker: LoaderPass, seek: Mapping[str, Any]) -> Verdict:
-    """Return the saved verdict under the script's present declarations, which a user may add after a failure."""
-    if tracker.recorder is None or not ("verdict" in seek or seek.get("mark")):
-        return Verdict()
-    inventory = Inventory(tracker.loading_roots(), lists_data=False)
-    if "verdict" in seek:
-        verdict = Verdict.from_state(seek["verdict"])
-    else:
-        verdict = Verdict().adding(_UNJUDGED if inventory.is_writable else {})
-    declarations = inventory.declarations
-    verdict = verdict.select(lambda path, _: not declarations.is_cache(path))
-    if verdict.insists:
-        return verdict
-    declared = Finding("declared", None, outlives_pass=False, is_carried=False)
-    saved = verdict.findings.get(0, {})
-    paths = declarations.replayed.values()
-    return verdict.adding({path: saved.get(path, declared)._replace(cause="declared") for path in paths})
-
-
 def _resume_from_own_state(tracker: LoaderPass, target: Target, verdict: Verdict) -> None:
     """Load the loader's state, which takes the place of a seek."""
     omitted = verdict_for_check(tracker.own_state.omitted(verdict), target.position, tracker.loader)
@@ -173,26 +137,12 @@ def _resume_from_own_state(tracker: LoaderPass, target: Target, verdict: Verdict
     way = tracker.own_state.worth_replaying(omitted).way(tracker.timeout, may_replay=tracker.may_replay)
     tracker.iterator = tracker.own_state.resume(target, needs_replay=way is Way.REPLAY)
     if tracker.own_state.has_replayed:
-        tracker.report_unverified(omitted.unconfirmed(tracker.verdict(), is_repeatable=not tracker.replay.shared_rngs))
+        is_repeatable = not tracker.replay.shared_rngs
+        report_unverified(tracker, omitted.unconfirmed(tracker.verdict(), is_repeatable=is_repeatable))
     elif way is Way.FORCED_SEEK and omitted.unsaved:
-        tracker.replay.inexact(_format_loss(omitted, tracker.timeout, may_replay=tracker.may_replay))
+        report_forced_seek(tracker, omitted, may_replay=tracker.may_replay)
     else:
-        tracker.report_lost(omitted)
-
-
-def _format_loss(verdict: Verdict, timeout: float | None, *, may_replay: bool) -> str:
-    loss = f"{verdict.format_cause()}, and that state is lost, so later batches may differ"
-    if not may_replay:
-        return f"the trained batches are skipped, because replay_data is False. However, {loss}"
-    return (
-        f"the trained batches are skipped, because reading them again would take {verdict.seconds:.0f} s, "
-        f"and collectives time out after {timeout:g} s. However, {loss}. Raise that timeout, or "
-        'declare the state as "cache" or "replay" in baft_state'
-    )
-
-
-class _SlowReplay(Exception):
-    pass
+        report_lost(tracker, omitted)
 
 
 class _Resume:
@@ -203,32 +153,30 @@ class _Resume:
         self._seeker = seeker
         self._target = target
         self._saved = target.position
-        self._verdict = verdict
+        self._verdict = verdict_for_check(verdict, target.position, tracker.loader)
         self._may_replay = exact and tracker.may_replay and tracker.is_indexed
         self._mark: Mark | None = self._saved.seek.get("mark") if exact and tracker.can_restart else None
 
     def run(self) -> None:
         """Leave the tracker's iterator at the target."""
-        mark = self._mark
-        is_too_early = mark is None or not self._seeker.skipped_for(mark)
-        self._verdict = verdict_for_check(self._verdict, self._saved, self._tracker.loader)
         way = self._verdict.way(self._tracker.timeout, may_replay=self._may_replay)
+        mark = self._mark if self._mark and self._seeker.skipped_for(self._mark) else None
         if "mark" in self._saved.seek and self._tracker.can_restart and way is not Way.REPLAY:
-            report_to_check(is_too_early=is_too_early)
-        if mark is None or is_too_early:
-            if self._may_replay:
-                self._replay()
-            else:
-                self._skip_unverified()
-            return
-        if way is Way.SEEK:
+            report_to_check(is_too_early=mark is None)
+        if mark is None:
+            self._resume_without_mark()
+        elif way is Way.SEEK:
             self._seek_or_replay(mark)
         elif way is Way.FORCED_SEEK:
             self._force_seek(mark)
-        elif "verdict" in self._saved.seek:
+        else:
+            self._replay_to(mark)
+
+    def _resume_without_mark(self) -> None:
+        if self._may_replay:
             self._replay()
         else:
-            self._replay_while_timing(mark)
+            self._skip_unverified()
 
     # ------------------------------------------------------------ seeking
 
@@ -243,7 +191,7 @@ class _Resume:
             self._read_on_from(mark)
             return
         if not workers_of(tracker.loader):  # the backup cannot undo what the seek has written to large state
-            tracker.report_unverified(tracker.verdict().paths(lambda finding: finding.digest is None))
+            report_unverified(tracker, tracker.verdict().paths(lambda finding: finding.digest is None))
         problems = self._discard(self._seeker.restart())
         if self._report([next(problems, "")]):  # a replay is pointless if even its first batch differs
             del problems
@@ -259,30 +207,25 @@ class _Resume:
 
         A verified batch may change large state, as it did in the saved run before that was compared.
         """
-        if "verdict" not in self._saved.seek:
-            return ""
         resumed = self._tracker.verdict()
         expected = self._verdict.paths(lambda _: True)
         unexpected = [path for path in resumed.paths(lambda _: True) if path in changed_early and path not in expected]
-        paths = self._verdict.unconfirmed(resumed, is_repeatable=False) + unexpected
+        paths = self._unconfirmed(is_repeatable=False) + unexpected
         return f"did not reproduce {format_paths(paths)}" if paths else ""
 
     def _force_seek(self, mark: Mark) -> None:
         result = self._seeker.seek(mark)
         if not result.has_arrived:
-            if self._may_replay:
-                self._replay()
-            else:
-                self._skip_unverified()
+            self._resume_without_mark()
             return
         if self._verdict.unsaved:
-            self._report([_format_loss(self._verdict, self._tracker.timeout, may_replay=self._may_replay)])
+            report_forced_seek(self._tracker, self._verdict, may_replay=self._may_replay)
         elif not self._has_same_workers(mark):
             self._report(["num_workers has changed, so random transforms differ" if result.problem else ""])
         elif result.problem:
             self._report([_SEEK_DIFFERS])
         else:
-            self._tracker.report_unverified(self._verdict.unconfirmed(self._tracker.verdict(), is_repeatable=False))
+            report_unverified(self._tracker, self._unconfirmed(is_repeatable=False))
         self._read_on_from(mark)
 
     def _read_on_from(self, mark: Mark) -> None:
@@ -300,25 +243,64 @@ class _Resume:
         if self._tracker.can_restart and self._saved.first_batch is not None:
             self._report([next(self._discard(self._seeker.restart(may_retry=True)), "")])
         self._report(self._tracker.replay.discard(self._seeker.restart(skip=skip), self._target, start=skip))
-        self._tracker.report_unverified(self._verdict.unsaved)
+        report_unverified(self._tracker, self._verdict.unsaved)
 
     def _has_same_workers(self, mark: Mark) -> bool:
         return bool(mark["workers"]["count"] == workers_of(self._tracker.loader))
 
     # ------------------------------------------------------------ replaying
 
+    def _replay_to(self, mark: Mark) -> None:
+        self._replay()
+
     def _replay(self) -> None:
         self._finish_replay(self._discard(self._seeker.restart()))
 
-    def _replay_while_timing(self, mark: Mark) -> None:
-        """Replay to a position of release 0.5.0, which does not say how long that takes."""
+    def _discard(self, batches: Iterator[Any]) -> Iterator[str]:
+        return self._tracker.replay.discard(batches, self._target, is_indexed="mark" in self._saved.seek)
+
+    def _finish_replay(self, problems: Iterator[str]) -> None:
+        """Run a replay to its end, and verify its latest batches and the state that it has rebuilt."""
+        if not self._report(problems) and self._latest_batches_differ():
+            self._report([_REPLAY_DIFFERS])
+        report_unverified(self._tracker, self._unconfirmed(is_repeatable=not self._tracker.replay.shared_rngs))
+
+    def _unconfirmed(self, *, is_repeatable: bool) -> list[str]:
+        return self._verdict.unconfirmed(self._tracker.verdict(), is_repeatable=is_repeatable)
+
+    def _latest_batches_differ(self) -> bool:
+        mark = self._mark
+        if mark is None or mark["index"] != self._saved.index:
+            return False
+        # Generators in the training process are restored afterwards, so they may differ here.
+        has_local_state = not mark["workers"]["count"] and any(mark["workers"]["states"].values())
+        return not (has_local_state or self._seeker.has_batches_of(mark))
+
+    def _report(self, problems: Iterable[str]) -> bool:
+        """Report each of `problems` that is not empty. Return True if there was one."""
+        found = False
+        for problem in filter(None, problems):
+            self._tracker.replay.inexact(problem)
+            found = True
+        return found
+
+
+class _SlowReplay(Exception):
+    pass
+
+
+class _UnjudgedResume(_Resume):
+    """A resume from release 0.5.0, which saved neither what loading had changed nor how long it had taken."""
+
+    def __init__(self, tracker: LoaderPass, seeker: Seeker, target: Target, epoch: int, *, exact: bool) -> None:
+        super().__init__(tracker, seeker, target, guess_verdict(tracker.loader), exact=exact)
+        self._is_first_pass = epoch == 0
+
+    def _replay_to(self, mark: Mark) -> None:
         try:
-            self._report(self._discard(self._timed(self._seeker.restart(may_retry=True))))
+            self._finish_replay(self._discard(self._timed(self._seeker.restart(may_retry=True))))
         except _SlowReplay:
             self._force_seek(mark)
-            return
-        if self._tracker.replay.shared_rngs:
-            self._tracker.report_unverified(self._tracker.verdict().unsaved)
 
     def _timed(self, batches: Iterator[Any]) -> Iterator[Any]:
         timeout = self._tracker.timeout
@@ -332,32 +314,20 @@ class _Resume:
                     raise _SlowReplay
             yield batch
 
-    def _discard(self, batches: Iterator[Any]) -> Iterator[str]:
-        return self._tracker.replay.discard(batches, self._target, is_indexed="mark" in self._saved.seek)
+    def _find_changed_state(self, changed_early: frozenset[str]) -> str:
+        return ""  # it seeks only if there is no writable state
 
-    def _finish_replay(self, problems: Iterator[str]) -> None:
-        """Run a replay to its end, and verify its latest batches and the state that it has rebuilt."""
-        tracker = self._tracker
-        if not self._report(problems) and self._latest_batches_differ():
-            self._report([_REPLAY_DIFFERS])
-        if "verdict" in self._saved.seek:
-            is_repeatable = not tracker.replay.shared_rngs
-            tracker.report_unverified(self._verdict.unconfirmed(tracker.verdict(), is_repeatable=is_repeatable))
+    def _unconfirmed(self, *, is_repeatable: bool) -> list[str]:
+        """Assume that the saved run's passes changed the same state as this one."""
+        resumed = self._tracker.verdict()
+        if not is_repeatable:
+            return resumed.unsaved
+        if self._is_first_pass:
+            return []
+        return resumed.select(lambda _, finding: finding.outlives_pass).unsaved
 
     def _latest_batches_differ(self) -> bool:
-        mark = self._mark
-        if mark is None or mark["index"] != self._saved.index:
-            return False
-        if "verdict" not in self._saved.seek and self._verdict.unsaved:  # 0.5.0 hashed counters with the batches
-            return False
-        # Generators in the training process are restored afterwards, so they may differ here.
-        has_local_state = not mark["workers"]["count"] and any(mark["workers"]["states"].values())
-        return not (has_local_state or self._seeker.has_batches_of(mark))
-
-    def _report(self, problems: Iterable[str]) -> bool:
-        """Report each of `problems` that is not empty. Return True if there was one."""
-        found = False
-        for problem in filter(None, problems):
-            self._tracker.replay.inexact(problem)
-            found = True
-        return found
+        """That release hashed the numbers that loading had changed together with each batch."""
+        states = self._saved.seek["mark"]["workers"]["states"].values()
+        has_other_digests = any(map(has_changing_numbers, states)) or self._tracker.verdict().unsaved
+        return not has_other_digests and super()._latest_batches_differ()

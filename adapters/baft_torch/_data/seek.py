@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from baft_torch._data.digest import quick_digest
 from baft_torch._data.holdings import Backup
-from baft_torch._data.loader import inner_loader, is_persistent, prepared_loader, workers_of
+from baft_torch._data.loader import inner_loader, is_persistent, loading_roots, prepared_loader, workers_of
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.position import Mark, Position
 from baft_torch._data.replay import END
@@ -100,7 +100,7 @@ class Seeker(ExitStack):
         if self._backup is not None:
             self._synchronize_once()
         if recorder is not None:
-            recorder.skip_batches(skip, first_valid)
+            recorder.skip_in_next_pass()
         tracker.open()
         if self._first_fetch_rng:
             tracker.set_rng(self._first_fetch_rng)
@@ -126,7 +126,7 @@ def _end_prepared_pass(loader: Any) -> None:
 def _back_up(loader: Any) -> Backup:
     """Copy the state that a pass changes in the training process."""
     inner, backup = inner_loader(loader), Backup()
-    loading = {"dataset": inner.dataset, "collate_fn": inner.collate_fn}
+    loading = loading_roots(inner)
     samplers = {"sampler": inner.sampler, "batch_sampler": inner.batch_sampler}
     backup.add(samplers, [inner, *loading.values()], large_arrays=True)
     backup.add(loading, [inner])  # even with workers, the sampler may change the dataset

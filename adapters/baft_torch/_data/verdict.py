@@ -9,7 +9,9 @@ from typing import Any, Literal, NamedTuple
 
 from baftd.display import join_limited
 
-__all__ = ["Cause", "Finding", "Verdict", "Way", "format_declaration", "format_paths"]
+__all__ = ["STATELESS", "Cause", "Finding", "Verdict", "Way", "format_declaration", "format_paths"]
+
+STATELESS = "make each batch depend only on its indices, the epoch and random generators"
 
 Cause = Literal["changed", "uncomparable", "iterator", "declared", "set_up"]
 """Why state is listed. "set_up" is what only a process's first fetch has assigned, which a seek must reproduce."""

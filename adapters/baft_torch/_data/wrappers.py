@@ -14,7 +14,7 @@ from typing import Any
 from baft_torch._data.changes.kinds import is_known_package, package_of
 from baft_torch._data.changes.wrapper_watch import WrapperWatch
 from baft_torch._data.holdings import Slot, changed_slots, find_slots, is_generator, is_opaque_iterator
-from baft_torch._data.loader import components, has_state, inner_loader, is_map_style, wrapped_loader
+from baft_torch._data.loader import components, has_state, inner_loader, is_map_style, loading_roots, wrapped_loader
 from baft_torch._data.recorder import MAX_READ_AHEAD, Recorder
 from baft_torch._data.verdict import Finding
 from baft_torch._dist.collective_counts import collective_counts
@@ -137,14 +137,13 @@ def _watch(wrapper: Any) -> WrapperWatch | None:
     if is_known_package(package_of(type(wrapper))) or has_state(wrapper):
         return None
     inner = inner_loader(wrapper)
-    loading = {"dataset": inner.dataset, "collate_fn": inner.collate_fn}
     skipped = [*components(inner).values(), inner.collate_fn, inner.generator]
     layer = wrapper
     while layer is not None:
         if _first_unknown(layer) is None:
             skipped.append(layer)
         layer = wrapped_loader(layer)
-    return WrapperWatch(wrapper, loading, [part for part in skipped if part is not wrapper])
+    return WrapperWatch(wrapper, loading_roots(inner), [part for part in skipped if part is not wrapper])
 
 
 def _first_unknown(layer: Any) -> Any:

@@ -563,6 +563,40 @@ def test_generators_and_counters_that_a_state_dict_omits_are_restored(noise, wor
     assert resume(make, steps=24).warnings == ""
 
 
+class ShufflesToCount:
+    """Builds its batches in order to count them, as bucketing samplers do."""
+
+    def __init__(self, rng, *, keeps_batches):
+        self.rng = rng
+        self.keeps_batches = keeps_batches
+        self.order = list(range(60))
+        self.batches = None
+
+    def build(self):
+        self.order.sort()
+        self.rng.shuffle(self.order)
+        return [self.order[start : start + 2] for start in range(0, 60, 2)]
+
+    def __len__(self):
+        batches = self.batches or self.build()
+        self.batches = batches if self.keeps_batches else None
+        return len(batches)
+
+    def __iter__(self):
+        batches, self.batches = self.batches or self.build(), None
+        yield from batches
+
+
+@pytest.mark.parametrize("keeps_batches", [False, True])
+@pytest.mark.parametrize("rng", [lambda: random, lambda: np.random.default_rng(0)], ids=["global", "own"])
+def test_counting_the_batches_leaves_the_order_unchanged(rng, keeps_batches):
+    def make():
+        return DataLoader(loaders.Rows(), batch_sampler=ShufflesToCount(rng(), keeps_batches=keeps_batches))
+
+    assert train(make, 40).seen == without_baftd(make, 40)
+    resume(make, steps=40)
+
+
 def as_version_1(saved):
     del saved["batch_seek"]["verdict"]
     saved["batch_seek"]["version"] = 1
@@ -574,6 +608,21 @@ def test_position_without_a_verdict_is_replayed_if_its_state_could_have_changed(
     make = rare(kind)
     resumed = train(make, 24, as_version_1(train(make, 20).saved))
     assert (resumed.seen, resumed.warnings) == (without_baftd(make, 24)[20:], "")
+
+
+def test_position_without_a_verdict_reports_state_from_earlier_epochs():
+    make = rare("default")
+    resumed = train(make, 61, as_version_1(train(make, 60).saved))
+    assert resumed.warnings.startswith("dataloader_unverified")
+
+
+def test_position_without_a_verdict_is_compared_with_its_latest_batch():
+    def loader_over(values):
+        return lambda: DataLoader(Rare(values, len, max), 2)
+
+    stop = READ_AT // 2 + 1
+    resumed = train(loader_over([2]), stop + 1, as_version_1(train(loader_over([1]), stop).saved))
+    assert "did not reproduce its latest batch" in resumed.warnings
 
 
 def test_position_without_a_verdict_respects_the_timeout(timeout, monkeypatch):
@@ -589,3 +638,15 @@ def test_version_2_loads(request):
     assert [line.partition(":")[0] for line in resumed.warnings.splitlines()] == ["slow_replay"]
     request.getfixturevalue("timeout")
     assert "take 200 s" in train(make, 21, decode(GOLDEN.read_bytes())).warnings
+
+
+def persistent(level):
+    return lambda: DataLoader(Rare(level, float, float), 2, num_workers=1, persistent_workers=True)
+
+
+@pytest.mark.slow
+def test_version_2_has_what_persistent_workers_had_copied():
+    saved = GOLDEN.with_name("loader-seek-v2-workers.bin").read_bytes()
+    resumed = train(persistent(1), 24, decode(saved))
+    assert (resumed.seen, resumed.warnings) == (without_baftd(persistent(1), 24)[20:], "")
+    assert "other values of dataset.state" in train(persistent(2), 21, decode(saved)).warnings

@@ -22,8 +22,9 @@ import torch
 from baft_torch._data.holdings import has_type
 
 __all__ = [
-    "ARRAYS", "cached_properties", "container_base", "has_native_state", "is_constant", "is_constant_type", "is_file",
-    "is_known_package", "is_mapped", "may_be_shared", "package_of", "scratch_attributes", "slot_descriptors",
+    "ARRAYS", "cached_properties", "container_base", "has_native_state", "is_constant", "is_constant_type",
+    "is_custom", "is_file", "is_known_package", "is_mapped", "may_be_shared", "package_of", "scratch_attributes",
+    "slot_descriptors",
 ]  # fmt: skip
 
 _Result = TypeVar("_Result")
@@ -73,6 +74,12 @@ def _cached(function: Callable[[Any], _Result]) -> Callable[[type], _Result]:
 def package_of(definition: Any) -> str:
     """Return the top-level package that defines a class or a function."""
     return str(definition.__module__).partition(".")[0]
+
+
+def is_custom(value: object) -> bool:
+    """Return True if the type of `value` is neither built in nor from a known package."""
+    package = package_of(type(value))
+    return package != "builtins" and not is_known_package(package)
 
 
 def is_known_package(package: str) -> bool:

@@ -44,6 +44,4 @@ class SamplerWatch:
 
 
 def _may_carry_state(sampler: object) -> bool:
-    package = kinds.package_of(type(sampler))
-    is_known = package == "builtins" or kinds.is_known_package(package)
-    return not (is_known or has_state(sampler) or hasattr(sampler, "set_epoch"))
+    return kinds.is_custom(sampler) and not (has_state(sampler) or hasattr(sampler, "set_epoch"))

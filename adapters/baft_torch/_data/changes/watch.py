@@ -11,6 +11,8 @@ import os
 from collections.abc import Collection, Iterable, Mapping
 from time import monotonic, thread_time
 
+from torch.utils.data import get_worker_info
+
 from baft_torch._data.changes import kinds
 from baft_torch._data.changes.inventory import MAX_BYTES, MAX_REFERENCES, Inventory
 from baft_torch._data.changes.parts import Assignment, Change, Part, Variable
@@ -111,7 +113,8 @@ class LoadingWatch:
         if changes and self._judge(changes):
             self._take_inventory()
         self._update_digests()
-        if self._fetches_in_pass <= 2:  # a stream's `__iter__` counts as a fetch
+        is_early = self._fetches_in_pass <= 2  # a stream's `__iter__` counts as a fetch
+        if is_early and get_worker_info() is None:  # the script cannot reach a worker's state
             self._early_digests = self._digest_large_findings()
 
     def refresh(self) -> None:
@@ -218,9 +221,7 @@ class LoadingWatch:
         """Record the numbers that the first fetch has raised, and that were taken for counters until the second."""
         assert self._inventory is not None
         for variable in filter(None, map(self._inventory.variable_at, keys)):
-            value = variable.read()
-            is_process_id = type(value) is int and value == os.getpid()
-            if not (is_process_id or self._inventory.declarations.is_cache(variable.path)):
+            if not (_is_process_id(variable.read()) or self._inventory.declarations.is_cache(variable.path)):
                 self._add(variable, "set_up")
 
     def _update_digests(self) -> None:
@@ -255,7 +256,7 @@ class LoadingWatch:
             return True
         if is_generator(old):
             return any(new is saved for saved in self._saved_objects)
-        return self._fetches == 1 and type(new) is int and new == os.getpid()
+        return self._fetches == 1 and _is_process_id(new)
 
     def _outdates_inventory(self, change: Change) -> bool:
         assignment = change.assignment
@@ -282,6 +283,10 @@ class LoadingWatch:
             self._changed[variable.path] = variable
         is_carried = variable.path in self.findings and self.findings[variable.path].is_carried
         self.findings[variable.path] = Finding(cause, digest, variable.is_shared, is_carried)
+
+
+def _is_process_id(value: object) -> bool:
+    return type(value) is int and value == os.getpid()
 
 
 def _compare(parts: list[Part]) -> list[Change]:

@@ -11,13 +11,13 @@ from copy import deepcopy
 from math import ceil, inf
 from typing import Any
 
+from baft_torch._data.length import length_of
 from baft_torch._data.libraries import is_elastic, library_of
 from baft_torch._data.loader import (
     generators_of,
     has_running_workers,
     has_state,
     is_map_style,
-    length_of,
     watch_loader,
     workers_of,
 )
@@ -99,7 +99,7 @@ class TrackedLoader:
             "dataset": self.tracker.read_state(self._dataset),
         }
 
-    def restore_pass(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any]) -> None:
+    def restore_pass(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any], epoch: int) -> None:
         """Make the next `iter()` continue the saved pass. `final_rng` is the RNG state at the saved position."""
         self._drop_loaded_state()
         self._exhausted, self._iter_dataset = saved["exhausted"], saved.get("iter_dataset")
@@ -109,7 +109,7 @@ class TrackedLoader:
             self.tracker.set_rng(saved["iter_rng"])
 
         position = Position(**{name: saved[key] for key, name in _PASS_KEYS.items() if key in saved})
-        resume_pass(self.tracker, position, final_rng, prepare)
+        resume_pass(self.tracker, position, final_rng, prepare, epoch=epoch)
         self._keep_iterator = True
 
     def restore_between_passes(self, saved: Mapping[str, Any]) -> None:
@@ -268,7 +268,7 @@ class TrainingData:
             combined, fetcher = self._loop._combined_loader, self._loop._data_fetcher
             combined.reset()  # stops persistent workers, which have the wrong seed
             for tracked, state in zip(self._loaders, position["loaders"], strict=True):
-                tracked.restore_pass(state, position["rng"])
+                tracked.restore_pass(state, position["rng"], self._trainer.current_epoch)
             _rng.restore(position["rng"], self._generators())
             self._cycled = position["cycled"]
             iter(fetcher)

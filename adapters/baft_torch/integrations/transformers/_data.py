@@ -138,5 +138,13 @@ class DataPosition:
         # Without a record, only workers need a replay, and only if Trainer's own resume has not restarted them.
         is_known = bool(position.seek) or (bool(workers_of(loader)) and position.first_batch is not None)
         exact = self._same_batches and is_known
-        resume_pass(tracker, position, self._resume_rng, prepare, exact=exact, may_end_early=not self._same_batches)
+        resume_pass(
+            tracker,
+            position,
+            self._resume_rng,
+            prepare,
+            epoch=self.epoch,
+            exact=exact,
+            may_end_early=not self._same_batches,
+        )
         return ()
