@@ -229,5 +229,4 @@ def available_slot_memory(shm_dir: Path, *, in_use: int, reserve: int) -> int | 
         readings = preflight.read(shm_dir)
     except OSError:
         return None  # the daemon uses a different directory
-    free = min(readings.fs_free, readings.memory_available, *(group.available for group in readings.cgroups))
-    return max(0, free + in_use - reserve)
+    return max(0, in_use + preflight.available(readings, reserve))

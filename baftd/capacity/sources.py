@@ -59,6 +59,8 @@ class LayoutSource:
         slot_bytes: Bytes that the job's slots currently occupy on this node.
         pacing: A running job's overhead budget and interval.
         memory_limit: The `memory_limit` of a running job's daemon, or 0.
+        available_memory: The bytes that this daemon lets the job hold, or None if unknown.
+        optional_memory: The same for optional slots.
     """
 
     layout: Layout
@@ -70,6 +72,8 @@ class LayoutSource:
     slot_bytes: int = 0
     pacing: JobPacing | None = None
     memory_limit: int = 0
+    available_memory: int | None = None
+    optional_memory: int | None = None
 
 
 def source_from_job(reply: LayoutReply) -> LayoutSource:
@@ -94,6 +98,8 @@ def source_from_job(reply: LayoutReply) -> LayoutSource:
         slot_bytes=sum(rank.image_bytes * rank.slots for rank in reply.ranks),
         pacing=_pacing(reply),
         memory_limit=reply.memory_limit,
+        available_memory=reply.available_memory,
+        optional_memory=reply.optional_memory,
     )
 
 

@@ -70,6 +70,7 @@ from baftd.daemon.runtime.systemd import SystemdNotifier
 from baftd.daemon.runtime.ticker import CoordinatorTicker
 from baftd.daemon.runtime.versions import check_cluster
 from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
+from baftd.daemon.slots import _peak_sampling
 from baftd.daemon.status.queries import QueryHandler
 from baftd.deadline import call_with_deadline, check_responsive, probe_write
 from baftd.errors import BaftError, Degraded, TryAgain, Unreachable, UsageError
@@ -356,6 +357,7 @@ class Service:
             loop.add_signal_handler(signal.SIGINT, lambda: self.stop(force=self._stop.is_set()))
         self._ticker.start()
         self.garbage_collector.start()
+        _peak_sampling.start(context, self.clients)
         if self.context.tier is not None:
             self.crash_flusher = CrashFlusher(context, ReplicaFlusher(context, self.restorer).flush)
             context.tasks.start(self.crash_flusher.watch(self.jobs.values()), "crash flusher")

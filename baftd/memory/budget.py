@@ -2,6 +2,8 @@
 
 Slots get their memory in the background, so the free memory alone overstates what is available. A *reservation* says
 that some number of files in a group may grow to a given size. The part that they do not occupy yet counts as used.
+
+An *optional* allocation is one without which the job still saves. It must leave the memory for the trainers' peaks.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ from dataclasses import dataclass, replace
 from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import preflight
+from baftd.memory._kernel import Kernel
+from baftd.memory._peaks import PeakTracker
 from baftd.memory.arena import ArenaRoot
 
 __all__ = ["MemoryBudget", "PrivateMemory"]
@@ -55,6 +59,7 @@ class MemoryBudget:
 
     def __init__(self, root: ArenaRoot, *, limit: int = 0, reserve: int = 0) -> None:
         """Create the budget. `limit` is `memory_limit`, or 0 for none, and `reserve` is `memory_reserve`."""
+        self.peaks = PeakTracker(Kernel())
         self._root = root
         self._limit = limit
         self._reserve = reserve
@@ -81,6 +86,7 @@ class MemoryBudget:
         held: int = 0,
         margin: int = 0,
         replica: bool = False,
+        optional: bool = False,
     ) -> preflight.Headroom | None:
         """Reserve memory so that `count` of `paths` can grow to `nbytes` each. Replaces the reservation under `key`.
 
@@ -88,6 +94,7 @@ class MemoryBudget:
             held: Bytes in the slots of the restored checkpoint, for the error message.
             margin: Bytes that must stay available in addition.
             replica: The files hold data of other nodes.
+            optional: The job can save with fewer files.
 
         Returns:
             The headroom before this reservation, or None if the files are large enough already.
@@ -101,17 +108,21 @@ class MemoryBudget:
             if unused := reservation.unused():
                 rest = [other for name, other in self._reservations.copy().items() if name != (job, key)]
                 own, others = (0, unused + margin) if replica else (unused, margin)
-                headroom = self._check(rest, own=own, others=others, held=held)
+                headroom = self._check(rest, own=own, others=others, held=held, optional=optional)
             self._reservations[job, key] = reservation
         return headroom
 
     @contextlib.contextmanager
-    def growing(self, job: str, key: Hashable, path: str, nbytes: int, *, margin: int = 0) -> Iterator[None]:
+    def growing(
+        self, job: str, key: Hashable, path: str, nbytes: int, *, margin: int = 0, optional: bool = False
+    ) -> Iterator[None]:
         """Reserve memory while a block grows the file `path` to `nbytes`. Raises `NoRoom`.
 
         The unused part of the job's reservation under `key` pays first, if that reservation includes the file.
-        If it does not cover the growth, `margin` bytes must stay available in addition.
+        If it does not cover the growth, `margin` bytes must stay available in addition, and if the file is `optional`,
+        so must the memory for the trainers' peaks.
         """
+        self.peaks.sample()  # The new pages would mask a peak since the last sample.
         growth = _Reservation(job, (path,), nbytes)
         with self._lock:
             reservations = self._reservations.copy()
@@ -122,7 +133,7 @@ class MemoryBudget:
             else:
                 covered = False
             if not covered:
-                self._check(reservations.values(), own=growth.unused(), others=margin)
+                self._check(reservations.values(), own=growth.unused(), others=margin, optional=optional)
                 self._reservations[job, growth] = growth
         try:
             yield
@@ -151,8 +162,9 @@ class MemoryBudget:
             others = {name: other for name, other in self._private.items() if other.is_held()}
             self._private = others | {key: replace(memory, requested=0)}
             if memory.requested:
-                # Neither the file system nor the daemon's cgroup is charged for it.
-                readings = replace(self._read(self._reservations.copy().values()), fs_free=1 << 62, cgroups=())
+                # Neither the file system nor the daemon's cgroup and memory binding apply to it.
+                readings = self._read(self._reservations.copy().values())
+                readings = replace(readings, fs_free=1 << 62, cgroups=(), numa=None)
                 if (left := preflight.available(readings, self._reserve) - margin) < memory.requested:
                     raise NoRoom(
                         f"a buffer of {format_bytes(memory.requested)} does not fit: host memory and memory_limit "
@@ -174,21 +186,26 @@ class MemoryBudget:
                 self.cancel(job, key)
         return freed
 
-    def available(self, job: str | None = None) -> int:
+    def available(self, job: str | None = None, *, optional: bool = False) -> int:
         """Return the bytes that can still be allocated, plus those that `job` already holds or has reserved."""
         rest = [other for other in self._reservations.copy().values() if other.job != job]
         held = 0 if job is None else self._root.job(job).usage()
-        return max(0, preflight.available(self._read(rest), self._reserve) + held)
+        return max(0, preflight.available(self._read(rest, optional=optional), self._reserve) + held)
 
-    def _check(self, reservations: Iterable[_Reservation], **sizes: int) -> preflight.Headroom:
-        return preflight.check(self._root.shm_dir, reserve=self._reserve, readings=self._read(reservations), **sizes)
+    def _check(
+        self, reservations: Iterable[_Reservation], *, optional: bool = False, **sizes: int
+    ) -> preflight.Headroom:
+        readings = self._read(reservations, optional=optional)
+        return preflight.check(self._root.shm_dir, reserve=self._reserve, readings=readings, **sizes)
 
-    def _read(self, reservations: Iterable[_Reservation]) -> preflight.MemoryLimits:
+    def _read(self, reservations: Iterable[_Reservation], *, optional: bool = False) -> preflight.MemoryLimits:
         # Reservations are read first: memory that is allocated meanwhile then counts twice instead of not at all.
         reserved = sum(reservation.unused() for reservation in reservations)
         private = [memory for memory in self._private.values() if memory.is_held()]
         requested = sum(memory.requested for memory in private)
         readings = preflight.read(self._root.shm_dir)
+        if optional:
+            readings = replace(readings, peak_margins=self.peaks.sample())
         used = self._root.usage() + requested + sum(memory.allocated for memory in private) if self._limit else 0
         readings = replace(readings, memory_available=readings.memory_available - requested)
         return replace(readings, reserved=reserved, memory_limit=self._limit, arena_used=used)

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-__all__ = ["bound_node", "node_cpus", "run_on_node"]
+__all__ = ["bound_node", "node_cpus", "parse_list", "run_on_node"]
 
 NODE_DIRECTORY = Path("/sys/devices/system/node")
 
@@ -15,11 +15,15 @@ NODE_DIRECTORY = Path("/sys/devices/system/node")
 def node_cpus(node: int, directory: Path = NODE_DIRECTORY) -> set[int]:
     """Return the CPUs of a NUMA node, or an empty set if the node is unknown or has only memory."""
     try:
-        spans = (directory / f"node{node}" / "cpulist").read_text().replace(",", " ").split()
+        return parse_list((directory / f"node{node}" / "cpulist").read_text())
     except OSError:
         return set()
-    bounds = (span.partition("-") for span in spans)
-    return {cpu for first, _, last in bounds for cpu in range(int(first), int(last or first) + 1)}
+
+
+def parse_list(text: str) -> set[int]:
+    """Parse a list of CPUs or nodes in the kernel's format, such as "0-3,8"."""
+    bounds = (span.partition("-") for span in text.replace(",", " ").split())
+    return {number for first, _, last in bounds for number in range(int(first), int(last or first) + 1)}
 
 
 def bound_node(directory: Path = NODE_DIRECTORY) -> int:

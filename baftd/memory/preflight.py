@@ -1,53 +1,55 @@
-"""Check that a shared-memory allocation fits before reserving any of it.
+"""Decide how much memory is available, and check that an allocation fits before reserving any of it.
 
 Each limit fails differently. A full tmpfs returns ENOSPC. Beyond a cgroup limit, `fallocate` succeeds and the daemon is
-killed when it touches the pages. Too little host memory causes swapping or invokes the OOM killer. All limits are
-therefore checked up front, and the error reports the total and what to change. All sizes are in bytes.
+killed when it touches the pages. Too little memory on the host, or on the NUMA nodes that the daemon is bound to,
+causes swapping or invokes the OOM killer. All limits are therefore checked up front, and the error reports the total
+and what to change. All sizes are in bytes.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import resource
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
 from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import freeing
-from baftd.system._cgroups import levels, read_text
+from baftd.memory._kernel import CgroupLimit, Kernel, NumaLimit
+from baftd.memory._peaks import HOST, NUMA
+from baftd.system._cgroups import read_text
 
 __all__ = [
     "MEMORY_FILE_SYSTEMS",
     "CgroupLimit",
     "Headroom",
+    "Limit",
     "MemoryLimits",
     "MemoryRequest",
     "available",
+    "available_private",
     "check",
     "read",
+    "tightest",
 ]
 
 DOCKER_SHM = 64 << 20
 """The default size of /dev/shm in Docker and Kubernetes containers."""
-_NO_LIMIT_V1 = 1 << 60
+_UNLIMITED = 1 << 62
 _ACCELERATORS = ("/dev/nvidiactl", "/dev/kfd", "/dev/davinci_manager")
 MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 
 
 @dataclass(frozen=True)
-class CgroupLimit:
-    """One level of the daemon's memory cgroup. `reclaimable` counts file pages that the kernel can evict."""
+class Limit:
+    """One bound on allocations, with advice on how to raise it."""
 
-    path: str
-    limit: int
-    used: int
-    reclaimable: int = 0
-
-    @property
-    def available(self) -> int:
-        """Bytes that can still be allocated."""
-        return max(0, self.limit - self.used + self.reclaimable)
+    name: str
+    total: int
+    available: int
+    advice: str
 
 
 @dataclass(frozen=True)
@@ -55,8 +57,11 @@ class MemoryLimits:
     """The host's memory limits and usage.
 
     `fs_type` is "" if unknown, and `memlock` is -1 if unlimited. `accelerator` is set if there is a GPU or NPU, whose
-    driver pins the slots that it copies into. The last three fields come from the daemon's `MemoryBudget`: the bytes
-    that are reserved but not yet allocated, `memory_limit` (0 for none), and the bytes that count toward that limit.
+    driver pins the slots that it copies into. `numa` is None without a memory binding.
+
+    The daemon's `MemoryBudget` adds the bytes that are `reserved` but not yet allocated, `memory_limit` (0 for none),
+    and `arena_used`, which counts toward that limit. For an optional slot it also adds `peak_margins`, a result of
+    `PeakTracker.sample`.
     """
 
     shm_dir: str
@@ -73,6 +78,8 @@ class MemoryLimits:
     reserved: int = 0
     memory_limit: int = 0
     arena_used: int = 0
+    numa: NumaLimit | None = None
+    peak_margins: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -142,31 +149,43 @@ def check(
     """
     found = readings if readings is not None else read(shm_dir)
     need = MemoryRequest(own, others, reserve, held, fetched)
-    limits = [(name, free + held, advice) for name, free, advice in _limits(found, need)]
-    exceeded = [(name, free, advice) for name, free, advice in limits if free < need.total]
+    limits = _limits(found, need)
+    lowest = min(limits, key=lambda limit: limit.available)
+    exceeded = [limit for limit in limits if limit.available + held < need.total]
     if exceeded:
         details = "; ".join(
-            f"{name}: {format_bytes(max(0, free), rounding='down')} available" for name, free, _ in exceeded
+            f"{limit.name}: {format_bytes(max(0, limit.available + held), rounding='down')} available"
+            for limit in exceeded
         )
         if found.reserved:
             details += f" ({format_bytes(found.reserved, rounding='up')} more is reserved for other allocations)"
-        advice = " ".join(dict.fromkeys(advice for _, _, advice in exceeded))
+        advice = " ".join(dict.fromkeys(limit.advice for limit in exceeded))
         raise NoRoom(
             f"not enough shared memory: {need}, but {details}.",
             hint=f"{advice} Or use fewer slots, lower memory_reserve, or remove old slots (baftd gc --dry-run).",
-            missing=need.total - min(free for _, free, _ in exceeded),
+            missing=need.total - held - lowest.available,
         )
-    name, free, _ = min(limits, key=lambda limit: limit[1])
-    return Headroom(free - held, name, tuple(_warnings(found, need)))
+    return Headroom(lowest.available, lowest.name, tuple(_warnings(found, need)))
 
 
 def available(readings: MemoryLimits, reserve: int = 0) -> int:
     """Return the size of the largest allocation that `check` accepts. It is negative if a limit is exceeded."""
-    return min(free for _, free, _ in _limits(readings, MemoryRequest(0, reserve=reserve))) - reserve
+    return tightest(readings, reserve).available - reserve
 
 
-def _limits(found: MemoryLimits, need: MemoryRequest) -> list[tuple[str, int, str]]:
-    """Return (name, available bytes, advice) for every limit."""
+def tightest(readings: MemoryLimits, reserve: int = 0) -> Limit:
+    """Return the limit that determines `available`."""
+    return min(_limits(readings, MemoryRequest(0, reserve=reserve)), key=lambda limit: limit.available)
+
+
+def available_private(readings: MemoryLimits, *, host: bool = True) -> int:
+    """Return the bytes that this process can allocate outside the file system. `host` includes the host's limit."""
+    limits = _kernel_limits(readings, 0)
+    return min((limit.available for scope, limit in limits.items() if host or scope != HOST), default=_UNLIMITED)
+
+
+def _limits(found: MemoryLimits, need: MemoryRequest) -> list[Limit]:
+    """Return every limit on shared memory, less the reservations and the margins for peaks."""
     extra = found.reserved + need.total - need.held
     want = _size_flag(found.fs_total - found.fs_free + extra)
     if found.fs_total <= DOCKER_SHM:
@@ -177,34 +196,53 @@ def _limits(found: MemoryLimits, need: MemoryRequest) -> list[tuple[str, int, st
         )
     else:
         enlarge = f"Enlarge it: mount -o remount,size={want} {found.shm_dir}."
-    limits = [
-        (f"file system {found.shm_dir}, {format_bytes(found.fs_total)} total", found.fs_free, enlarge),
-        (
-            f"host memory, {format_bytes(found.memory_total)} total (MemAvailable)",
-            found.memory_available,
-            "Use a host with more memory, or stop other processes that use it.",
-        ),
-    ]
-    for group in found.cgroups:
-        wanted, unit = _whole_units(group.used - group.reclaimable + extra)
-        limits.append(
-            (
-                f"memory limit of the daemon's cgroup {group.path}, {format_bytes(group.limit)} total",
-                group.available,
-                f"Raise the limit of {group.path} to {wanted} {unit} or more (Docker: --memory; Kubernetes: "
-                "resources.limits.memory; systemd: MemoryMax); beyond the limit, the daemon would be killed.",
-            )
-        )
+    name = f"file system {found.shm_dir}, {format_bytes(found.fs_total)} total"
+    limits = [Limit(name, found.fs_total, found.fs_free, enlarge)]
+    for scope, limit in _kernel_limits(found, extra).items():
+        margin = found.peak_margins.get(scope, 0)
+        name = f"{limit.name}, less {format_bytes(margin)} for the trainers' peaks" if margin else limit.name
+        limits.append(replace(limit, name=name, available=limit.available - margin))
     if found.memory_limit:  # The reserve protects other users of the host, so it does not count toward this limit.
         wanted, unit = _whole_units(found.arena_used + extra - need.reserve)
         limits.append(
-            (
+            Limit(
                 f"memory_limit of {format_bytes(found.memory_limit)}{' plus the reserve' if need.reserve else ''}",
+                found.memory_limit,
                 found.memory_limit - found.arena_used + need.reserve,
                 f"Raise memory_limit to {wanted} {unit} or more.",
             )
         )
-    return [(name, free - found.reserved, advice) for name, free, advice in limits]
+    return [replace(limit, available=limit.available - found.reserved) for limit in limits]
+
+
+def _kernel_limits(found: MemoryLimits, extra: int) -> dict[str, Limit]:
+    """Return the limits that the OOM killer enforces, by scope. The advice makes `extra` more bytes fit."""
+    limits = {
+        HOST: Limit(
+            f"host memory, {format_bytes(found.memory_total)} total (MemAvailable)",
+            found.memory_total,
+            found.memory_available,
+            "Use a host with more memory, or stop other processes that use it.",
+        )
+    }
+    if numa := found.numa:
+        noun = "node" if len(numa.nodes) == 1 else "nodes"
+        limits[NUMA] = Limit(
+            f"memory binding to NUMA {noun} {','.join(map(str, numa.nodes))}, {format_bytes(numa.total)} total",
+            numa.total,
+            numa.available,
+            "Let the daemon use more NUMA nodes (numactl --membind, cpuset.mems, or the mpol option of shm_dir).",
+        )
+    for group in found.cgroups:
+        wanted, unit = _whole_units(group.used - group.reclaimable + extra + found.peak_margins.get(group.path, 0))
+        limits[group.path] = Limit(
+            f"memory limit of the daemon's cgroup {group.path}, {format_bytes(group.limit)} total",
+            group.limit,
+            group.available,
+            f"Raise the limit of {group.path} to {wanted} {unit} or more (Slurm: --mem; Docker: --memory; Kubernetes: "
+            "resources.limits.memory; systemd: MemoryMax); beyond the limit, the daemon would be killed.",
+        )
+    return limits
 
 
 def _warnings(found: MemoryLimits, need: MemoryRequest) -> list[str]:
@@ -230,90 +268,49 @@ def _warnings(found: MemoryLimits, need: MemoryRequest) -> list[str]:
 # ---------------------------------------------------------------------------------------------- reading
 
 
-def read(shm_dir: str | os.PathLike[str], *, proc: str = "/proc", cgroup: str = "/sys/fs/cgroup") -> MemoryLimits:
+def read(
+    shm_dir: str | os.PathLike[str], *, proc: str = Kernel.proc, cgroup: str = Kernel.cgroup, nodes: str = Kernel.nodes
+) -> MemoryLimits:
     """Read this host's limits, ignoring any that are unreadable. Raise `OSError` if `shm_dir` does not exist."""
     path = os.fspath(shm_dir)
     freeing.wait_until_freed()
     space = os.statvfs(path)
-    memory = _meminfo(f"{proc}/meminfo")
-    total = memory.get("MemTotal", 1 << 62)
+    kernel = Kernel(proc, cgroup, nodes)
+    memory = kernel.host()
+    fs_type, options = _file_system(path, f"{proc}/self/mounts")
+    policy = re.search(r"\bmpol=([^:,]+(:[\d,-]+)?)", options)
+    total = memory.get("MemTotal", _UNLIMITED)
     soft, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     return MemoryLimits(
         shm_dir=path,
         fs_total=space.f_blocks * space.f_frsize,
         fs_free=space.f_bavail * space.f_frsize,
-        fs_type=_file_system(path, f"{proc}/self/mounts"),
+        fs_type=fs_type,
         memory_total=total,
         memory_available=memory.get("MemAvailable", total),
         swap_total=memory.get("SwapTotal", 0),
         swap_free=memory.get("SwapFree", 0),
         memlock=-1 if soft == resource.RLIM_INFINITY else soft,
         accelerator=any(map(os.path.exists, _ACCELERATORS)),
-        cgroups=tuple(_cgroups(proc, cgroup)),
+        cgroups=kernel.cgroups(),
+        numa=kernel.numa_limit(policy[1] if policy else ""),
     )
 
 
-def _meminfo(path: str) -> dict[str, int]:
-    values = {}
-    for line in read_text(path).splitlines():
-        name, _, rest = line.partition(":")
-        fields = rest.split()
-        if fields and fields[0].isdigit():
-            values[name] = int(fields[0]) * 1024
-    return values
-
-
-def _file_system(path: str, mounts: str) -> str:
-    """Return the file system type of `path`, from the longest matching mount point. The last mount wins a tie."""
+def _file_system(path: str, mounts: str) -> tuple[str, str]:
+    """Return the type and options of the longest mount point that contains `path`. The last mount wins a tie."""
     real = os.path.realpath(path)
-    best, kind = "", ""
+    best = kind = options = ""
     for line in read_text(mounts).splitlines():
         fields = line.split()
-        if len(fields) < 3:
+        if len(fields) < 4:
             continue
         point = fields[1].replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
         inside = real == point or real.startswith(point.rstrip("/") + "/")
         if inside and len(point) >= len(best):
-            best, kind = point, fields[2]
-    return kind
-
-
-def _cgroups(proc: str, mount: str) -> Iterator[CgroupLimit]:
-    """Yield every level of the daemon's memory cgroup that has a limit, innermost first."""
-    for version, directory, name in levels("memory", proc, mount):
-        if (limit := (_limit_v2 if version == 2 else _limit_v1)(directory, name)) is not None:
-            yield limit
-
-
-def _limit_v2(directory: str, name: str) -> CgroupLimit | None:
-    limits = [_number(f"{directory}/{file}") for file in ("memory.max", "memory.high")]
-    given = [limit for limit in limits if limit is not None]
-    used = _number(f"{directory}/memory.current")
-    if not given or used is None:
-        return None
-    return CgroupLimit(name, min(given), used, _stat(f"{directory}/memory.stat", "inactive_file"))
-
-
-def _limit_v1(directory: str, name: str) -> CgroupLimit | None:
-    limit = _number(f"{directory}/memory.limit_in_bytes")
-    used = _number(f"{directory}/memory.usage_in_bytes")
-    if limit is None or used is None or limit >= _NO_LIMIT_V1:
-        return None
-    return CgroupLimit(name, limit, used, _stat(f"{directory}/memory.stat", "total_inactive_file"))
-
-
-def _stat(path: str, key: str) -> int:
-    for line in read_text(path).splitlines():
-        fields = line.split()
-        if len(fields) == 2 and fields[0] == key and fields[1].isdigit():
-            return int(fields[1])
-    return 0
-
-
-def _number(path: str) -> int | None:
-    """Read an integer from a file. Return None if the file is missing or contains other text, such as "max"."""
-    text = read_text(path).strip()
-    return int(text) if text.isdigit() else None
+            best = point
+            kind, options = fields[2:4]
+    return kind, options
 
 
 def _whole_units(count: int) -> tuple[int, str]:

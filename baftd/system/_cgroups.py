@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
-__all__ = ["levels", "read_text", "usable_cores"]
+__all__ = ["levels", "memberships", "read_text", "usable_cores"]
 
 
 def usable_cores(*, proc: str = "/proc", mount: str = "/sys/fs/cgroup") -> int:
@@ -22,15 +22,22 @@ def usable_cores(*, proc: str = "/proc", mount: str = "/sys/fs/cgroup") -> int:
 
 def levels(controller: str, proc: str, mount: str) -> Iterator[tuple[int, str, str]]:
     """Yield the version, directory and name of each cgroup that may limit this process, innermost first."""
-    for line in read_text(f"{proc}/self/cgroup").splitlines():
-        controllers, _, path = line.partition(":")[2].partition(":")
-        if controllers and controller not in controllers.split(","):
-            continue
-        version, root = (1, f"{mount}/{controller}") if controllers else (2, mount)
+    for version, path in memberships(controller, f"{proc}/self"):
+        root = f"{mount}/{controller}" if version == 1 else mount
         # In a container, the path may be a host path that is not mounted, so that only the root level exists.
         parts = [part for part in path.split("/") if part and part != ".."]
         for depth in range(len(parts), -1, -1):
             yield version, "/".join([root, *parts[:depth]]), "/" + "/".join(parts[:depth])
+
+
+def memberships(controller: str, process: str) -> Iterator[tuple[int, str]]:
+    """Yield the version and path of each cgroup that may have the controller. `process` is a directory in /proc."""
+    for line in read_text(f"{process}/cgroup").splitlines():
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if not controllers:
+            yield 2, path
+        elif controller in controllers.split(","):
+            yield 1, path
 
 
 def read_text(path: str) -> str:

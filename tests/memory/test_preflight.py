@@ -166,7 +166,7 @@ def test_cgroup_v2(machine: Path) -> None:
         memory__stat="anon 1\ninactive_file 50\nactive_file 7\n",
     )  # fmt: skip
     put(machine / "cgroup", memory__stat="inactive_file 9\n")
-    assert reading(machine).cgroups == (CgroupLimit("/pod", 800, 300, 50),)
+    assert reading(machine).cgroups == (CgroupLimit("/pod", 800, 300, 57, anonymous=1),)
 
 
 def test_cgroup_v2_in_a_namespace(machine: Path) -> None:

@@ -159,6 +159,7 @@ def install(spec):
     from baft_client.engine import fallback
     from baft_client.snapshot import device_shard
     from baftd.daemon.runtime import workers
+    from baftd.daemon.slots import _peak_sampling
     from baftd.memory import _memory_file, arena, preflight
     from baftd.peers.timeouts import TransferTimeouts
 
@@ -191,6 +192,7 @@ def install(spec):
         read = charged(vars(_memory_file)[name], lambda *args: use_memory(sum(n for _, n in args[-1]), "digest"))
         replace(_memory_file, **{name: read})
     # What else runs on this machine must not matter. Only `memory_limit` makes memory scarce.
+    replace(_peak_sampling, start=lambda context, clients: None)
     replace(arena, _allocated_bytes=_shard_bytes)
     plenty = os.statvfs_result((4096, 4096, *[1 << 28] * 6, 0, 255))
     replace(os, statvfs=lambda path: os.stat(path) and plenty, fstatvfs=lambda fd: plenty)

@@ -15,7 +15,7 @@ from baftd import __version__
 from baftd.cli.common.options import add_json, add_settings, ask_daemon, print_json, resolve_settings
 from baftd.cli.common.render import print_table
 from baftd.cli.doctor.finding import Finding
-from baftd.display import format_age, join_limited
+from baftd.display import format_age, format_bytes, join_limited
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.inspection._final_save import final_save_line, final_save_warning
 from baftd.inspection.health import peer_faults
@@ -173,6 +173,9 @@ def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
         findings.append(Finding("daemon version", "warn", text, f"Restart it: `baftd stop`, then `{start}`."))
     findings += differences
     findings += start_check("daemon's memory", lambda: check_shared_memory(settings.shm_dir, status))()
+    if status.available_memory is not None:
+        text = f"the daemon can allocate another {format_bytes(status.available_memory)}"
+        findings.append(Finding("free for slots", "ok", text))
     findings += [Finding("protocol", "fail", text) for text in status.incompatible]
     if status.disagreement:
         advice = "Use the same values on all nodes, and restart the daemons that differ."

@@ -241,6 +241,9 @@ def _node_memory(arguments: argparse.Namespace, source: LayoutSource, bounce_byt
     """Return the bytes of shared memory that the job's slots may use on a node, or None for no limit."""
     settings = resolve_settings(arguments)
     available: int | None = arguments.node_memory
+    tries_higher_limit = 0 < source.memory_limit < settings.memory_limit
+    if available is None and not tries_higher_limit:
+        available = source.available_memory  # this command may run in another cgroup than the daemon
     if available is None and arguments.job is not None:
         available = available_slot_memory(settings.shm_dir, in_use=source.slot_bytes, reserve=settings.memory_reserve)
     limit = settings.memory_limit or source.memory_limit or None

@@ -35,7 +35,7 @@ def start_machine_checks(settings: Settings) -> Callable[[], list[Finding]]:
     The directories are checked concurrently, because they may all be on one hung file system.
     """
     pending = [
-        start_check(f"slots ({settings.shm_dir})", lambda: check_memory(settings.shm_dir)),
+        start_check(f"slots ({settings.shm_dir})", lambda: check_memory(settings.shm_dir, settings.memory_reserve)),
         start_check(f"run directory ({settings.run_dir})", lambda: [check_run_dir(settings.run_dir)]),
         start_check(f"state directory ({settings.state_dir})", lambda: [check_state_dir(node_state_dir(settings))]),
         start_check(f"keys ({settings.keys})", lambda: [check_keys(settings)]),
@@ -128,15 +128,15 @@ def check_engine() -> Finding:
 # ---------------------------------------------------------------- memory
 
 
-def check_memory(shm_dir: Path) -> list[Finding]:
-    """Check the slots' tmpfs, host memory, cgroup limits and swap."""
+def check_memory(shm_dir: Path, reserve: int = 0) -> list[Finding]:
+    """Check the slots' tmpfs, host memory, cgroup limits, memory binding and swap."""
     name = f"slots ({shm_dir})"
     try:
         found = preflight.read(shm_dir)
     except (FileNotFoundError, NotADirectoryError) as error:
         return [Finding(name, "fail", f"{error.strerror}", "Mount a tmpfs there or set shm_dir.")]
     slots = check_writable(name, shm_dir, f"Run `chmod 1777 {shm_dir}`.") or check_shm(found)
-    return [slots, check_available(found), check_swap(found)]
+    return [slots, check_available(found, reserve), check_swap(found)]
 
 
 def check_shm(readings: preflight.MemoryLimits) -> Finding:
@@ -155,16 +155,13 @@ def check_shm(readings: preflight.MemoryLimits) -> Finding:
     return Finding(name, "ok", text)
 
 
-def check_available(readings: preflight.MemoryLimits) -> Finding:
-    """Check the memory available for slots: host memory and the cgroup limit, above which the daemon is killed."""
-    text = f"{format_bytes(readings.memory_available)} available of {format_bytes(readings.memory_total)}"
-    if not readings.cgroups:
-        return Finding("memory", "ok", f"{text}, no cgroup limit")
-    tightest = min(readings.cgroups, key=lambda group: group.available)
-    text += f", {format_bytes(tightest.available)} below the limit of cgroup {tightest.path}"
-    text += f" ({format_bytes(tightest.limit)})"
-    if tightest.available < tightest.limit // 10:
-        return Finding("memory", "warn", f"{text}: nearly reached", "Raise the limit: slots are charged to it.")
+def check_available(readings: preflight.MemoryLimits, reserve: int = 0) -> Finding:
+    """Check the memory that a daemon would have for slots if this shell started it."""
+    limit = preflight.tightest(readings, reserve)
+    available = max(0, preflight.available(readings, reserve))
+    text = f"{format_bytes(available)} available to a daemon started here; bounded by {limit.name}"
+    if limit.available < limit.total // 10:
+        return Finding("memory", "warn", f"{text}: nearly used up", "Free memory or raise that limit.")
     return Finding("memory", "ok", text)
 
 

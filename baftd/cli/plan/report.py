@@ -209,6 +209,13 @@ def _memory_lines(plan: CapacityPlan) -> list[str]:
         lines.append(
             f"  {fewest} of {offer.slots.peak} slots per rank fit: snapshots are skipped while {holder} holds a slot"
         )
+    optional = plan.source.optional_memory
+    has_optional_slots = need.slots_per_rank > offer.slots.minimum
+    is_daemons_limit = plan.node_memory == plan.source.available_memory
+    if has_optional_slots and is_daemons_limit and optional is not None and optional < need.total:
+        lines.append(
+            f"  the trainers' peaks leave {format_bytes(optional)}: the daemon adds no optional slot beyond that"
+        )
     return lines
 
 

@@ -285,8 +285,11 @@ class SlotProvisioner:
 
         def reserve(count: int) -> int:
             paths = [job.arena.slot_path(rank, slot) for slot in (*candidates, *inherited)]
-            spare = margin if count > self._required else floor
-            headroom = context.memory.reserve(job.name, rank, paths, self._size, count=count, held=held, margin=spare)
+            is_optional = count > self._required
+            spare = margin if is_optional else floor
+            headroom = context.memory.reserve(
+                job.name, rank, paths, self._size, count=count, held=held, margin=spare, optional=is_optional
+            )
             for warning in headroom.warnings if headroom is not None else ():
                 job.log.warning("memory", why=warning)
             return count

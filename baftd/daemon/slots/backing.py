@@ -108,11 +108,12 @@ class SlotBacker:
         return nbytes
 
     def close(self) -> None:
-        """Stop all work and drop the job's reservations."""
+        """Stop all work and drop the job's reservations and recorded peaks."""
         self._timer.cancel()
         for rank, slot in list(self._backing):
             self.cancel(rank, slot)
         self._context.memory.cancel_ranks(self._job_name)
+        self._context.memory.peaks.forget(self._job_name)
 
     def _tick(self) -> None:
         self._timer = self._context.loop.call_later(TICK_SECONDS, self._tick)
@@ -163,11 +164,12 @@ class SlotBacker:
         """Reserve memory for the slot and allocate it. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`."""
         rank, workers, memory, job = command.rank, self._context.workers, self._context.memory, self._job_name
         cancelled, margin = workers.create_cancel_event(), self._margin(rank, file.size)
+        is_optional = not self._allocator.is_below_minimum(rank)
         task = asyncio.current_task()
         assert task is not None
 
         def run() -> None:
-            with memory.growing(job, rank, file.path, file.size, margin=margin):
+            with memory.growing(job, rank, file.path, file.size, margin=margin, optional=is_optional):
                 file.back(cancel=cancelled.is_set, numa_node=numa_node, pace=work, threads=workers.threads_for(work))
 
         within = file.size / (MIN_BACKING_RATE * workers.background_threads.per_pass)

@@ -229,6 +229,7 @@ class StatusReporter:
         counters["foreign_peers"] = context.server.counters.refused.get("uid", 0)
         health = context.coordinator.health()
         written, to_write = context.workers.write_progress.totals()
+        memory = self._activity.memory.newest
         return StatusReply(
             node=context.node,
             pid=os.getpid(),
@@ -236,7 +237,8 @@ class StatusReporter:
             uptime=context.clock() - self._started,
             coordinator=context.coordinator.name,
             shm_dir=str(settings.shm_dir),
-            shm_dir_id=self._activity.memory.newest.directory_id,
+            shm_dir_id=memory.directory_id,
+            available_memory=memory.available_bytes if memory.directory_id else None,
             durable_dir=settings.durable_place,
             rss_bytes=private_rss_bytes(),
             counters=counters,

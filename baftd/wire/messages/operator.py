@@ -349,6 +349,8 @@ class StatusReply(Message, tag="status_reply"):
     """Whether each job trains: those that this node knows, and those that run or have failed on other nodes."""
     unsaved: dict[Job, Text] = {}
     """Why the work of a job that has finished on this node, or is fenced, is unsaved or not finite."""
+    available_memory: Count | None = None
+    """Bytes that the daemon can still allocate for slots and replicas, or None if unknown."""
 
 
 class ShardLocations(Struct):
@@ -436,6 +438,10 @@ class LayoutReply(Message, tag="layout_reply"):
     """Fraction of the step time that snapshots may cost, from this node's settings."""
     memory_limit: Count = 0
     """The daemon's `memory_limit` in bytes, or 0 if it is off."""
+    available_memory: Count | None = None
+    """Bytes that the job may hold on this node, including those that it holds. None from daemons before 0.6.0."""
+    optional_memory: Count | None = None
+    """The same for optional slots, which leave the memory for the trainers' peaks."""
 
 
 class Progress(Message, tag="progress"):

@@ -52,14 +52,13 @@ def split_at_pieces(copies: Copies, base: int) -> Copies:
 
 @contextmanager
 def _checked_allocation(nbytes: int, *, host: bool) -> Iterator[None]:
-    """Raise `Degraded` unless the block may allocate `nbytes` in this process's cgroups and, if `host`, on the host.
+    """Raise `Degraded` unless the block may allocate `nbytes` under this process's limits and, if `host`, the host's.
 
     Ranks take turns unless all of them would fit, so that each sees what the others have allocated.
     """
 
     def available() -> int:
-        limits = preflight.read("/")
-        return min([limits.memory_available if host else 1 << 62, *(cgroup.available for cgroup in limits.cgroups)])
+        return preflight.available_private(preflight.read("/"), host=host)
 
     def try_lock() -> bool:
         try:

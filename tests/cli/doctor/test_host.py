@@ -56,6 +56,7 @@ def test_memory_and_swap() -> None:
     limited = host.check_available(replace(HEALTHY, cgroups=(roomy, tight)))
     assert limited.state == "warn"
     assert "/job" in limited.text
+    assert host.check_available(HEALTHY, reserve=HEALTHY.fs_free - 5).text.startswith("5 B available")
     assert host.check_available(replace(HEALTHY, cgroups=(roomy,))).state == "ok"
     assert host.check_swap(HEALTHY).state == "ok"
     assert host.check_swap(replace(HEALTHY, swap_total=GB, swap_free=GB)).state == "warn"

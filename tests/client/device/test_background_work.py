@@ -3,7 +3,6 @@
 import ctypes
 import threading
 from contextlib import ExitStack
-from types import SimpleNamespace
 from unittest.mock import MagicMock, patch
 
 import pytest
@@ -181,7 +180,7 @@ def test_ranks_of_an_older_daemon_take_turns(monkeypatch):
     first_read = threading.local()
 
     def read(path):
-        limits = SimpleNamespace(memory_available=200 - 48 * len(buffers), cgroups=())
+        limits = host_memory.preflight.MemoryLimits("/", 10, 10, "tmpfs", 200, 200 - 48 * len(buffers))
         if not vars(first_read):
             first_read.done = together.wait()
         return limits
