@@ -150,6 +150,9 @@ class Case:
         needs_replay = has_state or self.is_stream or self.wrapper in ("limited", "dropping", "centering")
         if self.sampler == "lazy_global" or (needs_replay and loading_draws and self.model_draws):
             return False  # a replay lacks the training step's draws
+        fetches_before_hooks = self.front_end == "lightning" and self.is_stream and not self.workers
+        if fetches_before_hooks and any(part.resets for part in parts):
+            return False  # a replay cannot reset the state between the first batch and the second
         if self.front_end == "attached":  # it never replays
             return self.has_position and not needs_replay
         stays_in_first_epoch = all(
