@@ -33,10 +33,10 @@ class Run:
             self.lost.discard(node)
         self.turn()
 
-    def turn(self, seconds=1):
+    def turn(self, seconds=1, is_self_contained=False):
         self.now += seconds
         lost = self.lost & set(self.roster.members) & set(self.roster.nodes)
-        advance(self.roster, Observation(self.now, self.reports, self.silent, lost), LEASE)
+        advance(self.roster, Observation(self.now, self.reports, self.silent, lost, is_self_contained), LEASE)
         self.roster = msgpack.decode(msgpack.encode(self.roster), type=Roster)
 
     def report(self, nodes, state, **fields):

@@ -240,3 +240,10 @@ def test_an_error_that_follows_its_rank_clears_a_node_despite_another_failure():
 def test_a_death_without_a_known_signal_may_be_one_of_several_aborts():
     incident = Run("ab", 2).end("a", failed("rank 0 died", ""), failed("rank 1 was killed by SIGABRT", "", signal=6))
     assert (incident.kind, incident.suspects) == ("unknown", {})
+
+
+def test_a_quick_attempt_does_not_shorten_what_the_run_has_learned():
+    run = Run("ab", 2)
+    run.fail("a", steps=100, start_seconds=900, longest_gap=60)
+    run.fail("b", steps=100, start_seconds=30, longest_gap=2)
+    assert (run.roster.history.slowest_start, run.roster.history.longest_gap) == (900, 60)

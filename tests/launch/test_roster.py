@@ -5,8 +5,9 @@ import random
 import pytest
 from msgspec import msgpack
 
+from baftd.checkpoint.model._incident import CANCELED_STATUS, Request
 from baftd.checkpoint.model._roster import SAVING
-from baftd.coordination._roster import drain, readmit
+from baftd.coordination._roster import drain, readmit, submit
 from baftd.errors import TryAgain, UsageError
 from tests.launch.roster_run import LEASE, Run
 
@@ -83,6 +84,49 @@ def test_a_drain_is_no_failure_and_outlasts_the_run():
     assert run.start(LEASE) is None
     readmit(run.roster, "a", 0)
     assert (run.start(), run.roster.run) == ("ab", 2)
+
+
+def test_a_drained_node_stays_out_when_its_suspicion_is_cleared():
+    run = Run("abc", 2)
+    assert [run.fail("a"), run.fail("a")] == ["ab", "cb"]
+    drain(run.roster, "a", 0, force=False)
+    assert run.end("c").cleared == ("a",)
+    assert run.roster.roles()["a"] == ("drained", None)
+
+
+def test_a_drained_nodes_memory_is_needed_until_the_job_has_a_new_checkpoint():
+    run = Run("abc", 2)
+    drain(run.roster, "a", 0, force=False)
+    run.turn(is_self_contained=True)
+    assert run.fail("b") == "cb"
+    run.turn()
+    assert not run.roster.evicted["a"].has_moved
+    run.turn(is_self_contained=True)
+    assert run.roster.evicted["a"].has_moved
+
+
+def test_an_attempt_is_not_over_while_a_member_is_stopping_its_ranks():
+    run = Run("ab", 2)
+    run.report("a", "ended", status=1)
+    run.report("b", "stopping")
+    run.turn()
+    assert run.roster.phase == "ending"
+    run.report("b", "ended", status=1)
+    run.turn()
+    assert run.roster.phase == "forming"
+
+
+def test_a_canceled_run_ends_once_all_members_have_saved():
+    run = Run("ab", 2)
+    submit(run.roster, Request(kind="cancel"), 0)
+    run.report("ab", "ended", command="train")
+    run.turn()
+    run.report("a", "quit")
+    run.turn()
+    assert run.roster.phase == "forming"
+    run.report("b", "quit")
+    run.turn()
+    assert (run.roster.phase, run.roster.result[1]) == ("over", CANCELED_STATUS)
 
 
 def test_a_run_is_over_once_all_nodes_have_left():

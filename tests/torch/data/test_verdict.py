@@ -33,7 +33,7 @@ from torch.utils.data import (
 )
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from baft_torch._data import loader_pass
+from baft_torch._data import loader_pass, wrappers
 from baft_torch._data import resume as resume_module
 from baft_torch._data.changes import inventory, watch
 from baft_torch._data.data import DataState
@@ -542,6 +542,16 @@ def test_wrapper_state_from_an_earlier_epoch_is_reported_as_unverified():
 
 def test_seek_compares_what_the_wrapper_has_made_of_the_batch():
     assert "did not reproduce a recent batch" in resume(lambda: loaders.Averaging(loaders.indexed(float))).warnings
+
+
+def test_wrapper_that_communicates_is_replayed(monkeypatch):
+    def make():
+        return loaders.SelfIterating(DataLoader(loaders.Rows(float), 2))
+
+    assert resume(make, steps=24).reads < 10
+    counts = itertools.count()
+    monkeypatch.setattr(wrappers, "collective_counts", lambda: {"0": next(counts)})
+    assert resume(make, steps=24).reads > 20
 
 
 class SavesItsEpoch(loaders.Rows):
