@@ -13,12 +13,13 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._account import END, Exit
-from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, Failure, History, Incident, Request
-from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Launch, Roster, RunReport
+from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, Failure, Incident, Request
+from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Roster, RunReport
 from baftd.coordination._roster_cache import plan_cache
 from baftd.coordination._roster_notifiers import name_notifiers
 from baftd.coordination._roster_size import growth, observe_size, reconsider_size, undo_resize
@@ -27,8 +28,10 @@ from baftd.display import join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, UsageError
 from baftd.supervision import _account
 from baftd.supervision._actions import learn, on_operator_restart, respond, unproven_evictions
-from baftd.supervision._diagnosis import diagnose, diagnose_ongoing, failures_in_order, name_nodes
+from baftd.supervision._diagnosis import diagnose, diagnose_ongoing
 from baftd.supervision._errors import classify, signature
+from baftd.supervision._failures import failures_in_order
+from baftd.supervision._text import name_nodes
 
 UNRESPONSIVE = 2.5
 """Seconds without a report after which a node gets no new node rank, and a spare prepares to take its old one."""
@@ -136,11 +139,20 @@ def _migrate_blame(roster: Roster) -> None:
     roster.blame = Blame()
 
 
+class _Ending(NamedTuple):
+    """The `Roster.cause` and the `Roster.plan` with which an attempt ends."""
+
+    cause: str
+    plan: str = ""
+
+
 class _Turn:
     """One pass over the reports."""
 
     def __init__(self, roster: Roster, seen: Observation, lease: float) -> None:
-        self._roster, self._seen, self._lease = roster, seen, lease
+        self._roster = roster
+        self._seen = seen
+        self._lease = lease
         self._members = set(roster.members if roster.attempts else ())
         self._responsive = {
             node: report
@@ -159,6 +171,7 @@ class _Turn:
         if roster.phase == "running":
             self._watch()
         self._admit()
+        self._update_health()
         update_availability(roster, self._reports(), self._seen.now)
         if roster.phase == "ending":
             self._conclude()
@@ -215,108 +228,155 @@ class _Turn:
     def _admit(self) -> None:
         roster = self._roster
         staying = {node: instance for node, instance in roster.nodes.items() if not self._is_gone(node)}
-        new = {node: one for node, one in self._responsive.items() if node not in staying and not one.is_leaving}
-        nnodes = next((report.nnodes for report in new.values()), (0, 0))
-        if new and not staying and (roster.phase != "running" or len(new) >= nnodes[0]):
-            if roster.phase != "over":
-                self._record_end(VANISHED)
-            roster.request, roster.launch, roster.shares_with, roster.has_end_entry = None, Launch(), [], False
-            roster.fixed_size, roster.reshards, roster.has_tried_resize, roster.plan = 0, None, False, ""
-            roster.run, roster.nnodes, roster.phase = roster.run + 1, nnodes, "forming"
-            roster.attempts, roster.failures, roster.lost, roster.cause = 0, 0, {}, ""
-            roster.incident, roster.history, roster.set_aside = None, History(), {}
-            self._members = set()
-        elif not staying.keys() & self._responsive.keys():
-            new = {}  # It is not known yet whether that run still exists.
+        joining = {
+            node: report for node, report in self._responsive.items() if node not in staying and not report.is_leaving
+        }
+        nnodes = next((report.nnodes for report in joining.values()), (0, 0))
+        may_replace_run = roster.phase != "running" or len(joining) >= nnodes[0]
+        if joining and not staying and may_replace_run:
+            self._begin_run(nnodes)
+        elif staying.keys().isdisjoint(self._responsive):
+            joining = {}  # It is not known yet whether that run still exists.
         if roster.phase == "running":
             staying |= {node: roster.nodes[node] for node in roster.members}
-        roster.refused = [report.instance for report in new.values() if report.nnodes != roster.nnodes]
-        admitted = {node: one.instance for node, one in new.items() if one.nnodes == roster.nnodes}
+
+        roster.refused = [report.instance for report in joining.values() if report.nnodes != roster.nnodes]
+        admitted = {node: report.instance for node, report in joining.items() if report.nnodes == roster.nnodes}
         roster.nodes = admitted | staying
         if admitted.keys() - staying.keys():
             roster.joined_at = self._seen.now
-        known, roster.unhealthy = roster.unhealthy, {}
+
+    def _begin_run(self, nnodes: tuple[int, int]) -> None:
+        if self._roster.phase != "over":
+            self._record_end(VANISHED)
+        self._roster.begin_run(nnodes)
+        self._members = set()
+
+    def _update_health(self) -> None:
+        roster = self._roster
+        previously_unhealthy = roster.unhealthy
+        roster.unhealthy = {}
         for node, report in sorted(self._seen.reports.items()):
-            if node in roster.nodes and report.state == "unhealthy":
+            if node not in roster.nodes:
+                continue
+            if report.state == "unhealthy":
                 roster.unhealthy[node] = report.detail
-                if node not in known:
-                    self._log(f"node {node} gets no node rank while its health check fails: {report.detail}.")
-                    if node not in roster.evicted:
-                        _account.add_unhealthy(roster.account, self._seen.now, roster.attempts, node, report.detail)
-            elif node in roster.nodes and node in known:
+                if node not in previously_unhealthy:
+                    self._record_unhealthy(node, report.detail)
+            elif node in previously_unhealthy:
                 self._log(f"node {node} passes its health check again.")
+
+    def _record_unhealthy(self, node: str, detail: str) -> None:
+        roster = self._roster
+        self._log(f"node {node} gets no node rank while its health check fails: {detail}.")
+        if node not in roster.evicted:
+            _account.add_unhealthy(roster.account, self._seen.now, roster.attempts, node, detail)
 
     # ------------------------------------------------------------------ the end of an attempt
 
     def _watch(self) -> None:
-        roster, reports = self._roster, self._seen.reports
+        roster = self._roster
+        now = self._seen.now
         unfinished = [node for node in roster.members if self._state(node) != "done"]
         if not unfinished or self._seen.is_self_contained:
-            for node, eviction in roster.evicted.items():
-                if not eviction.has_moved and eviction.generation < roster.generation:
-                    eviction.has_moved = True
-                    self._log(f"the job no longer needs the memory of node {node}, which can be shut down.")
-        evidence = {node: one for node in roster.members if self._state(node) and (one := reports[node].evidence)}
-        since, is_complete = roster.incident.at if roster.incident else self._seen.now, evidence.keys() == self._members
+            self._release_evicted()
+
+        reports = self._attempt_reports()
+        evidence = {node: report.evidence for node, report in reports.items() if report.evidence}
+        since = roster.incident.at if roster.incident else now
+        is_complete = evidence.keys() == self._members
         roster.incident = diagnose_ongoing(evidence, self._node_ranks(), roster.history, since, is_complete=is_complete)
+
         first = reports[roster.members[0]] if self._state(roster.members[0]) == "running" else None
         if first is not None:
             _account.on_progress(roster.account, first.progress)
-            observe_size(roster, first, self._seen.now)
-        unfit = [(n, why) for n, why in roster.unavailable.items() if n in self._members and why.kind != "leaving"]
+            observe_size(roster, first, now)
+
+        is_undisturbed = not evidence and not roster.successors
         if not unfinished:
             self._collect_saves()
-        elif request := self._request(evidence):
-            self._end(request.reason, request.kind)
-        elif any(why.kind == "other_launch" for _, why in unfit):
-            self._end("the job was launched again with another command", "relaunch")
-        elif unfit:
-            self._end(f"node {unfit[0][0]} could not start, because {unfit[0][1].reason}", "busy")
-        elif drained := [node for node in roster.members if node in roster.evicted]:
-            self._end(f"an operator drained {name_nodes(drained)}", "drain")
-        elif ended := [n for n in unfinished if self._has_left(n) or self._state(n) not in ("", "running")]:
-            self._end(f"training stopped on node {ended[0]}", "left" * reports[ended[0]].is_leaving)
-        elif roster.lost.keys() >= set(unfinished) and (
-            len(unfinished) < len(roster.members) or len(roster.usable()) >= roster.sizes[0]
-        ):
-            self._end(f"the job lost {name_nodes(unfinished)}")
-        elif first and not (evidence or roster.successors) and (size := growth(roster, first, self._seen.now)):
+        elif ending := self._planned_ending(evidence) or self._observed_ending(unfinished):
+            self._end(*ending)
+        elif first is not None and is_undisturbed and (size := growth(roster, first, now)):
             self._end(f"the job can grow to {size} nodes", "resize")
 
+    def _attempt_reports(self) -> dict[str, RunReport]:
+        """Return the members' reports about the newest attempt, in the order of their node ranks."""
+        return {node: self._seen.reports[node] for node in self._roster.members if self._state(node)}
+
+    def _release_evicted(self) -> None:
+        for node, eviction in self._roster.evicted.items():
+            if not eviction.has_moved and eviction.generation < self._roster.generation:
+                eviction.has_moved = True
+                self._log(f"the job no longer needs the memory of node {node}, which can be shut down.")
+
+    def _planned_ending(self, evidence: Mapping[str, Evidence]) -> _Ending | None:
+        """Return a reason to end the attempt on purpose, if there is one."""
+        roster = self._roster
+        if request := self._request(evidence):
+            return _Ending(request.reason, request.kind)
+        unfit = {node: why for node, why in roster.unavailable.items() if node in self._members}
+        if any(why.kind == "other_launch" for why in unfit.values()):
+            return _Ending("the job was launched again with another command", "relaunch")
+        for node, why in unfit.items():
+            if why.kind != "leaving":
+                return _Ending(f"node {node} could not start, because {why.reason}", "busy")
+        if drained := [node for node in roster.members if node in roster.evicted]:
+            return _Ending(f"an operator drained {name_nodes(drained)}", "drain")
+        return None
+
+    def _observed_ending(self, unfinished: list[str]) -> _Ending | None:
+        """Return why the attempt is over, if a member has stopped training or none is left to do so."""
+        roster = self._roster
+        for node in unfinished:
+            if self._has_left(node) or self._state(node) not in ("", "running"):
+                plan = "left" if self._seen.reports[node].is_leaving else ""
+                return _Ending(f"training stopped on node {node}", plan)
+        are_all_lost = all(node in roster.lost for node in unfinished)
+        has_any_finished = len(unfinished) < len(roster.members)
+        if are_all_lost and (has_any_finished or len(roster.usable()) >= roster.sizes[0]):
+            return _Ending(f"the job lost {name_nodes(unfinished)}")
+        return None
+
     def _request(self, evidence: Mapping[str, Evidence]) -> Request | None:
-        return self._roster.request or next((one.request for one in evidence.values() if one.request), None)
+        reported = (report.request for report in evidence.values() if report.request)
+        return self._roster.request or next(reported, None)
 
     def _collect_saves(self) -> None:
         """End a run whose command has succeeded, once its members have saved the last step or failed to."""
         roster = self._roster
-        reports = {node: self._seen.reports[node] for node in roster.members}
-        present = (n for n in reports if not self._is_gone(n) and self._seen.silent[n] < LONG_SILENCE * self._lease)
-        if any(reports[node].status == SAVING for node in present):
+        if any(map(self._is_saving, roster.members)):
             roster.status = SAVING
+            return
         # Up to 0.4.0, a report that is "done" can have the status of an earlier attempt, but no detail.
-        elif losses := [one.detail for one in reports.values() if one.status == Degraded.exit_code and one.detail]:
+        results = [report for report in self._attempt_reports().values() if report.detail]
+        if losses := [report.detail for report in results if report.status == Degraded.exit_code]:
             roster.cause = "the command has succeeded, but its last step is not safe"
             self._log(f"{roster.cause}.")
             self._record_end(Exit(status=Degraded.exit_code, reason=roster.cause, saved=losses[0], is_safe=False))
             self._finish(Degraded.exit_code, losses[0])
         else:
-            saved = next((one.detail for one in reports.values() if one.command and one.detail), "")
+            saved = next((report.detail for report in results if report.command), "")
             self._record_end(Exit(status=0, reason="the command has succeeded", saved=saved))
             self._finish(0, "")
 
+    def _is_saving(self, node: str) -> bool:
+        is_present = not self._is_gone(node) and self._seen.silent[node] < LONG_SILENCE * self._lease
+        return is_present and self._seen.reports[node].status == SAVING
+
     def _end(self, cause: str, plan: str = "") -> None:
         roster = self._roster
-        roster.phase, roster.cause, roster.plan, roster.is_planned = "ending", cause, plan, bool(plan)
+        roster.phase = "ending"
+        roster.cause = cause
+        roster.plan = plan
+        roster.is_planned = bool(plan)
 
     def _conclude(self) -> None:
         """Once no member has processes left, have the cause diagnosed, and act on it."""
-        roster, now = self._roster, self._seen.now
-        # A daemon does not let its `baftd run` start on devices that are busy.
-        idle = {node for node, one in self._reports().items() if one.busy_with and node in roster.unavailable}
-        started = [node for node in roster.members if node in roster.nodes and (self._state(node) or node not in idle)]
-        if any(self._state(node) in ("", "running", "stopping") for node in started):
+        roster = self._roster
+        if self._may_have_processes():
             return
-        reports = {node: self._seen.reports[node] for node in roster.members if self._state(node)}
+        reports = self._attempt_reports()
         evidence = {node: _evidence_of(report) for node, report in reports.items()}
         if not roster.has_end_entry:
             self._close_costs()
@@ -325,36 +385,67 @@ class _Turn:
             self._end(request.reason, request.kind)
         elif leaving := [node for node, report in reports.items() if report.is_leaving]:
             self._end(f"{name_nodes(leaving)} left the job", "left")
-        roster.status, roster.incident = ENDED_STATUS, None
+
+        roster.status = ENDED_STATUS
+        roster.incident = None
         if not roster.is_planned:
-            lost = [node for node in roster.members if self._state(node) not in ("ended", "done")]
-            incident = diagnose(evidence, self._node_ranks(), roster.history, now, lost)
-            if cause := undo_resize(roster, incident, evidence):
-                self._end(cause, "resize")
-            else:
-                self._respond(incident, evidence)
+            self._conclude_failure(evidence)
         roster.phase = "forming"
-        if roster.is_planned:
-            learn(evidence, roster.history)
-            self._log(f"attempt {roster.attempts} is over: {roster.cause}.")
-            if roster.plan == "rollback":
-                on_operator_restart(roster.history, roster.account.progress)
-            if not (roster.is_canceled or self._are_all_leaving() or roster.has_end_entry):
-                _account.add_entry(roster.account, now, roster.plan or "drain", roster.cause, attempt=roster.attempts)
+        if roster.is_planned:  # a failure may have turned out to be a resize that is now undone
+            self._conclude_plan(evidence)
+
+    def _may_have_processes(self) -> bool:
+        """Return whether any member may still have processes of the attempt."""
+        roster = self._roster
+        # A daemon does not let its `baftd run` start on devices that are busy.
+        idle = {node for node, report in self._reports().items() if report.busy_with and node in roster.unavailable}
+        for node in roster.nodes.keys() & roster.members:
+            state = self._state(node)
+            may_be_starting = not state and node not in idle
+            if may_be_starting or state in ("running", "stopping"):
+                return True
+        return False
+
+    def _conclude_failure(self, evidence: Mapping[str, Evidence]) -> None:
+        roster = self._roster
+        lost = [node for node in roster.members if self._state(node) not in ("ended", "done")]
+        incident = diagnose(evidence, self._node_ranks(), roster.history, self._seen.now, lost)
+        if cause := undo_resize(roster, incident, evidence):
+            self._end(cause, "resize")
+        else:
+            self._respond(incident, evidence)
+
+    def _conclude_plan(self, evidence: Mapping[str, Evidence]) -> None:
+        roster = self._roster
+        learn(evidence, roster.history)
+        self._log(f"attempt {roster.attempts} is over: {roster.cause}.")
+        if roster.plan == "rollback":
+            on_operator_restart(roster.history, roster.account.progress)
+        is_run_ending = roster.is_canceled or self._are_all_leaving() or roster.has_end_entry
+        if not is_run_ending:
+            kind = roster.plan or "drain"
+            _account.add_entry(roster.account, self._seen.now, kind, roster.cause, attempt=roster.attempts)
 
     def _respond(self, incident: Incident, evidence: Mapping[str, Evidence]) -> None:
-        roster, reports, usable = self._roster, self._seen.reports, self._roster.usable()
-        roster.incident, roster.cause, roster.failures = incident, incident.reason, roster.failures + 1
+        roster = self._roster
+        roster.incident = incident
+        roster.cause = incident.reason
+        roster.failures += 1
         self._log(f"attempt {roster.attempts} is over: {roster.cause}.")
-        spares, surplus = len({*usable} - self._members), max(0, len(usable) - roster.sizes[0])
-        action = respond(incident, evidence, roster.history, spares=min(spares, surplus), surplus=surplus)
+
+        usable = set(roster.usable())
+        surplus = max(0, len(usable) - roster.sizes[0])
+        spares = min(len(usable - self._members), surplus)
+        action = respond(incident, evidence, roster.history, spares=spares, surplus=surplus)
         if incident.kind not in ("lost", "hang"):
-            failed = [*incident.suspects, *(one.node for one in failures_in_order(evidence))]
-            statuses = [action.status, *(reports[node].status for node in failed), ENDED_STATUS]
+            failed_nodes = [*incident.suspects, *(failed.node for failed in failures_in_order(evidence))]
+            statuses = [action.status, *(self._seen.reports[node].status for node in failed_nodes), ENDED_STATUS]
             roster.status = next(status for status in statuses if status > 0)
-        out = {*roster.evicted, *roster.set_aside}
+
+        excluded = {*roster.evicted, *roster.set_aside}
         self._act(incident, action)
-        done = replace(action, readmit=tuple(sorted(out - {*roster.evicted, *roster.set_aside})))
+        readmitted = excluded - {*roster.evicted, *roster.set_aside}
+        done = replace(action, readmit=tuple(sorted(readmitted)))
         _account.add_incident(roster.account, roster.attempts, incident, evidence, done)
 
     def _node_ranks(self) -> dict[str, int]:
@@ -364,87 +455,122 @@ class _Turn:
         roster = self._roster
         roster.is_excused = action.is_excused
         self._readmit(action.readmit)
-        for node in (node for node in action.evict if node not in roster.evicted):
-            what = "ended two attempts in a row" if node in incident.repeated else "is broken"
-            reason = f"it {what} ({'it stalled' if incident.kind == 'hang' else incident.reason[:500]})"
-            roster.evicted[node] = Eviction(reason=reason, generation=roster.generation)
-            self._log(f"node {node} is evicted: it {what}. After a repair, run `baftd readmit {node}`.")
+        for node in action.evict:
+            if node not in roster.evicted:
+                self._evict(node, incident)
+        keeps_culprit = bool(incident.repeated) and not (action.evict or incident.is_shared)
+        has_no_spare = 1 < len(roster.usable()) <= roster.sizes[0]
         if action.set_aside:
             reason = f"it was set aside as a trial, and may be the cause of: {incident.reason[:200]}"
             roster.set_aside |= dict.fromkeys(action.set_aside, reason)
             self._log(f"restarts have not helped, so a spare is tried in place of {name_nodes(action.set_aside)}.")
-        elif (
-            incident.repeated
-            and not (action.evict or incident.is_shared)
-            and 1 < len(roster.usable()) <= roster.sizes[0]
-        ):
+        elif keeps_culprit and has_no_spare:
             self._log(f"{name_nodes(incident.repeated)} cannot be replaced, because there is no spare.")
+
+    def _evict(self, node: str, incident: Incident) -> None:
+        what = "ended two attempts in a row" if node in incident.repeated else "is broken"
+        detail = "it stalled" if incident.kind == "hang" else incident.reason[:500]
+        self._roster.evicted[node] = Eviction(reason=f"it {what} ({detail})", generation=self._roster.generation)
+        self._log(f"node {node} is evicted: it {what}. After a repair, run `baftd readmit {node}`.")
 
     def _readmit(self, nodes: Iterable[str]) -> None:
         """Undo this module's own decisions about these nodes. A drain is the operator's."""
         roster = self._roster
         for node in nodes:
-            if not roster.evicted[node].is_drain if node in roster.evicted else node in roster.set_aside:
+            is_excluded = node in roster.evicted or node in roster.set_aside
+            is_drained = node in roster.evicted and roster.evicted[node].is_drain
+            if is_excluded and not is_drained:
                 readmit(roster, node, self._seen.now)
 
     # ------------------------------------------------------------------ the next attempt
 
     def _form(self) -> None:
-        roster, reports, usable = self._roster, self._seen.reports, self._roster.usable()
-        members, waited = [node for node in usable if node in self._members], self._seen.now - self._last_event_at()
-        if node := next((node for node in members if self._state(node) == "quit"), None):
-            if unproven := [one for one in unproven_evictions(roster.history) if one in roster.evicted]:
-                self._log("evicting nodes has not helped, so the script or its setup is probably the cause.")
-            self._readmit(unproven)
-            self._record_end(Exit(status=roster.status, reason=reports[node].detail))
-            self._finish(roster.status, reports[node].detail)
+        roster = self._roster
+        usable = roster.usable()
+        members = [node for node in usable if node in self._members]
+        if quitting := [node for node in members if self._state(node) == "quit"]:
+            self._give_up(self._seen.reports[quitting[0]].detail)
             return
-        ready = [n for n in usable if self._state(n) == "ready" and n in self._responsive]
-        reconsider_size(roster, self._seen.now, has_waited=waited >= SECOND_CHANCE)
-        (fewest, most), size = roster.sizes, min(len(ready), roster.sizes[1])
-        if len(usable) < fewest and roster.history.action.keeps_trying and waited >= SECOND_CHANCE:
-            self._give_second_chance(fewest - len(usable))
-        if size < max(fewest, min(len(usable), most)) or not set(ready).issuperset(members):
+
+        waited = self._seen.now - self._last_event_at()
+        has_waited_long = waited >= SECOND_CHANCE
+        reconsider_size(roster, self._seen.now, has_waited=has_waited_long)
+        min_size, max_size = roster.sizes
+        if len(usable) < min_size and roster.history.action.keeps_trying and has_waited_long:
+            self._give_second_chance(min_size - len(usable))
+
+        ready = [node for node in usable if self._state(node) == "ready" and node in self._responsive]
+        pending = set(usable).difference(ready)
+        size = min(len(ready), max_size)
+        could_be_larger = bool(pending) and size < max_size
+        if size < min_size or could_be_larger or pending.intersection(members):
             return
-        previous = [(node, rank) for rank, node in enumerate(roster.members)]
         if roster.attempts:
-            chosen = by_preference(roster, ready, self._members)[:size]
-            if any(n in usable and n not in ready for n in roster.successors) and waited < LAST_CALL * self._lease:
-                return
-            if roster.set_aside.keys() & chosen and len(ready) < len(usable):
-                return
-            ranks = _match(range(size), chosen, [*previous, *roster.successors.items()])
+            self._try_restart(size, ready, pending, waited)
         else:
-            held = sorted(((one, node) for node in usable if (one := reports[node].holds)), reverse=True)
-            preferred = [(node, rank) for (_, rank), node in held] + previous
-            free = [node for node in ready if not reports[node].busy_with]
-            busy = [node for node in ready if reports[node].busy_with][: max(0, size - len(free))]
-            ranks = _match(range(size), free + busy, preferred)
-            may_improve = bool(preferred) and not ranks.items() <= set(preferred)
-            if self._seen.now < roster.joined_at + self._lease * (LAST_CALL if size < most or busy else may_improve):
-                return
-            if may_improve and any(node in usable and node not in ready for node, _ in preferred):
-                return
-            if busy:
-                self._log(f"warning: another job may be using the devices of {name_nodes(busy)}.")
+            self._try_first_start(size, ready, pending)
+
+    def _try_restart(self, size: int, ready: list[str], pending: set[str], waited: float) -> None:
+        """Start the next attempt, unless one of the `pending` spares is worth waiting for."""
+        roster = self._roster
+        if pending.intersection(roster.successors) and waited < LAST_CALL * self._lease:
+            return
+        chosen = by_preference(roster, ready, self._members)[:size]
+        if pending and any(node in roster.set_aside for node in chosen):
+            return
+        preferred = [*self._node_ranks().items(), *roster.successors.items()]
+        self._start(_match(range(size), chosen, preferred))
+
+    def _try_first_start(self, size: int, ready: list[str], pending: set[str]) -> None:
+        """Start a run's first attempt, unless a node that suits it better may still become ready."""
+        roster = self._roster
+        reports = self._seen.reports
+        holders = [(held, node) for node in (*ready, *pending) if (held := reports[node].holds)]
+        preferred = [(node, rank) for (_, rank), node in sorted(holders, reverse=True)]
+        preferred += self._node_ranks().items()
+
+        free = [node for node in ready if not reports[node].busy_with]
+        missing = max(0, size - len(free))
+        busy = [node for node in ready if reports[node].busy_with][:missing]
+        ranks = _match(range(size), free + busy, preferred)
+
+        may_improve = bool(preferred) and not set(preferred).issuperset(ranks.items())
+        if size < roster.sizes[1] or busy:
+            delay = LAST_CALL * self._lease
+        elif may_improve:
+            delay = self._lease
+        else:
+            delay = 0.0
+        if self._seen.now < roster.joined_at + delay:
+            return
+        if may_improve and any(node in pending for node, _ in preferred):
+            return
+        if busy:
+            self._log(f"warning: another job may be using the devices of {name_nodes(busy)}.")
         self._start(ranks)
 
     def _last_event_at(self) -> float:
         return self._roster.events[-1][1] if self._roster.events else self._roster.joined_at
 
     def _start(self, ranks: dict[str, int]) -> None:
-        roster, reports, previous = self._roster, self._seen.reports, self._node_ranks().items()
+        roster = self._roster
+        reports = self._seen.reports
+        previous = self._node_ranks().items()
         if roster.request is not None and roster.attempts:
             on_operator_restart(roster.history, roster.account.progress)
         roster.members = sorted(ranks, key=ranks.__getitem__)
         changes = [f"{node} takes node rank {rank}" for node, rank in sorted(ranks.items() - set(previous))]
         details = f": {join_limited(changes if roster.attempts else roster.members)}".rstrip(": ")
-        roster.phase, roster.lost, roster.started_at = "running", {}, self._seen.now
-        roster.incident, roster.set_aside = None, {n: why for n, why in roster.set_aside.items() if n not in ranks}
+        roster.phase = "running"
+        roster.started_at = self._seen.now
+        roster.lost = {}
+        roster.incident = None
+        roster.set_aside = {node: why for node, why in roster.set_aside.items() if node not in ranks}
         roster.generation += 1
         roster.attempts += 1
         roster.hosts = [reports[node].host for node in roster.members]
-        roster.host, roster.port = roster.hosts[0], reports[roster.members[0]].port
+        roster.host = roster.hosts[0]
+        roster.port = reports[roster.members[0]].port
         roster.attempt_id = hashlib.sha256(f"{roster.tag}{self._seen.now}{roster.nodes}".encode()).hexdigest()[:32]
         roster.cache = plan_cache(roster, {node: reports[node] for node in roster.members})
         roster.request = None
@@ -477,6 +603,15 @@ class _Turn:
 
     # ------------------------------------------------------------------ the end of a run
 
+    def _give_up(self, reason: str) -> None:
+        """End the run because a member restarts no more."""
+        roster = self._roster
+        if unproven := [node for node in unproven_evictions(roster.history) if node in roster.evicted]:
+            self._log("evicting nodes has not helped, so the script or its setup is probably the cause.")
+            self._readmit(unproven)
+        self._record_end(Exit(status=roster.status, reason=reason))
+        self._finish(roster.status, reason)
+
     def _cancel(self) -> None:
         """End the run once the members have saved its last step. A scheduler may kill all nodes when one exits."""
         roster = self._roster
@@ -489,7 +624,10 @@ class _Turn:
 
     def _finish(self, status: int, reason: str) -> None:
         roster = self._roster
-        roster.phase, roster.result, roster.nodes, roster.unavailable = "over", (roster.run, status, reason), {}, {}
+        roster.phase = "over"
+        roster.result = (roster.run, status, reason)
+        roster.nodes = {}
+        roster.unavailable = {}
         self._responsive = {}
 
     def _are_all_leaving(self) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from baftd.checkpoint.model._incident import Evidence, Incident
 from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.display import pluralize
-from baftd.supervision._diagnosis import failures_in_order
+from baftd.supervision._failures import failures_in_order
 
 MIN_PROBATION, START_FACTOR = 60.0, 2.0
 """The seconds, and the multiple of the slowest start, for which spares must stay healthy before the job grows."""

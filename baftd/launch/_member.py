@@ -26,7 +26,8 @@ from baftd.launch.restart_policy import AttemptResult
 from baftd.launch.signals import SignalInbox
 from baftd.settings import Settings, format_duration
 from baftd.supervision._account import add_end
-from baftd.supervision._diagnosis import diagnose, failures_in_order
+from baftd.supervision._diagnosis import diagnose
+from baftd.supervision._failures import failures_in_order
 
 POLL_INTERVAL = 0.05
 RECHECK_INTERVAL = 30.0

@@ -16,7 +16,8 @@ from baftd.checkpoint.model._account import END, PLANNED_KINDS, Account, Entry, 
 from baftd.checkpoint.model._incident import Action, Evidence, Incident, Progress, RankEvidence
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import encodable
-from baftd.supervision._diagnosis import failures_in_order, name_nodes
+from baftd.supervision._failures import failures_in_order
+from baftd.supervision._text import name_nodes
 
 MAX_ENTRIES, MAX_LINES, MAX_TEXT = 32, 4, 1000
 """These bound the roster, which every node receives whenever it changes."""

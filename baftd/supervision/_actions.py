@@ -9,10 +9,16 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._incident import Action, Evidence, History, Incident, Progress
 from baftd.errors import Degraded, UsageError
-from baftd.supervision._diagnosis import open_incidents
+from baftd.supervision._diagnosis import find_bad_state, is_unattended
+from baftd.supervision._recurrence import open_incidents
 from baftd.supervision._trials import add_trial, forget_trials
 
-MAX_INCIDENTS, MAX_PLACES = 8, 32
+MAX_INCIDENTS = 8
+MAX_PLACES = 32
+_LONG_WORK_ADVICE = (
+    "if that was long work, such as an evaluation, wrap it in ckpt.paused(). Another stall at that line may "
+    "last an hour before the job restarts, unless you pass --hang-timeout."
+)
 
 
 @dataclass(frozen=True)
@@ -35,18 +41,19 @@ class Rule:
 
 
 RULES = {
-    "hang": Rule(evicts_after=2, if_recurring="try spares", unattended="restarts a job that hangs"),
+    "lost": Rule(is_excused=True),
     "hardware": Rule(evicts_after=1),
     "unhealthy": Rule(is_excused=True),
     "error": Rule(evicts_after=2),
+    "hang": Rule(evicts_after=2, if_recurring="try spares", unattended="restarts a job that hangs"),
     "shared_error": Rule(if_recurring="try spares"),
-    "lost": Rule(is_excused=True),
     "diverged": Rule(
         is_excused=True, if_recurring="stop", unattended="goes back to the last good step", status=Degraded.exit_code
     ),
-    "not_resumed": Rule(status=UsageError.exit_code),
     "unknown": Rule(if_recurring="try spares"),
+    "not_resumed": Rule(status=UsageError.exit_code),
 }
+"""In the order of the table of incidents in docs/run.md."""
 
 
 def respond(
@@ -61,58 +68,84 @@ def respond(
         spares: How many usable nodes have no node rank.
         surplus: How many nodes the job can do without, if necessary by shrinking.
     """
-    rule, earlier = RULES[incident.kind], open_incidents(history, incident.steps)
-    unattended, expired = any(one.unattended for one in evidence.values()), {one.expired for one in evidence.values()}
+    rule = RULES[incident.kind]
     learn(evidence, history)
     forget_trials(incident, history)
-    new_place = incident.place if "learned" in expired and not incident.is_tolerated else None
-    action = Action(readmit=incident.cleared, keeps_trying=unattended and history.has_trained)
+    action = Action(
+        readmit=incident.cleared,
+        keeps_trying=is_unattended(evidence) and history.has_trained,
+        status=rule.status,
+    )
+    action = _replace_nodes(action, incident, evidence, history, spares=spares, surplus=surplus)
+    action = _stop_or_advise(action, incident, evidence, history)
+    if action.evict or (rule.is_excused and not incident.is_recurring):
+        action = replace(action, is_excused=True)
+    _remember(incident, action, history)
+    return action
+
+
+def _replace_nodes(
+    action: Action, incident: Incident, evidence: Mapping[str, Evidence], history: History, *, spares: int, surplus: int
+) -> Action:
+    """Add the evictions, or else a trial of spares."""
+    rule = RULES[incident.kind]
+    if rule.evicts_after == 1:
+        limit = surplus if incident.repeated else spares  # the job shrinks only after a second failure
+        return replace(action, evict=tuple(incident.suspects)[:limit])
 
     is_singled_out = len(incident.suspects) == 1 and not incident.is_shared
-    if rule.evicts_after == 1:
-        action = replace(action, evict=tuple(incident.suspects)[: surplus if incident.repeated else spares])
-    elif rule.evicts_after and is_singled_out:
-        if new_place is None or new_place[0]:  # rank 0 may have long work in several places
-            action = replace(action, evict=incident.repeated[:surplus])
-    elif incident.is_recurring and rule.if_recurring == "try spares" and action.keeps_trying:
-        action = add_trial(action, incident, evidence, history, spares)
+    if rule.evicts_after and is_singled_out:
+        place = _new_place(incident, evidence)
+        if place is not None and place[0] == 0:  # rank 0 may have long work in several places
+            return action
+        return replace(action, evict=incident.repeated[:surplus])
 
-    bad = next((one.bad_state for one in evidence.values() if one.bad_state), None)
-    if bad is not None and rule.if_recurring == "stop":
+    if incident.is_recurring and rule.if_recurring == "try spares" and action.keeps_trying:
+        return add_trial(action, incident, evidence, history, spares)
+    return action
+
+
+def _stop_or_advise(action: Action, incident: Incident, evidence: Mapping[str, Evidence], history: History) -> Action:
+    """Add why the run ends or what the user should know, and note in `history` how to recognize a recurrence."""
+    bad = find_bad_state(evidence)
+    if bad is not None and RULES[incident.kind].if_recurring == "stop":
         history.bad_steps[bad.job] = bad.step
         if incident.is_recurring:
-            action = replace(action, stop=f"going back has not helped: {incident.reason}. {bad.advice}".rstrip(". "))
-        else:
-            action = replace(action, advice=f"going back to step {bad.good_step}, the last good one.")
-    elif incident.kind == "not_resumed":
-        action = replace(action, stop=incident.reason)
-    elif new_place is not None:
-        history.places = [*history.places[1 - MAX_PLACES :], new_place]
-        advice = (
-            "if that was long work, such as an evaluation, wrap it in ckpt.paused(). Another stall at that line may "
-            "last an hour before the job restarts, unless you pass --hang-timeout."
-        )
-        action = replace(action, advice=advice)
+            return replace(action, stop=f"going back has not helped: {incident.reason}. {bad.advice}".rstrip(". "))
+        return replace(action, advice=f"going back to step {bad.good_step}, the last good one.")
+    if incident.kind == "not_resumed":
+        return replace(action, stop=incident.reason)
+    if (place := _new_place(incident, evidence)) is not None:
+        history.places = [*history.places, place][-MAX_PLACES:]
+        return replace(action, advice=_LONG_WORK_ADVICE)
+    return action
 
-    is_excused = action.is_excused or bool(action.evict) or (rule.is_excused and not incident.is_recurring)
-    history.action = replace(action, is_excused=is_excused, status=rule.status)
-    history.incidents = [*(replace(one, reason="", cleared=()) for one in earlier[1 - MAX_INCIDENTS :]), incident]
+
+def _new_place(incident: Incident, evidence: Mapping[str, Evidence]) -> tuple[int, tuple[int, ...]] | None:
+    """Return the incident's place if the learned limit has ended an attempt there for the first time."""
+    is_learned = any(report.expired == "learned" for report in evidence.values())
+    return incident.place if is_learned and not incident.is_tolerated else None
+
+
+def _remember(incident: Incident, action: Action, history: History) -> None:
+    earlier = [replace(old, reason="", cleared=()) for old in open_incidents(history, incident.steps)]
+    history.incidents = [*earlier, incident][-MAX_INCIDENTS:]
+    history.action = action
     history.counts[incident.kind] = history.counts.get(incident.kind, 0) + 1
-    return history.action
 
 
 def learn(evidence: Mapping[str, Evidence], history: History) -> None:
     """Add the progress and the timing of an attempt to `history`, however it has ended."""
     nodes = evidence.values()
-    has_trained = any(one.steps for one in nodes)
+    has_trained = any(node.steps for node in nodes)
     history.has_trained |= has_trained
-    if has_trained and not any(one.not_resumed for one in nodes):
+    if has_trained and not any(node.not_resumed for node in nodes):
         history.interrupted = ""
-    history.slowest_start = max([history.slowest_start, *(one.start_seconds for one in nodes)])
+    history.slowest_start = max([history.slowest_start, *(node.start_seconds for node in nodes)])
     # A node's gaps include the pauses of the other nodes.
-    gap = min((one.longest_gap for one in nodes if one.longest_gap), default=0.0)
+    gap = min((node.longest_gap for node in nodes if node.longest_gap), default=0.0)
     history.longest_gap = max(history.longest_gap, gap)
-    if any(one.expired == "start" for one in nodes):
+    if any(node.expired == "start" for node in nodes):
         history.expired_starts += 1
     elif has_trained:
         history.expired_starts = 0
@@ -120,7 +153,9 @@ def learn(evidence: Mapping[str, Evidence], history: History) -> None:
 
 def on_operator_restart(history: History, reached: Progress | None) -> None:
     """Note that the code may have changed. Earlier failures then say little, and it may not resume the same job."""
-    history.incidents, history.tried, history.bad_steps = [], {}, {}
+    history.incidents = []
+    history.tried = {}
+    history.bad_steps = {}
     if history.has_trained and reached is not None and reached.step and not reached.is_finished:
         history.interrupted = reached.job
 
@@ -129,4 +164,4 @@ def unproven_evictions(history: History) -> list[str]:
     """Return the nodes to readmit if the run ends in a crash loop, which evicting them has not prevented."""
     if history.action.stop:
         return []
-    return [node for one in history.incidents if one.kind in ("error", "hang") for node in one.repeated]
+    return [node for incident in history.incidents if incident.kind in ("error", "hang") for node in incident.repeated]

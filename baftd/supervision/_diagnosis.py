@@ -6,32 +6,28 @@ only if its own evidence points to it. Suspecting no node is better than suspect
 
 from __future__ import annotations
 
-import signal
-from collections.abc import Collection, Iterator, Mapping
-from itertools import takewhile
-from typing import Any, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Any
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import Evidence, Failure, History, Incident
+from baftd.checkpoint.model._incident import (
+    ALL_RANKS,
+    MAX_SUSPECTS,
+    BadState,
+    Evidence,
+    History,
+    Incident,
+    RankEvidence,
+)
 from baftd.checkpoint.recovery.planner import format_ranks
-from baftd.display import join_limited
-from baftd.supervision._errors import signature
+from baftd.supervision._failures import TOGETHER, NodeFailure, failures_in_order, find_causes
+from baftd.supervision._recurrence import cleared_by_errors, compare_with_history, open_incidents
 from baftd.supervision._stalls import find_stall
+from baftd.supervision._text import name_nodes
 
-TOGETHER = 0.5
-"""Seconds within which failures that left no error cannot be put in order."""
-FEW_STEPS = 10
-"""An attempt that makes no more steps has not recovered."""
-MAX_SUSPECTS = 128
-
-
-class NodeFailure(NamedTuple):
-    """A failure and where it happened. `rank` is None for the command."""
-
-    node: str
-    rank: int | None
-    failure: Failure
+MAX_REASON_LENGTH = 2000
+NO_NODE_RANK = -1
 
 
 def diagnose(
@@ -43,8 +39,11 @@ def diagnose(
 ) -> Incident:
     """Explain why an attempt has failed. `members` has the node ranks, and `lost` the members that are gone."""
     case = _Case(evidence, members, history, now)
-    incident = case.compare(next(case.explanations(lost)))
-    return replace(incident, cleared=tuple(sorted({*incident.cleared, *case.cleared() - incident.suspects.keys()})))
+    incident = compare_with_history(case.explain_end(lost), history)
+    cleared = cleared_by_errors(case.causes, members, open_incidents(history, incident.steps))
+    cleared.difference_update(incident.suspects)
+    cleared.update(incident.cleared)
+    return replace(incident, cleared=tuple(sorted(cleared)))
 
 
 def diagnose_ongoing(
@@ -52,28 +51,20 @@ def diagnose_ongoing(
 ) -> Incident | None:
     """Explain what is wrong with a running attempt. Only if the evidence `is_complete` can it rule out a pause."""
     case = _Case(evidence, members, history, now)
-    is_late = is_complete and any(one.is_late for one in evidence.values()) and not case.failures
-    states = {rank.state for rank in case.ranks.values()}
-    is_hung = is_late and ("stopped" in states or not states & {"paused", "finished"})
-    incident = case.hang("a step is late") if is_hung else case.divergence()
-    return incident and replace(incident, is_ongoing=True, steps=0)
+    incident = case.hang("a step is late") if is_complete and case.is_hanging() else case.divergence()
+    if incident is None:
+        return None
+    return replace(incident, is_ongoing=True, steps=0)
 
 
-def failures_in_order(evidence: Mapping[str, Evidence]) -> list[NodeFailure]:
-    """Return all failures, oldest first."""
-    found = [NodeFailure(node, None, one.failure) for node, one in evidence.items() if one.failure]
-    found += [NodeFailure(node, r.rank, r.failure) for node, one in evidence.items() for r in one.ranks if r.failure]
-    return sorted(found, key=lambda one: one.failure.at)
+def find_bad_state(evidence: Mapping[str, Evidence]) -> BadState | None:
+    """Return the first node's finding of a divergence, if any node has one."""
+    return next((report.bad_state for report in evidence.values() if report.bad_state), None)
 
 
-def open_incidents(history: History, steps: int) -> list[Incident]:
-    """Return the earlier incidents, unless an attempt with so many steps has overcome them."""
-    return history.incidents if history.incidents and steps <= 4 * history.incidents[-1].steps + FEW_STEPS else []
-
-
-def name_nodes(nodes: Collection[str]) -> str:
-    """Return "node a" or "nodes a, b"."""
-    return f"{'nodes' if len(nodes) > 1 else 'node'} {join_limited(list(nodes))}"
+def is_unattended(evidence: Mapping[str, Evidence]) -> bool:
+    """Return whether any node has the setting `unattended`."""
+    return any(report.unattended for report in evidence.values())
 
 
 class _Case:
@@ -82,181 +73,204 @@ class _Case:
     def __init__(
         self, evidence: Mapping[str, Evidence], members: Mapping[str, int], history: History, now: float
     ) -> None:
-        self._evidence, self._members, self._history, self._now = evidence, members, history, now
-        self.ranks = {rank.rank: rank for one in evidence.values() for rank in one.ranks}
-        self.failures = failures_in_order(evidence)
-        self._nodes = {rank.rank: node for node, one in evidence.items() for rank in one.ranks}
-        self._steps = max((one.steps for one in evidence.values()), default=0)
-        world = max((one.world for one in evidence.values()), default=0)
-        self._stall = find_stall(list(self.ranks.values()), world) if self.ranks else None
-        self._stalled = set(self._stall.ranks if self._stall and self._stall.is_certain else ()) & self.ranks.keys()
+        self._evidence = evidence
+        self._members = members
+        self._history = history
+        self._now = now
+        self._has_several_nodes = len(members) > 1
+        self._ranks = {rank.rank: rank for report in evidence.values() for rank in report.ranks}
+        self._node_of = {rank.rank: node for node, report in evidence.items() for rank in report.ranks}
+        self._steps = max((report.steps for report in evidence.values()), default=0)
 
-    def explanations(self, lost: Collection[str]) -> Iterator[Incident]:
-        """Yield what may have ended the attempt, from the strongest evidence to the weakest."""
-        evidence, failures = self._evidence, self.failures
-        if mistake := next((one.not_resumed for one in evidence.values() if one.not_resumed), ""):
-            yield self._incident("not_resumed", mistake)
-        if lost := sorted({*lost}.union(*(one.lost for one in evidence.values()))):
-            yield self._incident("lost", f"the job lost {name_nodes(lost)}", lost)
-        if broken := {one.node: one.failure for one in reversed(failures) if one.failure.source == "hardware"}:
-            reason = f"{name_nodes(sorted(broken))} had a hardware error: {broken[min(broken)].summary}"
-            yield self._incident("hardware", reason, broken)
-        if unhealthy := sorted(node for node, one in evidence.items() if one.health):
-            reason = f"{name_nodes(unhealthy)} failed the health check: {evidence[unhealthy[0]].health}"
-            yield self._incident("unhealthy", reason, unhealthy)
-        if any(one.unattended for one in evidence.values()) and (divergence := self.divergence()):
-            yield divergence
-        if expired := [one for one in evidence.values() if one.expired]:
-            yield self.hang("the job hung" + " before its first step" * (expired[0].expired == "start"))
-        if causes := self._causes():
-            yield self._error(causes)
-        if any(one.failure.has_waited and one.rank is not None for one in failures):
-            yield self.hang(f"the job hung until {self._describe(failures[0])}")
-        seen = f": {self._describe(failures[0])}" if failures else ""
-        yield self._incident("unknown", f"no node has an error of its own{seen}")
+        world = max((report.world for report in evidence.values()), default=0)
+        self._stall = find_stall(list(self._ranks.values()), world) if self._ranks else None
+        self._stalled: set[int] = set()
+        """The ranks that have certainly stalled."""
+        if self._stall is not None and self._stall.is_certain:
+            self._stalled = self._ranks.keys() & self._stall.ranks
+
+        self._failures = failures_in_order(evidence)
+        self.causes = find_causes(self._failures, self._stalled)
+
+    def explain_end(self, lost: Collection[str]) -> Incident:
+        """Return what has ended the attempt. The explanations go from the strongest evidence to the weakest."""
+        return (
+            self._not_resumed()
+            or self._lost(lost)
+            or self._hardware()
+            or self._unhealthy()
+            or self._diverged()
+            or self._expired_limit()
+            or self._error()
+            or self._collective_timeout()
+            or self._unknown()
+        )
 
     def _incident(self, kind: str, reason: str, suspects: Collection[str] = (), **fields: Any) -> Incident:
-        ranks = {node: self._members.get(node, -1) for node in sorted(suspects)[:MAX_SUSPECTS]}
-        return Incident(kind=kind, reason=reason[:2000], suspects=ranks, at=self._now, steps=self._steps, **fields)
+        return Incident(
+            kind=kind,
+            reason=reason[:MAX_REASON_LENGTH],
+            suspects={node: self._members.get(node, NO_NODE_RANK) for node in sorted(suspects)[:MAX_SUSPECTS]},
+            at=self._now,
+            steps=self._steps,
+            **fields,
+        )
 
-    def _describe(self, one: NodeFailure) -> str:
-        return one.failure.summary + f" (on node {one.node})" * (len(self._members) > 1)
+    def _describe(self, failed: NodeFailure) -> str:
+        if self._has_several_nodes:
+            return f"{failed.failure.summary} (on node {failed.node})"
+        return failed.failure.summary
 
-    # ------------------------------------------------------------------ one attempt
+    # ------------------------------------------------------------------ explanations
+
+    def _not_resumed(self) -> Incident | None:
+        for report in self._evidence.values():
+            if report.not_resumed:
+                return self._incident("not_resumed", report.not_resumed)
+        return None
+
+    def _lost(self, gone: Collection[str]) -> Incident | None:
+        reported = {node for report in self._evidence.values() for node in report.lost}
+        nodes = sorted(reported.union(gone))
+        if not nodes:
+            return None
+        return self._incident("lost", f"the job lost {name_nodes(nodes)}", nodes)
+
+    def _hardware(self) -> Incident | None:
+        first_errors: dict[str, str] = {}
+        for node, _, failure in self._failures:
+            if failure.source == "hardware":
+                first_errors.setdefault(node, failure.summary)
+        nodes = sorted(first_errors)
+        if not nodes:
+            return None
+        return self._incident("hardware", f"{name_nodes(nodes)} had a hardware error: {first_errors[nodes[0]]}", nodes)
+
+    def _unhealthy(self) -> Incident | None:
+        nodes = sorted(node for node, report in self._evidence.items() if report.health)
+        if not nodes:
+            return None
+        reason = f"{name_nodes(nodes)} failed the health check: {self._evidence[nodes[0]].health}"
+        return self._incident("unhealthy", reason, nodes)
+
+    def _diverged(self) -> Incident | None:
+        """Only an unattended run ends an attempt for a divergence."""
+        return self.divergence() if is_unattended(self._evidence) else None
 
     def divergence(self) -> Incident | None:
         """Return the incident for a state that is not finite, or for replicas that differ."""
-        if (bad := next((one.bad_state for one in self._evidence.values() if one.bad_state), None)) is None:
+        bad = find_bad_state(self._evidence)
+        if bad is None:
             return None
         is_recurring = bad.good_step < self._history.bad_steps.get(bad.job, 0)
         return self._incident("diverged", bad.reason.rstrip("."), is_recurring=is_recurring)
 
-    def _causes(self) -> list[NodeFailure]:
-        """Return the failures that are not the result of another rank's failure or stall."""
+    def _expired_limit(self) -> Incident | None:
+        for report in self._evidence.values():
+            if report.expired == "start":
+                return self.hang("the job hung before its first step")
+            if report.expired:
+                return self.hang("the job hung")
+        return None
 
-        def has_followed(rank: int | None, failure: Failure) -> bool:
-            if failure.source == "own":  # it may be a timeout whose text is not known
-                return failure.has_waited and bool(self._stalled) and rank not in self._stalled
-            if failure.source or failure.signal == signal.SIGTERM:
-                return True
-            return failure.has_waited and failure.signal in (0, signal.SIGABRT)
+    def _error(self) -> Incident | None:
+        if not self.causes:
+            return None
+        first = self.causes[0]
+        symptom = first.symptom
+        summary = first.failure.summary
+        if not first.is_of_rank and not self._evidence[first.node].ranks:
+            summary += " before a trainer attached, so only its output has the error"
 
-        causes = [one for one in self.failures if not has_followed(one.rank, one.failure)]
-        # NCCL and JAX abort when a peer is gone, and a command that has not attached cannot tell why it has failed.
-        clear = [
-            one
-            for one in causes
-            if one.failure.source or (one.failure.signal != signal.SIGABRT and one.rank is not None)
-        ]
-        # A death whose signal was not seen may be such an abort. Its time is when the rank was last seen alive.
-        if known := [one for one in clear if one.failure.source or one.failure.signal]:
-            return clear if clear[0].failure.at < known[0].failure.at - TOGETHER else known
-        if clear:
-            at = clear[0].failure.at
-            return [one for one in causes if one.rank is not None and abs(one.failure.at - at) <= TOGETHER]
-        is_explained = any(
-            one.failure.signal == signal.SIGTERM or (one.failure.has_waited and one.failure.at < causes[0].failure.at)
-            for one in (self.failures if causes else ())
-        )
-        return [] if is_explained else causes
+        alike = [cause for cause in self.causes if cause.symptom == symptom]
+        if not first.has_error:
+            alike = [cause for cause in alike if cause.failure.at <= first.failure.at + TOGETHER]
+        nodes = sorted({cause.node for cause in alike})
 
-    def _error(self, causes: list[NodeFailure]) -> Incident:
-        first = causes[0].failure
-        if causes[0].rank is None and not self._evidence[causes[0].node].ranks:
-            first = replace(
-                first, summary=f"{first.summary} before a trainer attached, so only its output has the error"
-            )
-        symptom = _symptom(causes[0])
-        same = [one for one in causes if _symptom(one) == symptom]
-        nodes = sorted({one.node for one in same if first.source or one.failure.at <= first.at + TOGETHER})
         if len(nodes) == 1:
-            where = f"node {nodes[0]} failed: " if len(self._members) > 1 else ""
-            return self._incident("error", where + first.summary, nodes, signature=symptom)
-        if not first.source:
-            reason = f"{name_nodes(nodes)} failed together: {first.summary}"
-            return self._incident("unknown", reason, signature=symptom, is_shared=True)
-        reason = f"{name_nodes(nodes)} failed with the same error: {first.summary}"
-        return self._incident("shared_error", reason, nodes, signature=symptom, is_shared=True)
+            reason = f"node {first.node} failed: {summary}" if self._has_several_nodes else summary
+            return self._incident("error", reason, nodes, signature=symptom)
+        if first.has_error:
+            reason = f"{name_nodes(nodes)} failed with the same error: {summary}"
+            return self._incident("shared_error", reason, nodes, signature=symptom, is_shared=True)
+        reason = f"{name_nodes(nodes)} failed together: {summary}"
+        return self._incident("unknown", reason, signature=symptom, is_shared=True)
+
+    def _collective_timeout(self) -> Incident | None:
+        if any(failed.is_of_rank and failed.failure.has_waited for failed in self._failures):
+            return self.hang(f"the job hung until {self._describe(self._failures[0])}")
+        return None
+
+    def _unknown(self) -> Incident:
+        reason = "no node has an error of its own"
+        if self._failures:
+            reason += f": {self._describe(self._failures[0])}"
+        return self._incident("unknown", reason)
+
+    # ------------------------------------------------------------------ hangs
+
+    def is_hanging(self) -> bool:
+        """Return whether a step is late, and neither a failure nor a pause accounts for that."""
+        is_late = any(report.is_late for report in self._evidence.values())
+        if self._failures or not is_late:
+            return False
+        states = {rank.state for rank in self._ranks.values()}
+        return "stopped" in states or states.isdisjoint({"paused", "finished"})
 
     def hang(self, what: str) -> Incident:
         """Return the incident for a job that makes no steps."""
-        absent = sorted(node for node, one in self._evidence.items() if not (one.ranks or one.failure))
-        if absent and self.ranks and not (self._steps or self._stalled):
-            reason = f"{what}; {name_nodes(absent)} stalled: no trainer has attached there"
-            return self._incident("hang", reason, absent, signature="stall")
-        stall, stalled = self._stall, self._stalled
-        finding = "cannot tell which rank stalled"
-        if stall is not None:
-            who, first = format_ranks(stall.ranks), self.ranks.get(min(stall.ranks))
-            nodes = sorted({self._nodes[rank] for rank in stall.ranks if rank in self._nodes})
-            who += f" (pid {first.pid})" if first and len(stall.ranks) == 1 else ""
-            who += f" on {name_nodes(nodes)}" if nodes and len(self._members) > 1 else ""
-            finding = f"{who} {'stalled' if stall.is_certain else 'probably stalled'}: {stall.why}"
-            finding += f"; in {' < '.join(first.stack)}" if first and first.stack else ""
-        # Any stall of running ranks may be long work. Before the first step, only rank 0 gets the benefit of the doubt.
-        busy = [self.ranks[rank] for rank in sorted(stalled or self.ranks)]
-        if any(one.state in ("stopped", "left") for one in busy) or (stalled and min(stalled) and not self._steps):
-            busy = []
-        is_tolerated = any(
-            rank in (-1, one.rank) and all(a == b for a, b in zip(lines, one.place or (), strict=False))
-            for rank, lines in self._history.places
-            for one in busy
-        )
-        what += ", at a place where long work gets an hour" if is_tolerated else ""
-        return self._incident(
-            "hang", f"{what}; {finding}", {self._nodes[rank] for rank in stalled}, signature="stall",
-            place=(min(stalled, default=-1), busy[0].place or ()) if busy else None, is_tolerated=is_tolerated,
-        )  # fmt: skip
+        unattached = sorted(node for node, report in self._evidence.items() if not (report.ranks or report.failure))
+        are_others_starting = bool(self._ranks) and not self._steps
+        if unattached and are_others_starting and not self._stalled:
+            reason = f"{what}; {name_nodes(unattached)} stalled: no trainer has attached there"
+            return self._incident("hang", reason, unattached, signature="stall")
 
-    # ------------------------------------------------------------------ earlier attempts
+        working = self._possibly_working()
+        place = None
+        if working:
+            place = (min(self._stalled, default=ALL_RANKS), working[0].place or ())
+        is_tolerated = any(map(self._is_at_known_place, working))
+        if is_tolerated:
+            what += ", at a place where long work gets an hour"
+        reason = f"{what}; {self._describe_stall()}"
+        suspects = {self._node_of[rank] for rank in self._stalled}
+        return self._incident("hang", reason, suspects, signature="stall", place=place, is_tolerated=is_tolerated)
 
-    def cleared(self) -> set[str]:
-        """Return the earlier suspects whose error has followed their node rank, whatever has ended this attempt."""
-        errors = (one for one in self._causes() if one.failure.source == "own")
-        nodes = {(self._members.get(one.node), _symptom(one)): one.node for one in errors}
-        return {
-            node
-            for one in open_incidents(self._history, self._steps)
-            for node, rank in one.suspects.items()
-            if one.kind == "error" and nodes.get((rank, one.signature), node) != node
-        }
+    def _possibly_working(self) -> list[RankEvidence]:
+        """Return the ranks whose stall may be long work."""
+        ranks = [self._ranks[number] for number in sorted(self._stalled or self._ranks)]
+        if any(rank.state in ("stopped", "left") for rank in ranks):
+            return []
+        # Before the first step, only rank 0 gets the benefit of the doubt.
+        excludes_rank_zero = bool(self._stalled) and 0 not in self._stalled
+        if excludes_rank_zero and not self._steps:
+            return []
+        return ranks
 
-    def compare(self, new: Incident) -> Incident:
-        """Add what the earlier incidents say about this one."""
-        earlier, suspects = open_incidents(self._history, new.steps), new.suspects
-        if new.kind in ("lost", "diverged", "not_resumed"):
-            return new
-        if new.kind == "unhealthy":
-            return replace(new, is_recurring=any((one.kind, one.suspects) == (new.kind, suspects) for one in earlier))
-        previous = [one for one in self._history.incidents[-1:] if one.kind != "lost"]
-        previous = [one for one in previous if not one.is_shared or (earlier and one.signature == new.signature)]
-        repeated = tuple(node for one in previous for node in one.suspects if node in suspects)
-        if suspects:
-            is_recurring = bool(repeated) and new.steps <= FEW_STEPS
-        else:
-            is_recurring = sum(one.kind in ("hang", "unknown") and not one.suspects for one in earlier) >= 2
-        new = replace(new, repeated=repeated, is_recurring=is_recurring)
-        if not new.signature or not (suspects or new.is_shared):
-            return new
+    def _is_at_known_place(self, rank: RankEvidence) -> bool:
+        """Return whether the learned limit has already ended an attempt where this rank is."""
+        places = (lines for number, lines in self._history.places if number in (ALL_RANKS, rank.rank))
+        return any(_is_same_place(lines, rank.place or ()) for lines in places)
 
-        # The same symptom clears a node if it follows its node rank, or if it is an error and the job is still down.
-        unrecovered = len(list(takewhile(lambda one: one.steps <= FEW_STEPS, [new, *reversed(earlier)])))
-        in_turn = earlier[::-1][:unrecovered] if new.kind != "hang" else []
-        same_rank = [one for one in earlier if one.suspects and {*one.suspects.values()} <= {*suspects.values()}]
-        related = [one for one in (*in_turn, *same_rank) if one.signature == new.signature]
-        cleared = sorted({node for one in related for node in one.suspects} - suspects.keys())[:MAX_SUSPECTS]
-        if not cleared and not any(one.is_shared for one in related):
-            return new
-        reason, what = new.reason, "stall" if new.kind == "hang" else "error"
-        if len(suspects) == 1 and any(one in related and one.suspects != suspects for one in same_rank):
-            reason += f". The {what} has followed node rank {min(suspects.values())} to {name_nodes(suspects)}"
-            reason += ", so the script or its data is the cause"
-        elif cleared:
-            reason += f". Before that, {name_nodes(cleared)} had the same {what}"
-        kind = "shared_error" if new.kind == "error" else new.kind
-        return replace(new, kind=kind, reason=reason, cleared=tuple(cleared), is_shared=True)
+    def _describe_stall(self) -> str:
+        stall = self._stall
+        if stall is None:
+            return "cannot tell which rank stalled"
+        first = self._ranks.get(min(stall.ranks))
+        nodes = sorted({self._node_of[rank] for rank in stall.ranks if rank in self._node_of})
+        text = format_ranks(stall.ranks)
+        if first is not None and len(stall.ranks) == 1:
+            text += f" (pid {first.pid})"
+        if nodes and self._has_several_nodes:
+            text += f" on {name_nodes(nodes)}"
+        if not stall.is_certain:
+            text += " probably"
+        text += f" stalled: {stall.why}"
+        if first is not None and first.stack:
+            text += f"; in {' < '.join(first.stack)}"
+        return text
 
 
-def _symptom(one: NodeFailure) -> str:
-    """Return the signature of a failure. That of a death leaves out the signal, which is not always seen."""
-    return signature(one.failure.summary) if one.failure.source or one.rank is None else "died"
+def _is_same_place(known: tuple[int, ...], lines: tuple[int, ...]) -> bool:
+    """Return whether one stack of line numbers begins with the other."""
+    return known[: len(lines)] == lines[: len(known)]

@@ -20,6 +20,8 @@ _WAIT = re.compile(
     r"|_engine_run_backward |\w+ \((distributed_c10d|_functional_collectives)\.py"
 )
 """Frames of waits that have no `WAIT_FRAME`: those of older trainers, and of a script's own collectives."""
+_ENDED = ("left", "finished")
+_NOT_ENTERED = "did not enter a collective that other ranks have entered"
 
 
 @dataclass(frozen=True)
@@ -33,70 +35,135 @@ class Stall:
 
 def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
     """Return the conclusion from the strongest evidence of all nodes' ranks, or None if nothing singles any out."""
-
-    def stall(chosen: Sequence[RankEvidence], why: str, is_certain: bool = False) -> Stall:
-        return Stall(sorted(rank.rank for rank in chosen), why, is_certain)
-
-    def compared(chosen: Sequence[RankEvidence], why: str, is_plausible: bool = True) -> Stall:
-        numbers = {rank.rank for rank in chosen}
-        others = [rank for rank in answered if rank.rank not in numbers]
-        are_held = any(rank.is_still for rank in others) and all(rank.is_still or is_waiting(rank) for rank in others)
-        # Of ranks in different places, some may wait for the rest.
-        places = {rank.stack for rank in chosen if rank.is_still and rank.state != "blocked"}
-        return stall(chosen, why, is_plausible and are_held and len(places) <= 1 and len(chosen) + len(others) == world)
-
     if stopped := [rank for rank in ranks if rank.state == "stopped"]:
-        return stall(stopped, "stopped by a signal or a debugger", len(stopped) < max(world, 2))
-    active = [rank for rank in ranks if rank.state not in ("left", "finished")]
+        is_whole_job = len(stopped) > 1 and len(stopped) >= world
+        return Stall(_numbers(stopped), "stopped by a signal or a debugger", is_certain=not is_whole_job)
+    active = [rank for rank in ranks if rank.state not in _ENDED]
     if all(rank.state == "paused" for rank in active):
         return None
-    if gone := [rank for rank in ranks if rank.state in ("left", "finished") and rank.failure is None]:
-        return stall(gone, "exited or left the training loop while the other ranks kept waiting")
+    if gone := [rank for rank in ranks if rank.state in _ENDED and rank.failure is None]:
+        return _probable(gone, "exited or left the training loop while the other ranks kept waiting")
     if world == 1:
-        return stall(active, "it is the only rank", active[0].is_still)
+        return Stall(_numbers(active), "it is the only rank", is_certain=active[0].is_still)
     if not any(rank.is_still for rank in active):
         return None
+    return _Comparison(ranks, active, world).find_stall()
 
-    answered = [rank for rank in active if rank.state != "silent" and (rank.stack or rank.collectives)]
-    absent, ahead = _compare_counts(answered)
-    busy = [rank for rank in answered if not is_waiting(rank) and rank.rank not in ahead]
-    not_entered = "did not enter a collective that other ranks have entered"
-    if chosen := [rank for rank in busy if rank.rank in absent]:
-        return compared(chosen, not_entered)
-    if missing := set(range(world)) - {rank.rank for rank in ranks}:
-        return Stall(sorted(missing), "exited, or on a node whose daemon does not answer", False)
-    chosen = [rank for rank in active if rank.state == "blocked" and not (busy and is_waiting(rank))]
-    if 0 < len(chosen) < len(active):
-        is_alone = all(rank.state == "blocked" for rank in busy) and all(
-            r.is_still and not is_waiting(r) for r in chosen
-        )
-        return compared(chosen, "blocked in the kernel, usually on a file system or a device", is_alone)
-    silent = [rank for rank in active if rank.state == "silent"]
-    if 0 < len(busy) <= len(silent):  # a wait can hold the GIL
-        return stall(busy, "it runs Python code, while the other ranks are blocked in a native call")
-    if silent and answered:
-        return stall(silent, "no Python thread responds there, unlike on the other ranks")
 
-    last = {rank.rank for rank in _least_advanced(answered or active)}
-    behind = [rank for rank in busy if rank.rank in last]
-    if 0 < len(busy) < len(answered) and any(rank.state != "paused" and is_waiting(rank) for rank in answered):
-        return compared(
-            behind or busy, "other ranks wait in a collective or for a device, and it does not", bool(behind)
+class _Comparison:
+    """Compares the ranks of a job that has stopped moving."""
+
+    def __init__(self, ranks: Sequence[RankEvidence], active: list[RankEvidence], world: int) -> None:
+        self._ranks = ranks
+        self._active = active
+        self._world = world
+        self._answered = [rank for rank in active if rank.state != "silent" and (rank.stack or rank.collectives)]
+        self._absent, ahead = _compare_counts(self._answered)
+        self._busy = [rank for rank in self._answered if not is_waiting(rank) and rank.rank not in ahead]
+        """The ranks that show no sign of waiting for another."""
+        self._located = self._answered or active
+        self._last = {rank.rank for rank in _least_advanced(self._located)}
+        self._busy_and_last = [rank for rank in self._busy if rank.rank in self._last]
+
+    def find_stall(self) -> Stall | None:
+        """Try each kind of evidence, from the strongest to the weakest."""
+        return (
+            self._busy_outside_collective()
+            or self._missing()
+            or self._blocked_in_kernel()
+            or self._unresponsive()
+            or self._not_waiting()
+            or self._outside_collective()
+            or self._behind()
+            or self._at_another_line()
         )
-    if chosen := [rank for rank in answered if rank.rank in absent and rank.state != "paused"]:
-        return stall(chosen, not_entered)
-    chosen = behind or [rank for rank in active if rank.rank in last and rank.state != "paused"]
-    if chosen and len(last) < len(answered or active):
-        why = "has come less far in this step than the other ranks"
-        if chosen[0].step < (newest := max(rank.step for rank in active)):
-            why = f"still at step {chosen[0].step}, while another rank has finished step {newest}"
-        return compared(chosen, why, bool(behind) and len({r.stack for r in answered if r.rank not in last}) == 1)
-    places: dict[tuple[str, ...], list[RankEvidence]] = {}
-    for rank in busy:
-        places.setdefault(rank.stack, []).append(rank)
-    if len(places) == 2 and 2 * len(chosen := min(places.values(), key=len)) < len(busy):
-        return stall(chosen, "all other ranks are at one line of code, and it is at another")
-    return None
+
+    def _busy_outside_collective(self) -> Stall | None:
+        absent = [rank for rank in self._busy if rank.rank in self._absent]
+        return self._weigh(absent, _NOT_ENTERED, is_plausible=True) if absent else None
+
+    def _missing(self) -> Stall | None:
+        missing = set(range(self._world)) - {rank.rank for rank in self._ranks}
+        if not missing:
+            return None
+        return Stall(sorted(missing), "exited, or on a node whose daemon does not answer", is_certain=False)
+
+    def _blocked_in_kernel(self) -> Stall | None:
+        blocked = [rank for rank in self._active if rank.state == "blocked"]
+        if self._busy:
+            blocked = [rank for rank in blocked if not is_waiting(rank)]
+        if not 0 < len(blocked) < len(self._active):
+            return None
+        is_no_other_busy = all(rank.state == "blocked" for rank in self._busy)
+        are_stuck = all(rank.is_still and not is_waiting(rank) for rank in blocked)
+        why = "blocked in the kernel, usually on a file system or a device"
+        return self._weigh(blocked, why, is_plausible=is_no_other_busy and are_stuck)
+
+    def _unresponsive(self) -> Stall | None:
+        silent = [rank for rank in self._active if rank.state == "silent"]
+        if 0 < len(self._busy) <= len(silent):  # a wait can hold the GIL
+            return _probable(self._busy, "it runs Python code, while the other ranks are blocked in a native call")
+        if silent and self._answered:
+            return _probable(silent, "no Python thread responds there, unlike on the other ranks")
+        return None
+
+    def _not_waiting(self) -> Stall | None:
+        is_any_waiting = any(rank.state != "paused" and is_waiting(rank) for rank in self._answered)
+        if not (self._busy and is_any_waiting):
+            return None
+        why = "other ranks wait in a collective or for a device, and it does not"
+        if self._busy_and_last:
+            return self._weigh(self._busy_and_last, why, is_plausible=True)
+        return _probable(self._busy, why)
+
+    def _outside_collective(self) -> Stall | None:
+        absent = [rank for rank in self._answered if rank.rank in self._absent and rank.state != "paused"]
+        return _probable(absent, _NOT_ENTERED) if absent else None
+
+    def _behind(self) -> Stall | None:
+        unpaused = [rank for rank in self._active if rank.rank in self._last and rank.state != "paused"]
+        behind = self._busy_and_last or unpaused
+        is_any_further = len(self._last) < len(self._located)
+        if not (behind and is_any_further):
+            return None
+        newest_step = max(rank.step for rank in self._active)
+        if behind[0].step < newest_step:
+            why = f"still at step {behind[0].step}, while another rank has finished step {newest_step}"
+        else:
+            why = "has come less far in this step than the other ranks"
+        other_stacks = {rank.stack for rank in self._answered if rank.rank not in self._last}
+        return self._weigh(behind, why, is_plausible=bool(self._busy_and_last) and len(other_stacks) == 1)
+
+    def _at_another_line(self) -> Stall | None:
+        by_stack: dict[tuple[str, ...], list[RankEvidence]] = {}
+        for rank in self._busy:
+            by_stack.setdefault(rank.stack, []).append(rank)
+        if len(by_stack) != 2:
+            return None
+        minority, majority = sorted(by_stack.values(), key=len)
+        if len(minority) == len(majority):
+            return None
+        return _probable(minority, "all other ranks are at one line of code, and it is at another")
+
+    def _weigh(self, chosen: Sequence[RankEvidence], why: str, *, is_plausible: bool) -> Stall:
+        """Return a stall that is certain if it `is_plausible`, and all other ranks are seen to be held up."""
+        numbers = {rank.rank for rank in chosen}
+        others = [rank for rank in self._answered if rank.rank not in numbers]
+        covers_job = len(chosen) + len(others) == self._world
+        is_any_still = any(rank.is_still for rank in others)
+        are_others_held = is_any_still and all(rank.is_still or is_waiting(rank) for rank in others)
+        # Of ranks in different places, some may wait for the rest.
+        stacks = {rank.stack for rank in chosen if rank.is_still and rank.state != "blocked"}
+        is_certain = is_plausible and covers_job and are_others_held and len(stacks) <= 1
+        return Stall(_numbers(chosen), why, is_certain)
+
+
+def _probable(chosen: Sequence[RankEvidence], why: str) -> Stall:
+    return Stall(_numbers(chosen), why, is_certain=False)
+
+
+def _numbers(ranks: Sequence[RankEvidence]) -> list[int]:
+    return sorted(rank.rank for rank in ranks)
 
 
 def is_waiting(rank: RankEvidence) -> bool:
@@ -116,7 +183,8 @@ def _compare_counts(ranks: Sequence[RankEvidence]) -> tuple[set[int], set[int]]:
         counts = {rank.collectives[group] for rank in members}
         # Gloo also counts sends and receives, so the ranks of a pipeline disagree even at the end of a step.
         before = {(rank.step, rank.collectives_at_boundary.get(group)) for rank in members}
-        if len(counts) > 1 and len(before) == len(dict(before)):
+        agreed_at_each_step = len(before) == len({step for step, _ in before})
+        if len(counts) > 1 and agreed_at_each_step:
             lowest = min(counts)
             for rank in members:
                 (behind if rank.collectives[group] == lowest else ahead).add(rank.rank)
@@ -128,12 +196,21 @@ def _least_advanced(ranks: Sequence[RankEvidence]) -> list[RankEvidence]:
     oldest = min(rank.step for rank in ranks)
     ranks = [rank for rank in ranks if rank.step == oldest]
     boundary = ranks[0].lines_at_boundary
-    if boundary and all(rank.lines_at_boundary == boundary for rank in ranks):
-        for depth, lines in enumerate(zip(*(rank.lines for rank in ranks), strict=False)):
-            if len(set(lines)) > 1:
-                start = boundary[depth] if depth < len(boundary) and ranks[0].lines[:depth] == boundary[:depth] else 0
-                # Lines above the boundary belong to the loop's next iteration, as does a wait in the boundary's line.
-                order = [(line < start + is_waiting(rank), line) for rank, line in zip(ranks, lines, strict=True)]
-                first = min(order)
-                return [rank for rank, position in zip(ranks, order, strict=True) if position == first]
+    if not boundary or any(rank.lines_at_boundary != boundary for rank in ranks):
+        return ranks
+    for depth, lines in enumerate(zip(*(rank.lines for rank in ranks), strict=False)):
+        if len(set(lines)) == 1:
+            continue
+        is_boundarys_frame = depth < len(boundary) and ranks[0].lines[:depth] == boundary[:depth]
+        start = boundary[depth] if is_boundarys_frame else 0
+        positions = [_position_in_loop(rank, depth, start) for rank in ranks]
+        first = min(positions)
+        return [rank for rank, position in zip(ranks, positions, strict=True) if position == first]
     return ranks
+
+
+def _position_in_loop(rank: RankEvidence, depth: int, boundary_line: int) -> tuple[bool, int]:
+    """Return a key that sorts ranks by how far they have come since the step's boundary."""
+    line = rank.lines[depth]
+    is_in_next_iteration = line < boundary_line or (line == boundary_line and is_waiting(rank))
+    return is_in_next_iteration, line

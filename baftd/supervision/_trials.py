@@ -7,7 +7,8 @@ from collections.abc import Collection, Mapping
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._incident import Action, Evidence, History, Incident
-from baftd.supervision._diagnosis import failures_in_order, open_incidents
+from baftd.supervision._failures import failures_in_order
+from baftd.supervision._recurrence import open_incidents
 
 SHARED_TRIALS = 2
 """How often each spare is tried against a symptom that several nodes have had. It is probably no node's fault."""

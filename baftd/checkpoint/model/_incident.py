@@ -8,6 +8,9 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 KINDS = ("hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "not_resumed", "unknown")
+MAX_SUSPECTS = 128
+ALL_RANKS = -1
+"""Stands for the rank in an `Incident.place` if none is singled out."""
 CANCELED_STATUS = 125
 """The exit status of `baftd run` after `baftd cancel`. It is the number of ECANCELED."""
 
@@ -142,7 +145,7 @@ class Incident(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_recurring: bool = False
     """Whether restarts have not helped."""
     place: tuple[int, tuple[int, ...]] | None = None
-    """For a hang that may be long work, the stalled rank, or -1 for all, and its `RankEvidence.place`."""
+    """For a hang that may be long work, the stalled rank, or `ALL_RANKS`, and its `RankEvidence.place`."""
     is_tolerated: bool = False
     """Whether the learned limit has already ended an attempt at that place."""
 

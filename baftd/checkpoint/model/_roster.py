@@ -213,6 +213,29 @@ class Roster(Struct, kw_only=True):
         """Whether an operator has canceled this run."""
         return self.request is not None and self.request.kind == "cancel"
 
+    def begin_run(self, nnodes: tuple[int, int]) -> None:
+        """Start forming a new run. Evictions, the account and the last attempt's node ranks carry over."""
+        self.run += 1
+        self.nnodes = nnodes
+        self.phase = "forming"
+        self.launch = Launch()
+        self.shares_with = []
+        self.request = None
+        self.has_end_entry = False
+
+        self.fixed_size = 0
+        self.reshards = None
+        self.has_tried_resize = False
+
+        self.attempts = 0
+        self.failures = 0
+        self.cause = ""
+        self.plan = ""
+        self.incident = None
+        self.history = History()
+        self.lost = {}
+        self.set_aside = {}
+
     def log(self, now: float, text: str) -> None:
         """Add an event."""
         number = self.events[-1][0] + 1 if self.events else 1

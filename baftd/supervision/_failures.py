@@ -1,0 +1,89 @@
+"""Tell the failures that have ended an attempt from those that only followed. This module has no I/O."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from baftd.checkpoint.model._incident import Evidence, Failure
+from baftd.supervision._errors import signature
+
+TOGETHER = 0.5
+"""Seconds within which failures that left no error cannot be put in order."""
+
+
+class NodeFailure(NamedTuple):
+    """A failure and where it happened. `rank` is None for the command."""
+
+    node: str
+    rank: int | None
+    failure: Failure
+
+    @property
+    def is_of_rank(self) -> bool:
+        """Whether a rank has failed, as opposed to the command."""
+        return self.rank is not None
+
+    @property
+    def has_error(self) -> bool:
+        """Whether the process has left an error message."""
+        return bool(self.failure.source)
+
+    @property
+    def symptom(self) -> str:
+        """The failure's signature. That of a death leaves out the signal, which is not always seen."""
+        if self.is_of_rank and not self.has_error:
+            return "died"
+        return signature(self.failure.summary)
+
+
+def failures_in_order(evidence: Mapping[str, Evidence]) -> list[NodeFailure]:
+    """Return all failures, oldest first."""
+    failures = [NodeFailure(node, None, report.failure) for node, report in evidence.items() if report.failure]
+    for node, report in evidence.items():
+        failures += [NodeFailure(node, rank.rank, rank.failure) for rank in report.ranks if rank.failure]
+    return sorted(failures, key=lambda failed: failed.failure.at)
+
+
+def find_causes(failures: list[NodeFailure], stalled: Collection[int]) -> list[NodeFailure]:
+    """Return those of `failures_in_order` that are not the result of another rank's failure or stall."""
+    candidates = [failed for failed in failures if not _has_followed(failed, stalled)]
+    if not candidates:
+        return []
+
+    clear = [failed for failed in candidates if not _is_ambiguous(failed)]
+    if not clear:
+        is_explained = any(_may_explain(failed.failure, candidates[0].failure) for failed in failures)
+        return [] if is_explained else candidates
+
+    # A death whose signal was not seen may be an abort. Its time is when the rank was last seen alive.
+    first_at = clear[0].failure.at
+    identified = [failed for failed in clear if failed.has_error or failed.failure.signal]
+    if not identified:
+        return [failed for failed in candidates if failed.is_of_rank and abs(failed.failure.at - first_at) <= TOGETHER]
+    has_earlier_death = first_at < identified[0].failure.at - TOGETHER
+    return clear if has_earlier_death else identified
+
+
+def _has_followed(failed: NodeFailure, stalled: Collection[int]) -> bool:
+    failure = failed.failure
+    if failure.source == "own":  # it may be a timeout whose text is not known
+        has_other_rank_stalled = bool(stalled) and failed.rank not in stalled
+        return failure.has_waited and has_other_rank_stalled
+    if failed.has_error or failure.signal == signal.SIGTERM:  # a hardware error is an incident of its own
+        return True
+    may_be_watchdog = failure.signal in (0, signal.SIGABRT)
+    return failure.has_waited and may_be_watchdog
+
+
+def _is_ambiguous(failed: NodeFailure) -> bool:
+    """NCCL and JAX abort when a peer is gone, and a command that has not attached cannot tell why it has failed."""
+    if failed.has_error:
+        return False
+    return failed.failure.signal == signal.SIGABRT or not failed.is_of_rank
+
+
+def _may_explain(other: Failure, ambiguous: Failure) -> bool:
+    is_earlier_timeout = other.has_waited and other.at < ambiguous.at
+    return other.signal == signal.SIGTERM or is_earlier_timeout
