@@ -139,6 +139,16 @@ class Case:
         return self.sampler not in ("weighted", "counting", "in_place", "numpy", "lazy_global")
 
     @property
+    def _loses_stream_position(self) -> bool:
+        """Return True if a resume between epochs cannot load the position that the stream keeps in an attribute."""
+        is_prepared = self.front_end in ("accelerate", "transformers")
+        is_loaded = self.front_end == "attached" or (
+            self.stateful_loader and self.wrapper == "none" and not is_prepared
+        )
+        fails_at_end = any(failure.moment in ("last", "after") for failure in self.failures)
+        return self.source == "stateful_stream" and not self.workers and fails_at_end and not is_loaded
+
+    @property
     def must_be_exact(self) -> bool:
         """Return True if no warning is acceptable, because the checkpoint or a replay determines every batch."""
         parts = (*self.transforms, self.collator)
@@ -150,6 +160,8 @@ class Case:
         needs_replay = has_state or self.is_stream or self.wrapper in ("limited", "dropping", "centering")
         if self.sampler == "lazy_global" or (needs_replay and loading_draws and self.model_draws):
             return False  # a replay lacks the training step's draws
+        if self._loses_stream_position:
+            return False  # nothing tells whether the next epoch resets it
         fetches_before_hooks = self.front_end == "lightning" and self.is_stream and not self.workers
         if fetches_before_hooks and any(part.resets for part in parts):
             return False  # a replay cannot reset the state between the first batch and the second
