@@ -1,0 +1,58 @@
+"""Only optional slots yield to a trainer's peak, and the commands report the daemon's figures."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from baft_client import attach_arrays
+from baftd.cli.main import main
+from baftd.daemon.service import ServiceHooks
+from baftd.memory._kernel import CgroupLimit, Kernel
+from scripts.harness.daemon import RunDirs, wait_until
+from tests.support.idle_job import MIB, slot_files
+from tests.support.own_daemon import own_daemon
+
+
+@pytest.mark.parametrize("strict", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_a_peak_at_the_limit_leaves_the_required_slots(
+    run_dirs: RunDirs,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    capsys: pytest.CaptureFixture[str],
+    strict: bool,
+) -> None:
+    """A strict trainer asks for its optional slots when it registers, and any other during a durable write."""
+    group = CgroupLimit("/job", limit=950 * MIB, used=0, anonymous=950 * MIB)
+    seen = []
+    monkeypatch.setattr(Kernel, "cgroups", lambda kernel: (seen.append(group) or seen[-1],))
+    settings = run_dirs.settings(
+        interval="1 steps", durable_dir=str(run_dirs.durable), durable_every="1 steps", durable_rate="16 MB/s"
+    )
+    caplog.set_level("INFO", "baftd")
+    with own_daemon(settings, ServiceHooks()):
+        ckpt = attach_arrays("job", {"w": np.zeros(36 * MIB, np.uint8)}, settings=settings, strict=strict)
+
+        def train_until_denied() -> bool:
+            with ckpt.update():
+                pass
+            ckpt.step()
+            return "less 950 MiB for the trainers' peaks" in caplog.text
+
+        with contextlib.closing(ckpt):
+            ckpt.resume()
+            seen.clear()
+            wait_until(lambda: len(seen) >= 2, "the daemon samples the peak")
+            group = replace(group, anonymous=0)
+            wait_until(train_until_denied, "an optional slot is denied", timeout=60)
+            assert ckpt.save(durable=False).step > 0
+            assert sum(path.stat().st_blocks * 512 > 4 * MIB for path in slot_files(run_dirs, "job")) == 2
+
+            elsewhere = ["--run-dir", str(settings.run_dir), "--shm-dir", "/nowhere"]
+            assert main(["plan", "--job", "job", *elsewhere]) == 0
+            assert "the trainers' peaks leave" in capsys.readouterr().out
+            main(["doctor", *elsewhere])
+            assert "the daemon can allocate another 9" in capsys.readouterr().out
