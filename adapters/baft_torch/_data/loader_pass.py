@@ -15,7 +15,6 @@ from typing import Any
 from baft_client.process._data_restore import ReplayEstimate
 from baft_torch._data.changes.samplers import SamplerWatch
 from baft_torch._data.digest import batch_digest, quick_digest
-from baft_torch._data.forecast import why_replayed
 from baft_torch._data.holdings import find_slots, is_opaque_iterator
 from baft_torch._data.late_resume import is_extrapolated
 from baft_torch._data.length import length_of
@@ -37,7 +36,7 @@ from baft_torch._data.pass_counts import read_pass_counts
 from baft_torch._data.position import VERSION, Mark, Position, RngState
 from baft_torch._data.recorder import recorder_of, recording
 from baft_torch._data.replay import END, LoaderReplay
-from baft_torch._data.verdict import Verdict
+from baft_torch._data.verdict import STATELESS, Verdict, Way
 from baft_torch._data.wrappers import WrapperCheck
 from baft_torch._dist.group import collective_timeout
 from baft_torch._state import rng as _rng
@@ -49,6 +48,18 @@ __all__ = ["LoaderPass"]
 
 DEVICE_MARK_INTERVAL = 32
 """Number of batches between marks if hashing a batch has to wait for a device."""
+
+_STREAM = (
+    "the loader has neither an indexed dataset nor a saved position. Give it state_dict() and load_state_dict(), or "
+    "give them to its stream and use torchdata's StatefulDataLoader"
+)
+_PREPARED_STREAM = (
+    "a stream that Accelerate has prepared cannot skip batches. Use an indexed dataset, or shorter epochs"
+)
+_UNRECORDED = (
+    "the loader's iterator was created before baftd could follow it. Do not start it before resume(), and turn off "
+    "Accelerate's use_stateful_dataloader"
+)
 
 
 class LoaderPass:
@@ -80,7 +91,7 @@ class LoaderPass:
         self.wrapper = WrapperCheck(loader)
         self._is_map_style = is_map_style(loader)
         self.is_indexed = self._is_map_style and getattr(self._inner, "in_order", True)
-        self.sampler_iterator = _find_sampler_iterator(self._inner) if self.is_indexed else ""
+        self._sampler_iterator = _find_sampler_iterator(self._inner) if self.is_indexed else ""
         """The path of an iterator that the sampler holds, or "". A resume could not rewind it."""
         self._samplers = SamplerWatch()
         self._is_prepared = prepared_loader(loader) is not None
@@ -162,7 +173,7 @@ class LoaderPass:
         verdict = self.verdict()
         start_counts = position.seek.get("start_counts") or position.seek.get("next_counts")
         position.seek = self._seek_after(batch, rng, verdict) | _seek_entry("start_counts", start_counts)
-        if self._estimate.is_due(self._seconds) and (reason := why_replayed(self, verdict)):
+        if self._estimate.is_due(self._seconds) and (reason := self._why_replayed(verdict)):
             self._estimate.report(reason)
         return batch
 
@@ -269,7 +280,7 @@ class LoaderPass:
         return Verdict(findings, self._seconds).adding(self.wrapper.findings())
 
     @property
-    def is_mark_overdue(self) -> bool:
+    def _is_mark_overdue(self) -> bool:
         """Return True if the pass still has no mark, because none of its batches could be hashed."""
         expected_by = 2 * (DEVICE_MARK_INTERVAL + workers_of(self.loader))
         return self._checks_output and self.position.index > expected_by and not self.position.seek.get("mark")
@@ -312,6 +323,37 @@ class LoaderPass:
                 return None
         return Mark(index=index, first=first, digests=digests, workers=workers, rngs=rngs, output=output)
 
+    def _why_replayed(self, verdict: Verdict) -> str:
+        """Return why a resume would read this pass again and what to do about it, or "" if it would not."""
+        if self.loads_position and not self.own_state.is_stateless:
+            omitted = self.own_state.worth_replaying(self.own_state.omitted(verdict))
+            may_replay = self.may_replay and self.own_state.can_replay(self.position)
+            is_replayed = omitted.way(None, may_replay=may_replay) is Way.REPLAY
+            return omitted.format_forecast(self.timeout) if is_replayed else ""
+        if self.can_skip and not (self.may_replay and self.is_indexed):
+            return ""
+        if obstacle := self._why_unmarked():
+            return obstacle
+        if verdict.way(None, may_replay=self.may_replay) is Way.REPLAY:  # the text covers the timeout
+            return verdict.format_forecast(self.timeout)
+        return f"the last resume could not skip them. {STATELESS.capitalize()}" if self.seek_failed else ""
+
+    def _why_unmarked(self) -> str:
+        """Return why no position in this pass has a mark that a resume could use, or ""."""
+        recorder, position = self.recorder, self.position
+        if recorder is None or not self._is_map_style:
+            return _PREPARED_STREAM if self._is_prepared else _STREAM
+        if self.wrapper.problem or self.wrapper.name == "DataLoaderDispatcher":
+            problem = self.wrapper.problem or "gets its batches from another rank"
+            return f"{self.wrapper.name} {problem}. Use the DataLoader without it, or give it a state_dict()"
+        if not recorder.recent:
+            return _UNRECORDED if position.first_fetch_rng else ""
+        if self._sampler_iterator:
+            return f"{self._sampler_iterator} is an iterator, whose position cannot be saved. {STATELESS.capitalize()}"
+        if self._is_mark_overdue:
+            return "the batches cannot be compared. Return dense tensors, arrays, numbers or strings from collate_fn"
+        return ""
+
     # ------------------------------------------------------------ resume
 
     def continue_at(self, saved: Position, verdict: Verdict) -> None:
@@ -324,7 +366,7 @@ class LoaderPass:
     @property
     def can_restart(self) -> bool:
         """Return True if a resume can open the pass again after a seek that has failed."""
-        return self.is_indexed and not self.sampler_iterator
+        return self.is_indexed and not self._sampler_iterator
 
     def can_load(self, state: object) -> bool:
         """Return True if the loader's own `state` restores its position."""
