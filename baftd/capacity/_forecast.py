@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 THREAD_DIGEST_RATE, THREAD_DISK_RATE, STREAM_RATE = 4e9, 1.5e9, 1.5e9
 """Assumed bytes per second of one thread. They limit nodes with few ranks or few cores."""
+CPU_SECONDS_PER_BYTE, TLS_CPU_SECONDS_PER_BYTE = 1.1e-9, 3.9e-9
+"""What replicating a byte costs its sender and its holder together, as measured over loopback. Every node is both."""
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,8 @@ class Forecast:
         final_save_seconds: The mean time from SIGTERM until the last step is durable, or None without a durable tier.
         delayed_save_seconds: The same if the save has to wait for a whole step, and for a slot.
         peak_memory_bytes: The slots, replicas, parity and bounce buffers of the fullest node.
+        replication_cpu_seconds: The CPU time that one replication costs a daemon.
+        replication_cores: The cores that replication keeps busy on average.
     """
 
     schedule: str
@@ -58,6 +62,8 @@ class Forecast:
     peak_memory_bytes: int
     bounce_bytes: int
     hardware: NodeHardware
+    replication_cpu_seconds: float = 0.0
+    replication_cores: float = 0.0
 
 
 def bytes_per_node(nodes: Sequence[str], bytes_of: Callable[[int], int]) -> Counter[str]:
@@ -91,14 +97,15 @@ def forecast(
     if bubbles.interval is None or digest > schedule.interval * step:  # a setting holds if the digests keep up
         intervals["commit"] = steps_to_commit(digest, step)
     replication = at_risk = final_save = delayed_save = None
-    slot_wait = 0.0
+    slot_wait = cpu_seconds = cores = 0.0
+    slots = min(usage.slots_per_rank for usage in offer.memory.values() if usage.slots)
     if offer.survives_one_failure and offer.network_fill < inf:
         replication = _replication_seconds(offer.network_bytes, shards, hardware, settings)
-        replication = max(replication, offer.network_fill * step)
+        cpu_seconds = offer.network_bytes * (TLS_CPU_SECONDS_PER_BYTE if settings.bulk_tls else CPU_SECONDS_PER_BYTE)
+        replication = max(replication, offer.network_fill * step, cpu_seconds / hardware.cores)
         overhead = schedule.overhead * schedule.interval / max(intervals.values())
-        spacing = max(settings.copies_every, _spacing(replication, offer.network_bytes, overhead, bubbles, hardware))
+        spacing = max(settings.copies_every, _spacing(replication, cpu_seconds, overhead, bubbles, hardware))
         period = max(replication, spacing)
-        slots = min(usage.slots_per_rank for usage in offer.memory.values() if usage.slots)
         if slots == 2:  # the first rounds are slow, so the interval settles from above
             turnaround = max(PACED_MARGIN * (digest + replication), spacing - step)
             intervals["memory"] = steps_to_commit(SHRINK_MARGIN * turnaround, step)
@@ -113,6 +120,9 @@ def forecast(
         if slots == 3:
             waited = max(waited, replication - commit)
         at_risk = commit + waited + replication + max(period, seconds) / 2
+        cores = cpu_seconds / max(period, seconds)
+    elif offer.falls_back and slots == 2 and digest and bubbles.interval is None:
+        intervals["commit"] = max(2, intervals["commit"])  # no slot is left for a snapshot that overlaps a digest
     limited_by = max(intervals, key=intervals.__getitem__)
     interval = intervals[limited_by]
 
@@ -130,7 +140,7 @@ def forecast(
     peak, bounce_bytes = max((usage.total + saved[n] * bounce, saved[n] * bounce) for n, usage in offer.memory.items())
     return Forecast(
         schedule.name, interval, interval * step, limited_by, commit, replication, at_risk, final_save, delayed_save,
-        settings.exit_wait, peak, bounce_bytes, hardware,
+        settings.exit_wait, peak, bounce_bytes, hardware, cpu_seconds, cores,
     )  # fmt: skip
 
 
@@ -142,13 +152,15 @@ def _replication_seconds(nbytes: int, shards: float, hardware: NodeHardware, set
     return nbytes / min(hardware.network_rate, hardware.memory_rate, streams * STREAM_RATE, settings.copies_rate or inf)
 
 
-def _spacing(seconds: float, nbytes: int, overhead: float, bubbles: BubbleEstimate, hardware: NodeHardware) -> float:
+def _spacing(
+    seconds: float, cpu_seconds: float, overhead: float, bubbles: BubbleEstimate, hardware: NodeHardware
+) -> float:
     """Return the least time between replications that the budget allows. Host ranks are assumed to use all cores."""
     from baftd.pipeline._cost.replication import replication_slowdown, replication_spacing
     from baftd.pipeline.ladder import Budget
 
-    if bubbles.interval is not None or not nbytes:
+    if bubbles.interval is not None or not cpu_seconds:
         return 0.0
-    cpu_share = nbytes / STREAM_RATE / seconds / hardware.cores
+    cpu_share = cpu_seconds / seconds / hardware.cores
     cost = seconds * replication_slowdown(cpu_share, 1.0, on_device=bubbles.accelerator)
     return replication_spacing(cost, Budget(bubbles.budget).planned, overhead)

@@ -123,6 +123,8 @@ LEADS = {
     "replicated_checkpoint_dropped": "a replicated checkpoint of {bytes} was dropped from memory",
     "replicating_now": "the step is replicated ahead of schedule",
     "replication_not_expedited": "the step could not be replicated ahead of schedule",
+    "replication_resumed": "replicas fit into memory again",
+    "replication_suspended": "the job continues without replicas",
     "report_not_taken": "the coordinator rejected a report",
     "request_failed": "handling a request from node {node} failed",
     "restarting": "the daemon is restarting",

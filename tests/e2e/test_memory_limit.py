@@ -56,6 +56,11 @@ class Ranks:
             self.committed = max(line["committed"] for line in self._read())
             time.sleep(0.1)
 
+    def grow(self, mib: int) -> None:
+        """Add to each rank's state in the next step."""
+        for process in self._processes:
+            process.stdin.write(str(mib).encode())
+
     def commit(self, steps: int = 1) -> None:
         """Train until a step at least `steps` beyond the newest checkpoint is committed."""
         target = max(self.committed, self.resumed) + steps

@@ -16,7 +16,7 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import BackSlot, StartPersist
 from baftd.checkpoint.node.leftovers import Buffer, Loss, Purpose
 from baftd.checkpoint.redundancy.memory_estimate import describe_shortfall
-from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy
+from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
 from baftd.checkpoint.redundancy.modes import ModeEstimate, compare_modes
 from baftd.checkpoint.redundancy.parity import ParityBlock
 from baftd.checkpoint.redundancy.replica_plan import Redundancy
@@ -36,12 +36,16 @@ STATE_BYTES = 240 << 30
 
 
 @cache
-def _estimate(world: int, nodes: int, mode: Redundancy, copies: int, group: int, limit: int) -> ModeEstimate:
+def _estimate(
+    world: int, nodes: int, mode: Redundancy, copies: int, group: int, limit: int | None, slots: int | None = None
+) -> ModeEstimate:
     """Return the estimate of `baftd plan` for a fully sharded state."""
     builder, part = LayoutBuilder(world), STATE_BYTES // world
     builder.add("state", "U8", (STATE_BYTES,), {rank: [((rank * part, (rank + 1) * part),)] for rank in range(world)})
     where = {rank: f"n{rank * nodes // world}" for rank in range(world)}
-    return compare_modes(builder.build(), where, wanted=mode, memory=limit, copies=copies, group=group).selected
+    return compare_modes(
+        builder.build(), where, wanted=mode, memory=limit, copies=copies, group=group, slots=slots
+    ).selected
 
 
 class Capacity:
@@ -54,7 +58,8 @@ class Capacity:
         self.worlds = [world, rng.choice([world, nodes, 2 * nodes, max(2, nodes - 1)])]
         mode: Redundancy = "parity" if cluster.group else "peer" if cluster.copies else "none"
         self._settings = (nodes, mode, cluster.copies or 1, cluster.group or 4)
-        smallest = [_estimate(size, *self._settings, 1) for size in self.worlds]
+        fewest = slot_counts(mode, nodes=nodes, durable=False).minimum
+        smallest = [_estimate(size, *self._settings, None, fewest) for size in self.worlds]
         paced = mode == "peer" and deepcopy(rng).random() < 0.3  # leaves the other draws of a seed unchanged
         third = mode == "peer" and not paced
         least = max(node.total + third * node.slots // 2 for plan in smallest for node in plan.memory.values())

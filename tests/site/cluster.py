@@ -136,6 +136,8 @@ class Site:
         """That of the next `baftd run`."""
         self.notified = []
         """The node and the entry of each call of `--on-incident`."""
+        self.replicas_fit = True
+        """Whether `check` expects the job to replicate."""
         self.faults = []
         self.nodes = []
         self._booted = []
@@ -260,7 +262,7 @@ class Site:
         """Check that an unfinished job commits again in every tier. Then stop the site, and read the durable tier."""
         settings = self._booted[0].settings
         if self.step < self.spec.steps:
-            replicated = self.spec.nodes > 1 and settings.redundancy != "none"
+            replicated = self.spec.nodes > 1 and settings.redundancy != "none" and self.replicas_fit
             self.wait_for_commit("memory", *["peer"] * replicated)
             if settings.durable_every.seconds > 60 or settings.durable_every.steps > 20:  # too long to wait for
                 step = self.step

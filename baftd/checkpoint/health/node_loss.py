@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import TierName
 from baftd.checkpoint.model.view import JobView
 
-__all__ = ["NodeLoss", "ReplicationMonitor", "node_loss_cost"]
+__all__ = ["MEMORY_FAILURE", "NodeLoss", "ReplicationMonitor", "is_memory_failure", "node_loss_cost"]
 
 MAX_FAILING_SECONDS = 300.0
 """Alert if replication has been failing for this many seconds."""
@@ -22,6 +22,15 @@ startup.
 """
 MAX_LAG_SECONDS = 1800.0
 """Alert if replication lags for this many seconds without any failure."""
+MEMORY_FAILURE = "replicas do not fit: "
+"""Begins the reason of a round that failed for lack of memory. It is part of the protocol and must not change: the
+reason is all that the coordinators of every release pass on to the other nodes.
+"""
+
+
+def is_memory_failure(reason: str) -> bool:
+    """Return True if a round that was aborted with `reason` failed for lack of memory."""
+    return reason.startswith(MEMORY_FAILURE)
 
 
 class ReplicationMonitor:
@@ -30,6 +39,8 @@ class ReplicationMonitor:
     def __init__(self) -> None:
         self._key: tuple[FencingToken | None, ReplicatedCheckpoint | None] = (None, None)
         self._since: float | None = None
+        self.lacks_memory = False
+        """A round has failed for lack of memory since the last successful one."""
         self.problem = ""
         """The reason for the latest failure since the last successful replication."""
 
@@ -38,6 +49,7 @@ class ReplicationMonitor:
         key = (view.token, view.replicated)
         if self._key != key:
             self._key, self._since, self.problem = key, None, ""
+            self.lacks_memory = False
         has_own_commit = (
             view.committed is not None and view.token is not None and view.committed.epoch == view.token.epoch
         )
@@ -47,6 +59,15 @@ class ReplicationMonitor:
     def record_failure(self, reason: str) -> None:
         """Record that replication of a step was aborted."""
         self.problem = reason
+        self.lacks_memory |= is_memory_failure(reason)
+
+    def dependable_step(self, view: JobView) -> CheckpointId | None:
+        """Return the replicated step, if it can be counted on after the loss of a node.
+
+        Replicas made by an earlier attempt may have been on nodes that are gone. A node that is short of memory may
+        have freed its part of the step to take snapshots.
+        """
+        return view.peer if view.is_replicated_by_current_attempt and not self.lacks_memory else None
 
     def lag_seconds(self, now: float) -> float:
         """Return the seconds for which a step has been waiting without any replication completing."""
@@ -79,16 +100,14 @@ def node_loss_cost(
 ) -> NodeLoss:
     """Return what the job would lose if any one of its nodes failed.
 
-    Replicas made by an earlier attempt do not count, because they may have been on nodes that are gone.
-
     Args:
         reached: The newest step that this attempt has trained or resumed from.
         copies: True if the settings enable replication.
         durable: True if durable checkpoints survive the loss of the node.
     """
     recoverable: list[tuple[int, TierName]] = []
-    if view.peer is not None and view.is_replicated_by_current_attempt:
-        recoverable.append((view.peer.step, "peer"))
+    if (replicated := monitor.dependable_step(view)) is not None:
+        recoverable.append((replicated.step, "peer"))
     if view.durable is not None and durable:
         recoverable.append((view.durable.step, "durable"))
     step, tier = max(recoverable, default=(0, None))

@@ -95,10 +95,14 @@ class SlotAllocator:
     @property
     def is_paced(self) -> bool:
         """True if a trainer has so few slots that each of its snapshots waits for the previous one's replication."""
-        tables, view = self._state.tables, self._state.view
+        view = self._state.view
         if view is None or (view.peer is None and view.replicating is None):
             return False
-        return any(sum(not slot.retired for slot in tables[rank]) <= MIN_SLOTS for rank in self._state.trainers)
+        return any(self._pools[rank].attainable <= MIN_SLOTS for rank in self._state.trainers)
+
+    def capped_ranks(self) -> list[int]:
+        """Return the ranks that get no further slot before `uncap`."""
+        return [rank for rank in self._state.trainers if self._pools[rank].is_capped]
 
     def is_pending(self, command: BackSlot | ReleaseSlot) -> bool:
         """Return True unless the command's slot has been removed since."""
@@ -133,6 +137,12 @@ class SlotAllocator:
         """Back a denied slot now instead of after a pause, because memory was freed for it."""
         if rank in self._pools:
             self._pools[rank].retry()
+        return self.reconcile(EffectsBuilder())
+
+    def uncap(self) -> Effects[NodeCommand]:
+        """Let all ranks have further slots when they need them."""
+        for pool in self._pools.values():
+            pool.is_capped = False
         return self.reconcile(EffectsBuilder())
 
     def set_unpinned(self, rank: int, slots: Collection[int]) -> Effects[NodeCommand] | None:
@@ -240,6 +250,7 @@ class SlotAllocator:
         unbacked: Collection[int],
         minimum: int | None,
         pinned: bool,
+        capped: bool = False,
     ) -> None:
         """Make `slots` the trainer's active slots and repeat its unused grants. See `NodeStateMachine.register`."""
         self._state.trainers[rank] = trainer
@@ -248,7 +259,7 @@ class SlotAllocator:
         table.set_active(slots)
         for index in unbacked:
             table.slots[index].backing = Backing.UNBACKED
-        self._pools[rank] = SlotPool(table, len(slots) if minimum is None else minimum, pinned=pinned)
+        self._pools[rank] = SlotPool(table, len(slots) if minimum is None else minimum, pinned=pinned, capped=capped)
         self._drop_unused(rank, table, writer, out)
         for slot in table:
             if slot.writer != writer or slot.state is not SlotState.FILLING:
@@ -382,6 +393,7 @@ class SlotAllocator:
         slot = reasons.get(DispositionReason.LAST_FINITE)
         stuck = set(reasons) == {DispositionReason.LAST_FINITE, DispositionReason.COMMITTED}
         can_grow = not self.denial(rank) and any(not s.is_backed and not s.retired for s in table)
+        can_grow = can_grow and not self._pool(rank).is_capped
         if not stuck or can_grow or slot is None or slot.shard is None or view is None or slot.sending:
             return
         if slot.shard.checkpoint == view.durable != view.peer and view.replicating is None and not slot.in_doubt:

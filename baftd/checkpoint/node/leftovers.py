@@ -76,6 +76,8 @@ class LeftoverPolicy:
         self._budget = state.history.token, ReplicaBudget()
         self.restore_evicts_replicated: FencingToken | None = None
         """The attempt whose restore does not fit unless it gives up the replicated step."""
+        self.slots_evict_replicas: FencingToken | None = None
+        """The attempt whose slots leave too little memory for replicas."""
 
     @property
     def budget(self) -> ReplicaBudget:
@@ -192,6 +194,8 @@ class LeftoverPolicy:
             return None
         if checkpoint is None or history.is_abandoned(checkpoint):
             return Loss.NOTHING
+        if purpose is Purpose.SNAPSHOT and self.slots_evict_replicas == view.token and view.committed is not None:
+            return Loss.REDUNDANCY if checkpoint in (view.peer, view.replicating) else Loss.DUPLICATE
         if history.epoch in (checkpoint.epoch, buffer.attempt_epoch):
             if checkpoint == view.peer and purpose is Purpose.SNAPSHOT and self.budget.granted(view.peer):
                 return Loss.REDUNDANCY  # A state that grows takes back the memory of optional replicas.

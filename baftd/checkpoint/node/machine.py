@@ -244,6 +244,7 @@ class NodeStateMachine:
         unbacked: Collection[int] = (),
         minimum: int | None = None,
         pinned: bool = False,
+        capped: bool = False,
     ) -> Effects[NodeCommand]:
         """Register a trainer's layout, which uses the existing slot files `slots`. The rank's other slots are retired.
 
@@ -254,6 +255,7 @@ class NodeStateMachine:
             unbacked: The new files among `slots` that have no memory yet.
             minimum: The number of slots that stay backed whatever the need. By default, all of them.
             pinned: The trainer pins the slots that it is granted, so they are never released while it is registered.
+            capped: The rank gets no more than `minimum` slots before `SlotAllocator.uncap`.
 
         Raises:
             RankError: Another process with the same token has registered the rank.
@@ -270,7 +272,9 @@ class NodeStateMachine:
         trainer = RegisteredTrainer(writer, token, world, tree_digest, device=device)
         # Registration implies that the rank has loaded. This recovers the fact if the daemon died after reporting it.
         self._reporter.record_loaded(rank, token, out)
-        self.allocator.add_trainer(rank, trainer, slots, out, unbacked=unbacked, minimum=minimum, pinned=pinned)
+        self.allocator.add_trainer(
+            rank, trainer, slots, out, unbacked=unbacked, minimum=minimum, pinned=pinned, capped=capped
+        )
         if self._state.view is not None:
             out.actions.append(NotifyCadence(rank, writer, token, self._state.view.cadence))
             self._notify_committed(rank, trainer, None, out)

@@ -103,12 +103,13 @@ def _is_replicated(slot: Slot, view: JobView | None) -> bool:
 class SlotPool:
     """Backs and releases the slots of one rank, which it shares with the node state machine."""
 
-    def __init__(self, table: SlotTable, minimum: int = 0, *, pinned: bool = False) -> None:
+    def __init__(self, table: SlotTable, minimum: int = 0, *, pinned: bool = False, capped: bool = False) -> None:
         """Create the pool.
 
         Args:
             minimum: The number of slots that stay backed whatever the need. It is 0 for a rank without a trainer.
             pinned: A device has pinned the slots. It would keep writing to released pages, so the pool only grows.
+            capped: The pool does not grow beyond `minimum` until `is_capped` is cleared.
         """
         self._pinned = pinned
         self.minimum = minimum
@@ -119,6 +120,8 @@ class SlotPool:
         self.unpinned: frozenset[int] = frozenset()
         """The slots that the trainer has yet to pin. They are not granted."""
         self._table = table
+        self._began_capped = capped
+        self.is_capped = capped and self.backed <= minimum  # It may have grown before the daemon restarted.
         self.target = max(minimum, self.backed)
         """The number of slots that should be backed."""
         self._needed = 0
@@ -134,6 +137,13 @@ class SlotPool:
     def backed(self) -> int:
         """The number of active slots that have memory."""
         return sum(slot.is_backed and not slot.retired for slot in self._table)
+
+    @property
+    def attainable(self) -> int:
+        """The number of slots that the rank can count on getting."""
+        if self.is_capped or (self._began_capped and self.denial):
+            return max(self.minimum, self.backed)
+        return sum(not slot.retired for slot in self._table)
 
     @property
     def is_growing(self) -> bool:
@@ -154,7 +164,8 @@ class SlotPool:
         """
         self.is_short = bool(self.denial) and (self.is_short or missed)
         active = [slot for slot in self._table if not slot.retired]
-        needed = self._needed = min(max(needed, self.minimum), len(active))
+        limit = min(self.minimum, len(active)) if self.is_capped else len(active)
+        needed = self._needed = min(max(needed, self.minimum), limit)
         if needed > self.target and self._ticks_since_release is not None:
             gap, self._ticks_since_release = self._linger + self._ticks_since_release, None
             self._linger = min(2 * gap, 2 * THRASH_TICKS) if gap <= THRASH_TICKS else LINGER_TICKS

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority
@@ -12,6 +12,8 @@ from baftd.errors import BaftError, Degraded, NoRoom
 
 MAX_SUBSTITUTES = 2
 """Further nodes in other domains that are asked before the replicas stay in this node's domain."""
+MAX_FULL_NODES = 8
+"""Refusals for lack of memory after which no further stand-in is asked. Otherwise every node would ask every other."""
 
 
 @dataclass
@@ -20,6 +22,8 @@ class Exposure:
 
     refusal: BaftError | None = None
     retry_at: float = 0.0
+    full_holders: set[str] = field(default_factory=set)
+    """The balanced holders that have refused for lack of memory. A node that stands in for them does so for good."""
 
 
 class HolderRequest(NamedTuple):
@@ -55,6 +59,8 @@ class HolderSearch:
         """
         self.holders: list[str] = []
         self.problems: list[str] = []
+        self.shortages: dict[str, NoRoom] = {}
+        """The refusals for lack of memory."""
         self._choice, self._exposure, self._copies = choice, exposure, copies
         self._outside, self._is_resume = set(outside), is_resume
         planned = (*previous, *choice.distant, *choice.balanced)
@@ -72,6 +78,8 @@ class HolderSearch:
         """Return the nodes to ask concurrently, or none if the search is over."""
         first = self._exits[:1] if self._outside.isdisjoint(self.holders) else []
         nodes = list(dict.fromkeys([*first, *self._untried]))
+        if len(self.shortages) >= MAX_FULL_NODES:
+            nodes = [node for node in nodes if node in self._choice.balanced]
         return [self._request(node) for node in nodes[: self._copies - len(self.holders)]]
 
     def _request(self, node: str) -> HolderRequest:
@@ -82,7 +90,8 @@ class HolderSearch:
         # A transient failure must not displace other nodes' replicas.
         refusal = self._exposure.refusal
         is_transient = refusal is not None and (self._is_resume or not isinstance(refusal, NoRoom))
-        return HolderRequest(node, Priority.BALANCED, reserves=node in self._choice.balanced and not is_transient)
+        is_planned = node in self._choice.balanced and not is_transient
+        return HolderRequest(node, Priority.BALANCED, reserves=is_planned or bool(self._exposure.full_holders))
 
     def on_result(self, node: str, error: BaftError | None, now: float) -> None:
         """Record that `node` has stored the replicas, or why it has not."""
@@ -91,7 +100,12 @@ class HolderSearch:
             self._exits.remove(node)
         if error is None:
             self.holders.append(node)
+            self._exposure.full_holders.discard(node)
             return
+        if isinstance(error, NoRoom):
+            self.shortages[node] = error
+            if node in self._choice.balanced:
+                self._exposure.full_holders.add(node)
         self.problems.append(f"{node}: {error.message}")
         if is_exit:
             exposure, kind = self._exposure, NoRoom if isinstance(error, NoRoom) else Degraded

@@ -59,6 +59,19 @@ class ReplicaBudget:
             and (replicated is None or claim.checkpoint >= replicated or now < claim.refused_at + 3 * RETRY_SECONDS)
         )
 
+    @property
+    def has_claims(self) -> bool:
+        """True if any node has asked for replicas."""
+        return bool(self._claims)
+
+    def required(self, since: CheckpointId | None, *, without: str = "") -> int:
+        """Return the bytes of the claims that are not optional, from step `since` on and `without` one node's."""
+        return sum(
+            claim.nbytes
+            for node, claim in self._claims.items()
+            if node != without and claim.priority == Priority.BALANCED and (since is None or claim.checkpoint >= since)
+        )
+
     def refuse(self, node: str, now: float) -> None:
         """Record that the claim of `node` does not fit."""
         self._claims[node] = self._claims[node]._replace(refused_at=now)

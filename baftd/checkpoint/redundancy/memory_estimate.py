@@ -21,7 +21,7 @@ from baftd.checkpoint.redundancy.replica_plan import ReplicaPlan
 from baftd.checkpoint.serialization.shard import PAGE
 from baftd.display import format_bytes
 
-__all__ = ["NodeMemory", "describe_shortfall", "memory_per_node"]
+__all__ = ["NodeMemory", "describe_shortfall", "memory_per_node", "slot_overhead"]
 
 _HEADER_BASE = 2048
 _HEADER_ENTRY = 256
@@ -58,10 +58,31 @@ class NodeMemory:
         """The peak requirement."""
         return self.slots + self.received + self.parity
 
+    @property
+    def buffers(self) -> int:
+        """The bytes that are stored for other nodes."""
+        return self.received + self.parity
+
+    @property
+    def slot_bytes(self) -> int:
+        """The size of one slot of each rank together."""
+        return self.slots // max(1, self.slots_per_rank)
+
+    def with_slots(self, count: int) -> NodeMemory:
+        """Return the memory with at most `count` slots per rank."""
+        count = min(count, self.slots_per_rank)
+        slots = count * self.slot_bytes
+        return replace(self, slots=slots, steady_slots=min(self.steady_slots, slots), slots_per_rank=count)
+
     def parts(self) -> tuple[tuple[str, int], ...]:
         """Return (label, bytes) for each nonzero component, for display."""
         named = (("own slots", self.slots), ("peer replicas", self.received), ("parity", self.parity))
         return tuple((label, nbytes) for label, nbytes in named if nbytes)
+
+
+def slot_overhead(entries: int, name_bytes: int) -> int:
+    """Return the bytes of a slot besides its `entries` tensors and its auxiliary state, including the rounding."""
+    return 2 * PAGE + _round_to_pages(_HEADER_BASE + _HEADER_ENTRY * entries + name_bytes)
 
 
 def _header_bytes(assignment: Assignment, rank: int) -> int:

@@ -3,17 +3,19 @@
 A node first deduplicates the tensors that several of its ranks hold. If the peak still does not fit, ranks get fewer
 slots, and snapshots are skipped while a durable write or a replication holds one. There is a minimum number of slots.
 With only that many, a job that replicates is *paced*: it takes its next snapshot when the last one has been replicated.
+If the replicas do not fit beside that minimum either, the node refuses them, and its own ranks keep taking snapshots.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 from baftd.checkpoint.redundancy.placement import parity_groups
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 
-__all__ = ["MemoryPolicy", "SlotCounts", "slot_counts"]
+__all__ = ["MemoryPolicy", "SlotCounts", "SlotRule", "slot_counts"]
 
 MIN_SAVING = 0.05
 """The smallest share of the memory that deduplication must save, unless the job would not fit at all without it."""
@@ -21,11 +23,23 @@ SMALL_POOL_BYTES = 64 << 20
 """If all slot files of a rank together are no larger than this, all of them keep their memory."""
 
 
+class SlotRule(Enum):
+    """How many slots the ranks of a node get when they register."""
+
+    USUAL = auto()
+    PACED = auto()
+    """Two, because the expected replicas need the rest of the memory."""
+    CAPPED = auto()
+    """Two at first. The expected replicas do not fit, but the real ones are smaller if nodes hold the same tensors.
+    Further slots get the memory that the real ones leave.
+    """
+
+
 class SlotCounts(NamedTuple):
     """The slots of one rank that occupy memory.
 
     Attributes:
-        minimum: The number without which the rank cannot register.
+        minimum: The number that the rank does not give up for replicas or parity.
         steady: The newest commit, the slot being filled and, in a cluster, the newest replicated step.
         peak: In addition, the steps that are being replicated and written to the durable tier.
     """
@@ -98,6 +112,17 @@ class MemoryPolicy:
     def is_paced(self, available: int, shards: int, unique: int) -> bool:
         """Return whether the replicas fit beside two slots per rank, but not beside three."""
         return self.slots_within(available, shards, unique) == self.slots.minimum < self.unpaced_slots
+
+    def slot_rule(self, available: int, shards: int, unique: int, *, can_wait: bool = True) -> SlotRule:
+        """Return the rule for a node in a cluster. Unless its ranks `can_wait` for a third slot, that comes first."""
+        if self.mode == "none" or self.slots.minimum == self.slots.peak:
+            return SlotRule.USUAL
+        if self.is_paced(available, shards, unique):
+            return SlotRule.PACED
+        if available < self.slots.steady * shards:
+            return SlotRule.CAPPED
+        are_replicas_in_doubt = self.slots_within(available, shards, unique) < self.slots.minimum < self.unpaced_slots
+        return SlotRule.CAPPED if are_replicas_in_doubt and can_wait else SlotRule.USUAL
 
     @property
     def unpaced_slots(self) -> int:

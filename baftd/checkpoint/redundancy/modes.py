@@ -19,12 +19,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 
+from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_per_node, assign_to_all_holders
+from baftd.checkpoint.redundancy._refusals import place_within
 from baftd.checkpoint.redundancy.fault_tolerance import FaultTolerance, fault_tolerance
 from baftd.checkpoint.redundancy.memory_estimate import NodeMemory, describe_shortfall, memory_per_node
-from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, SlotCounts, slot_counts
+from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, SlotCounts, SlotRule, slot_counts
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Redundancy, ReplicaPlan
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import UsageError
@@ -47,6 +49,8 @@ class ModeEstimate:
         deduplicating: The nodes that save replicated ranges only once.
         slots: The number of slots per rank if memory is plentiful.
         spread_memory: If replicas stay in their domain for lack of memory, the bytes per node with which they leave it.
+        replica_memory: If some replicas or the parity do not fit, the bytes per node with which all do.
+        falls_back: No step is replicated for that reason.
     """
 
     mode: Redundancy
@@ -61,6 +65,8 @@ class ModeEstimate:
     deduplicating: frozenset[str]
     slots: SlotCounts
     spread_memory: int = 0
+    replica_memory: int = 0
+    falls_back: bool = False
 
     @property
     def survives_one_failure(self) -> bool:
@@ -158,12 +164,26 @@ def compare_modes(
         reduced = layout.unique_bytes + aux if len(ranks_on) == 1 else shards - all_copies + one_copy
         return policy.should_deduplicate(memory, shards, shards - all_copies, reduced)
 
+    @cache
+    def unique_bytes(node: str) -> int:
+        return full_ranges.total_bytes(node) - full_ranges.replicated_bytes(node)[0] + ranks_on[node] * aux_capacity
+
+    def slot_rule(node: str, need: NodeMemory, policy: MemoryPolicy) -> SlotRule:
+        if memory is None or policy.nodes < 2:
+            return SlotRule.USUAL
+        return policy.slot_rule(memory, need.slot_bytes, unique_bytes(node))
+
     def required_memory(node: str, need: NodeMemory, policy: MemoryPolicy) -> int:
-        """Return the bytes for a node's buffers and for the slots that it does not give up for them."""
-        shards = need.slots // need.slots_per_rank
-        unique = full_ranges.total_bytes(node) - full_ranges.replicated_bytes(node)[0] + ranks_on[node] * aux_capacity
-        is_paced = memory is not None and policy.is_paced(memory, shards, unique)
-        return need.received + need.parity + shards * (policy.slots.minimum if is_paced else policy.unpaced_slots)
+        """Return the bytes for a node's buffers and for the slots that it does not give up for optional ones."""
+        is_usual = slot_rule(node, need, policy) is SlotRule.USUAL
+        return need.buffers + need.slot_bytes * (policy.unpaced_slots if is_usual else policy.slots.minimum)
+
+    def apply_slot_rule(node: str, need: NodeMemory, policy: MemoryPolicy) -> NodeMemory:
+        rule = slot_rule(node, need, policy)
+        if rule is SlotRule.USUAL or memory is None:
+            return need
+        has_third = rule is SlotRule.CAPPED and policy.slots.steady * need.slot_bytes <= memory
+        return need.with_slots(policy.slots.steady if has_third else MIN_SLOTS)
 
     estimates = []
     for mode in MODES:
@@ -171,25 +191,33 @@ def compare_modes(
         policy = MemoryPolicy(counts, mode, len(ranks_on), copies, group)
         deduplicating = frozenset(node for node in ranks_on if deduplicates(node, policy))
         assignment, ranges = assign(deduplicating)
+        estimate_memory = partial(
+            memory_per_node, assignment, node_of_rank,
+            durable=durable, aux_capacity=aux_capacity, slots=slots, limit=memory, device=device,
+        )  # fmt: skip
         refusing: set[str] = set()
         spread_memory = 0
         while True:  # A refusal moves replicas to balanced holders, which may then have to refuse others.
             replica_plan = ReplicaPlan.of(mode, ranges, copies=copies, group=group, domains=domains, refusing=refusing)
-            need = memory_per_node(
-                assignment,
-                node_of_rank,
-                replica_plan,
-                durable=durable,
-                aux_capacity=aux_capacity,
-                slots=slots,
-                limit=memory,
-                device=device,
-            )
+            need = estimate_memory(replica_plan)
             required = {node: required_memory(node, need[node], policy) for node in replica_plan.optional}
             if not (short := {node for node in required if memory is not None and required[node] > memory}):
                 break
             refusing |= short
             spread_memory = spread_memory or max(required.values())
+        kept = {node: counts.minimum * need[node].slot_bytes for node in need}
+        fullest = max((kept[node] + need[node].buffers for node in need if need[node].buffers), default=0)
+        replica_memory = 0
+        falls_back = False
+        if memory is not None and fullest > memory:
+            free = {node: memory - kept[node] for node in need}
+            fitting = place_within(replica_plan, ranges, {node: need[node].slot_bytes for node in need}, free)
+            falls_back = fitting is None
+            if fitting is None or _count_replicas(fitting) < _count_replicas(replica_plan):
+                replica_memory = fullest
+            replica_plan = fitting or ReplicaPlan(mode)
+            need = estimate_memory(replica_plan)
+        need = {node: apply_slot_rule(node, need[node], policy) for node in need}
         tolerance = fault_tolerance(ranges.nodes, replica_plan, max_failures=max(max_failures, 1), durable=durable)
         sent = _max_bytes_sent(ranges, replica_plan)
         estimates.append(
@@ -202,10 +230,12 @@ def compare_modes(
                 window_fill=_window_fill(assignment),
                 network_bytes=sent,
                 network_fill=0.0 if network_bytes is None or not sent else _ratio(sent, network_bytes),
-                problem=_mode_problem(mode, tolerance, need, memory, sent, network_bytes),
+                problem=_mode_problem(mode, tolerance, need, memory, sent, network_bytes, falls_back=falls_back),
                 deduplicating=deduplicating,
                 slots=slot_counts(mode, nodes=len(ranks_on), durable=durable, configured=slots, device=device),
                 spread_memory=spread_memory,
+                replica_memory=replica_memory,
+                falls_back=falls_back,
             )
         )
     return ModeComparison(next(estimate for estimate in estimates if estimate.mode == wanted), tuple(estimates))
@@ -218,10 +248,14 @@ def _mode_problem(
     memory: int | None,
     sent: int,
     network_bytes: int | None,
+    *,
+    falls_back: bool,
 ) -> str:
     shortfall = "" if memory is None else describe_shortfall(need, memory)
     if shortfall:
         return shortfall
+    if falls_back:
+        return "the parity does not fit" if mode == "parity" else "the replicas do not fit"
     if mode == "none":
         return ""
     if len(tolerance.nodes) < 2:
@@ -232,6 +266,10 @@ def _mode_problem(
         unprotected = next(iter(tolerance.fatal_sets[0]))
         return f"no other node holds the same tensors as {unprotected}"
     return ""
+
+
+def _count_replicas(replica_plan: ReplicaPlan) -> int:
+    return sum(map(len, replica_plan.peers.values()))
 
 
 def _max_bytes_sent(ranges: NodeRanges, replica_plan: ReplicaPlan) -> int:

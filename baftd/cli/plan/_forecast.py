@@ -79,6 +79,11 @@ def print_forecast(forecast: Forecast) -> None:
     print_line(f"  final save: {save}")
     bounce = f", including {format_bytes(forecast.bounce_bytes)} of bounce buffers" if forecast.bounce_bytes else ""
     print_line(f"  peak memory: {format_bytes(forecast.peak_memory_bytes)} per node{bounce}")
+    if forecast.replication_cpu_seconds:
+        print_line(
+            f"  daemon CPU: replication keeps {forecast.replication_cores:.1f} cores busy on average "
+            f"({forecast.replication_cpu_seconds:.1f} CPU seconds each time)"
+        )
     for warning in _warnings(forecast):
         print_line(f"warning: {warning}")
 

@@ -61,6 +61,8 @@ def print_plan(plan: CapacityPlan, ranks: range, rank: int | None, *, bubbles: b
     print_line("node failures:")
     for sentence in survival_sentences(plan):
         print_line(f"  {sentence}")
+    if warning := _replica_warning(plan):
+        print_line(f"warning: {warning}")
     for note in plan.notes:
         print_line(f"note: {note}")
     if len(ranks):
@@ -205,7 +207,7 @@ def _memory_lines(plan: CapacityPlan) -> list[str]:
         lines.append(f"  covering the loss of a failure domain does not fit: it needs {needed} per node")
     fewest = min(usage.slots_per_rank for usage in offer.memory.values() if usage.slots)
     if fewest < offer.slots.peak and plan.memory_error() is None:
-        holder = "a durable write" if len(offer.memory) == 1 else "a replication or a durable write"
+        holder = "a durable write" if len(offer.memory) == 1 or offer.falls_back else "a replication or a durable write"
         lines.append(
             f"  {fewest} of {offer.slots.peak} slots per rank fit: snapshots are skipped while {holder} holds a slot"
         )
@@ -217,6 +219,24 @@ def _memory_lines(plan: CapacityPlan) -> list[str]:
             f"  the trainers' peaks leave {format_bytes(optional)}: the daemon adds no optional slot beyond that"
         )
     return lines
+
+
+def _replica_warning(plan: CapacityPlan) -> str:
+    """Describe what the job gives up because replicas do not fit, or return "" if they do."""
+    offer = plan.offer
+    if not offer.replica_memory:
+        return ""
+    size = format_bytes(offer.replica_memory, rounding="up")
+    advice = f"Give /dev/shm and memory_limit at least {size} per node."
+    if plan.memory_error() is not None:
+        return f"surviving the loss of a node takes more memory than the slots alone. {advice}"
+    if not offer.falls_back:
+        return f"fewer replicas fit than --copies asks for. {advice}"
+    modes = [other for other in plan.choice.estimates if other.survives_one_failure and not other.problem]
+    if modes:
+        advice += f" Or use --redundancy {modes[0].mode}, which fits."
+    loss = "all training since the last durable checkpoint" if offer.tolerance.durable else "all training"
+    return f"{offer.problem}, so snapshots stay on their nodes, and losing one costs {loss}. {advice}"
 
 
 def _format_commit(plan: CapacityPlan) -> str:
@@ -310,6 +330,8 @@ def plan_document(plan: CapacityPlan, ranks: range, rank: int | None, memory_err
             "fullest_node": plan.fullest_node(),
             "fits": memory_error is None,
             "missing": 0 if memory_error is None else memory_error.missing,
+            "falls_back": offer.falls_back,
+            "needed_for_replicas": offer.replica_memory or None,
             "nodes": needs,
         },
         "survival": {

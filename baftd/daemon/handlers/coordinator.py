@@ -22,6 +22,7 @@ from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.job._bad_state import find_bad_state
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication._fallback import on_round_completed, on_round_failed
 from baftd.daemon.runtime.context import DaemonContext
 
 __all__ = ["CoordinatorHandler"]
@@ -96,6 +97,7 @@ class CoordinatorHandler:
             job.copy_watch.record_failure(event.reason)
             job.log.debug("not_copied", step=event.checkpoint.step, rank=event.rank, why=event.reason)
             self._persist_unreplicated(job, event.checkpoint)
+            on_round_failed(job, event.checkpoint, event.reason)
         elif isinstance(event, TierAborted) and self._context.tier is not None:
             job.recorder.on_commit_failure("durable")
             job.durable.on_aborted(event)
@@ -125,6 +127,7 @@ class CoordinatorHandler:
             job.log.debug("committed", step=event.checkpoint.step, epoch=event.checkpoint.epoch, tier=event.tier)
         elif event.tier == "peer":
             job.counters.add("copied")
+            on_round_completed(job, event.checkpoint)
             job.log.debug("committed", step=event.checkpoint.step, epoch=event.checkpoint.epoch, tier=event.tier)
         elif self._context.tier is not None:
             job.planner.failures.on_durable(event.checkpoint.step, self._context.clock())

@@ -29,11 +29,13 @@ from weakref import WeakKeyDictionary
 from baftd.checkpoint.health._equality import find_difference, is_optimizer_state, state_pattern
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import Record, token_from_record
+from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.checkpoint.planning._compared import with_comparisons, without_unequal
 from baftd.checkpoint.planning.dedup_policy import NodeSizes, is_interval_long, is_worth_switching, node_sizes
 from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, plan_node_dedup
 from baftd.checkpoint.recovery.planner import format_ranks
-from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
+from baftd.checkpoint.redundancy.memory_estimate import slot_overhead
+from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, SlotRule, slot_counts
 from baftd.checkpoint.serialization._fingerprints import Fingerprints
 from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for, check_entries
 from baftd.daemon.job.adaptation import recorded_text
@@ -63,6 +65,14 @@ class _Registration(NamedTuple):
     has_fingerprints: bool
 
 
+class _Memory(NamedTuple):
+    """The bytes that a job may hold on this node, and the sizes of its slots. See `MemoryPolicy`."""
+
+    available: int
+    shards: int
+    unique: int
+
+
 @dataclass
 class _Round:
     """The registrations of one attempt's ranks on this node, from which a plan is computed."""
@@ -76,8 +86,8 @@ class _Round:
     """Why the node deduplicates although the settings do not require it. Once set, it is kept for the attempt."""
     shortage: str = ""
     """Why snapshots may have to wait for memory."""
-    paced: bool = False
-    """See `MemoryPolicy.is_paced`."""
+    memory: _Memory | None = None
+    """What decides the number of slots. It is an estimate until all ranks have registered."""
     replica_bytes: int = 0
     """The expected size of the buffers for other nodes' replicas or parity."""
     registered: dict[int, _Registration] = field(default_factory=dict)
@@ -113,6 +123,13 @@ class _Round:
         """The size of one slot of each rank, if all are as large as the largest so far."""
         largest = max(sum(entry.nbytes for entry in entries) for entries in self.entries.values())
         return len(self.ranks) * (largest + self.aux_capacity)
+
+    def record_memory(self, available: int, shards: int, unique: int) -> _Memory:
+        """Set `memory`, adding the slots' headers to the sizes."""
+        entries = max(self.entries.values(), key=len)
+        overhead = len(self.ranks) * slot_overhead(len(entries), sum(len(entry.name) for entry in entries))
+        self.memory = _Memory(available, shards + overhead, unique + overhead)
+        return self.memory
 
     def plannable(self) -> dict[int, list[TensorEntry]]:
         """Return `entries`, with those that must not be deduplicated marked. Blocks."""
@@ -176,9 +193,7 @@ class DedupHandler:
             else:
                 if current.missing:
                     shards = current.estimated_bytes
-                    policy = self._policy(current)
-                    available = self._expected_memory(job, policy, available, shards, shards)
-                    current.paced = policy.is_paced(available, shards, shards)
+                    current.record_memory(available, shards, shards)
                 else:
                     current.since_step = job.planner.latest_step
                     sizes = await context.workers.urgent(node_sizes, current.entries, current.aux_capacity)
@@ -250,17 +265,33 @@ class DedupHandler:
         unprotected = settings.redundancy == "none" and not self._context.coordinator.is_multi_node
         return settings.deduplicate == "always" or unprotected
 
-    def is_paced(self, job: LocalJob) -> bool:
-        """Return True if the job's ranks must make do with two slots, so that other nodes' replicas fit."""
-        current = self._rounds.get(job)
-        return current is not None and current.token == job.token and current.paced
+    async def slot_rule(
+        self, job: LocalJob, client: Client, token: FencingToken, slot_bytes: int, *, can_wait: bool
+    ) -> SlotRule:
+        """Return how many slots of `slot_bytes` a rank gets. See `MemoryPolicy.slot_rule`."""
+        context, current = self._context, self._rounds.get(job)
+        if not context.replicates:
+            return SlotRule.USUAL
+        if job.replicas.placement.promised_bytes:
+            return SlotRule.CAPPED
+        if current is not None and current.token == token and current.memory is not None:
+            return self._slot_rule(job, self._policy(current), current.memory, can_wait=can_wait)
+        # Ranks that copy their own tensors take no part in rounds.
+        ranks = self._local_ranks(job, client, token)
+        policy = self._policy(_Round(token, client.world, ranks, synchronized=False))
+        available = await context.workers.urgent(context.available_memory, job.name)
+        shards = len(ranks) * slot_bytes
+        return self._slot_rule(job, policy, _Memory(available, shards, shards), can_wait=can_wait)
 
     def layout_fields(self, job: LocalJob, token: FencingToken) -> Record:
         """Return the fields to add to a rank's layout record, so that the decision survives a daemon restart."""
         current = self._rounds.get(job)
-        if current is None or current.token != token:
-            return {}
-        fields = {"dedup_reason": current.reason, "shortage": current.shortage, "replica_bytes": current.replica_bytes}
+        fields: Record = {}
+        if current is not None and current.token == token:
+            fields.update(dedup_reason=current.reason, shortage=current.shortage, replica_bytes=current.replica_bytes)
+        if promised := job.replicas.placement.promised_bytes:
+            shortage = f"ranks have given up slots for {format_bytes(promised)} of other nodes' data"
+            fields.update(shortage=shortage, replica_bytes=promised)
         return {key: value for key, value in fields.items() if value}
 
     def announce_plan(self, job: LocalJob, token: FencingToken, plan: bytes) -> None:
@@ -321,17 +352,30 @@ class DedupHandler:
         active = {client.job for client in job.clients if client.alive and not client.has_ended}
         return available + sum(root.job(name).usage() for name in set(root.jobs()) - active - {job.name})
 
+    def _slot_rule(self, job: LocalJob, policy: MemoryPolicy, memory: _Memory, *, can_wait: bool = True) -> SlotRule:
+        if not self._context.replicates:
+            return SlotRule.USUAL
+        expected = memory._replace(available=self._expected_memory(job, policy, *memory))
+        rule = policy.slot_rule(*expected, can_wait=can_wait)
+        if rule is SlotRule.USUAL and can_wait:  # The idle jobs may turn out to need their memory.
+            return policy.slot_rule(*memory)
+        return rule
+
     def _report_shortage(self, job: LocalJob, current: _Round, available: int, shards: int, unique: int) -> None:
         """Record the memory that replicas need, and report if the peak number of slots does not fit beside them."""
         policy = self._policy(current)
-        available = self._expected_memory(job, policy, available, shards, unique)
-        current.paced = policy.is_paced(available, shards, unique)
-        slots = max(0 if current.paced else policy.unpaced_slots, policy.slots_within(available, shards, unique))
         current.shortage, current.replica_bytes = "", policy.replica_bytes(shards, unique)
+        memory = current.record_memory(available, shards, unique)
+        rule = self._slot_rule(job, policy, memory)
+        if rule is SlotRule.CAPPED:
+            return  # The first replication shows what fits.
+        available = self._expected_memory(job, policy, *memory)
+        fitting = policy.slots_within(available, shards, unique)
+        slots = MIN_SLOTS if rule is SlotRule.PACED else max(policy.unpaced_slots, fitting)
         if slots < policy.slots.peak:
             holder = "a durable write" if policy.nodes < 2 else "a replication or a durable write"
             effect = f"snapshots are skipped while {holder} holds a slot"
-            if current.paced:
+            if rule is SlotRule.PACED:
                 effect = "each snapshot waits until the previous one is replicated"
             current.shortage = (
                 f"{format_bytes(available)} of memory allows {slots} of {policy.slots.peak} slots per rank, so {effect}"

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.node.pool import MIN_SLOTS
+from baftd.checkpoint.redundancy.memory_policy import SlotRule
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
@@ -33,7 +34,7 @@ SMALL_POOL_BYTES = 64 << 20
 SMALL_POOL_SHARE = 1 / 16
 """All slots of such a rank stay backed if they take at most this share of the available memory."""
 REPLICA_BUFFERS = 2
-"""Slots' worth of memory per local rank that optional slots leave for the replicas of other nodes."""
+"""Slots' worth of memory per local rank that optional slots leave for each other node's replicas."""
 SETTLE_TIMEOUT = 5.0
 """Seconds for which a layout that does not fit waits for a commit in progress to free a slot."""
 
@@ -42,13 +43,14 @@ SETTLE_TIMEOUT = 5.0
 class RankSlots:
     """The slots of a layout. `unbacked` have no memory yet, and `minimum` of `indices` are always kept backed.
 
-    `pinned` says that the trainer may pin those that have memory.
+    `pinned` says that the trainer may pin those that have memory, and `capped` that `SlotRule.CAPPED` applies.
     """
 
     indices: list[int]
     unbacked: list[int]
     minimum: int
     pinned: bool
+    capped: bool = False
 
 
 async def reserve_buffers(job: LocalJob, client: Client, message: ReserveBuffers) -> None:
@@ -74,14 +76,12 @@ class SlotProvisioner:
         capacity: int,
         check_active: Callable[[], None],
         *,
-        paced: bool = False,
+        rule: SlotRule = SlotRule.USUAL,
     ) -> None:
-        """Prepare for shards of `capacity` bytes. `check_active` raises if the trainer has exited or was fenced.
-
-        A `paced` rank gets exactly two slots. See `baftd.checkpoint.redundancy.memory_policy`.
-        """
-        self._required = MIN_SLOTS if paced else context.required_slots
-        self._is_fixed = paced or isinstance(context.settings.slots, int)
+        """Prepare for shards of `capacity` bytes. `check_active` raises if the trainer has exited or was fenced."""
+        self._required = context.required_slots if rule is SlotRule.USUAL else MIN_SLOTS
+        self._is_fixed = rule is SlotRule.PACED or isinstance(context.settings.slots, int)
+        self._is_capped = rule is SlotRule.CAPPED
         self._context = context
         self._job = job
         self._client = client
@@ -98,6 +98,8 @@ class SlotProvisioner:
 
     async def provision(self) -> RankSlots:
         """Reuse or create the slots. Register them with the state machine before the next `await`. Raises `NoRoom`."""
+        if self._is_capped:
+            self._job.machine.leftovers.slots_evict_replicas = self._client.token
         try:
             return await allocate(self._context, self._job, self._try_provision, Purpose.SNAPSHOT)
         except NoRoom:
@@ -179,6 +181,8 @@ class SlotProvisioner:
         ]
         # Slots in use may hold begun snapshots if the rank registers the same layout again.
         found.sort(key=lambda slot: (slot.retired, slot.state is SlotState.FREE, slot.index))
+        if self._is_capped:
+            del found[self._required :]
         return [slot.index for slot in found]
 
     async def _create(self, reusable: list[int], *, exact: bool = False, tight: bool = False) -> RankSlots:
@@ -207,7 +211,7 @@ class SlotProvisioner:
 
         def run() -> RankSlots:
             preferred, files = self._slot_counts()
-            if inherited:
+            if inherited or self._is_capped:
                 preferred = self._required
             counts = range(preferred, (preferred if exact else self._required) - 1, -1)
             candidates = [*reusable, *range(first, first + files)][:files]
@@ -229,7 +233,10 @@ class SlotProvisioner:
     def _margin(self) -> int:
         """Return the bytes that optional slots must leave for the job's other local ranks and for replicas."""
         context, local, waiting = self._context, self._local_ranks(), len(self._unregistered_ranks())
-        return self._size * (self._required * waiting + REPLICA_BUFFERS * len(local) * context.replicates)
+        other_nodes = max(1, (self._client.world - 1) // len(local))
+        copies = 1 if context.settings.redundancy == "parity" else min(context.settings.copies, other_nodes)
+        replicas = REPLICA_BUFFERS * copies * len(local) if context.replicates else 0
+        return self._size * (self._required * waiting + replicas)
 
     def _slot_counts(self) -> tuple[int, int]:
         """Return the number of slots that should stay backed if there is memory for them, and the number of files."""
@@ -239,7 +246,7 @@ class SlotProvisioner:
         total = files * self._size
         small = total <= SMALL_POOL_BYTES and total <= SMALL_POOL_SHARE * context.available_memory(self._job.name)
         if self._on_device:  # Pinned slots are never released, so a passing need must not claim many.
-            files = (files if small else self._required + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
+            files = (files if small else context.required_slots + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
             if context.replicates:  # Replication needs them all, and one that is added later is slow to pin.
                 return files, files
         # A strict trainer would raise at a snapshot that is skipped for lack of a slot.
@@ -271,7 +278,7 @@ class SlotProvisioner:
             raise
         if set(unbacked).isdisjoint(indices[:minimum]):
             context.memory.cancel(job.name, rank)
-        return RankSlots(indices, unbacked, minimum, self._pinned)
+        return RankSlots(indices, unbacked, minimum, self._pinned, self._is_capped)
 
     def _reserve(
         self, candidates: list[int], inherited: list[int], counts: range, held: int, margin: int, floor: int

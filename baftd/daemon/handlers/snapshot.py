@@ -117,6 +117,8 @@ def layout_record(
         record["device"] = msgspec.to_builtins(device)
     if device is not None or numa_node >= 0:
         record["numa"] = numa_node
+    if slots.capped:
+        record["capped"] = True
     if slots.pinned:
         record["pinned_by"] = [client.pid, client.pid_start]
     return record
@@ -217,6 +219,7 @@ class SnapshotHandler:
                 unbacked=slots.unbacked,
                 minimum=slots.minimum,
                 pinned=slots.pinned,
+                capped=slots.capped,
                 device=message.device is not None,
             ),
             keep_grants=grants,
@@ -249,15 +252,19 @@ class SnapshotHandler:
         check_active = partial(self._check_active, job, client, message)
         last = self._registrations[client]
         request = msgspec.structs.replace(message, id=0, fingerprints=None), layout.tree_digest
-        if last.slots is not None and last.request == request:
+        is_capped = client.rank in job.machine.allocator.capped_ranks()
+        must_shrink = job.replicas.placement.promised_bytes > 0 and not is_capped
+        if last.slots is not None and last.request == request and not must_shrink:
             check_active()
             active = {slot.index for slot in job.machine.tables.get(client.rank) or () if not slot.retired}
             sizes = job.files.find(client.rank)
             if all(slot in active and sizes.get(slot, 0) >= layout.capacity for slot in last.slots.indices):
-                return replace(last.slots, unbacked=[])
+                return replace(last.slots, unbacked=[], capped=is_capped)
         last.request, last.slots = request, None
-        paced = self._dedup.is_paced(job)
-        provisioner = SlotProvisioner(self._context, job, client, message, layout.capacity, check_active, paced=paced)
+        can_wait = message.sparse_slots and not client.strict
+        token, slot_bytes = read_token(message.token), file_size(layout.capacity)
+        rule = await self._dedup.slot_rule(job, client, token, slot_bytes, can_wait=can_wait)
+        provisioner = SlotProvisioner(self._context, job, client, message, layout.capacity, check_active, rule=rule)
         last.slots = await provisioner.provision()
         return last.slots
 
@@ -293,6 +300,7 @@ class SnapshotHandler:
                 device=job.has_device(client.rank),
                 minimum=int(record.get("minimum", len(slots))),
                 pinned="pinned_by" in record,
+                capped="capped" in record,
             )
         )
         self._register_with_planner(job, client.rank, record)

@@ -13,7 +13,7 @@ from baftd.memory import freeing
 __all__ = ["evict_leftovers"]
 
 RESUME_TIMEOUT = 5.0
-"""Seconds to wait for the other nodes to report their loads, after which more can be evicted."""
+"""Seconds to wait for the other nodes to report their loads or end a replication, after which more can be evicted."""
 
 
 async def evict_leftovers(job: LocalJob, missing: int, purpose: Purpose) -> bool:
@@ -22,6 +22,9 @@ async def evict_leftovers(job: LocalJob, missing: int, purpose: Purpose) -> bool
 
     def is_settled() -> bool:
         view = machine.last_view
+        evicts_replicas = purpose is Purpose.SNAPSHOT and machine.leftovers.slots_evict_replicas == machine.token
+        if evicts_replicas and view is not None and view.replicating is not None:
+            return False  # Buffers cannot be freed during a transfer.
         is_loading = view is not None and view.restored is not None and view.committed is None
         return not (machine.is_planning_restore or (is_loading and job.context.coordinator.is_multi_node))
 

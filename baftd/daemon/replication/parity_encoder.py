@@ -15,6 +15,7 @@ from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication._capacity import admit_parity
 from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT, validate_shards
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import read_token
@@ -111,8 +112,7 @@ class ParityEncoder:
             return ReplicateReply()
         work.check(node, group)  # this node may have agreed on another group meanwhile
         if work.task is None:
-            purpose = job.machine.leftovers.parity_purpose(job.parity, group)
-            work.task = start_optional_task(allocate(context, job, lambda: self._encode(job, group, work), purpose))
+            work.task = start_optional_task(self._admit_and_encode(job, group, work))
         task = work.task
         await asyncio.wait({task}, timeout=LONG_POLL_TIMEOUT)
         if task.done():
@@ -148,6 +148,13 @@ class ParityEncoder:
                 await asyncio.wait({old.task})
         work.requests[node] = request
         return work
+
+    async def _admit_and_encode(self, job: LocalJob, group: tuple[str, ...], work: _EncodeTask) -> None:
+        others = [work.requests[node] for node in group if node != self._context.node]
+        largest = max(sum(shard.image_length for shard in request.shards) for request in others)
+        await admit_parity(job, work.checkpoint, largest // len(others))
+        purpose = job.machine.leftovers.parity_purpose(job.parity, group)
+        await allocate(self._context, job, lambda: self._encode(job, group, work), purpose)
 
     async def _encode(self, job: LocalJob, group: tuple[str, ...], work: _EncodeTask) -> None:
         """Fetch the pieces assigned to this node and XOR them into a buffer."""

@@ -132,14 +132,14 @@ class ReplicaReceiver:
     async def _fetch_all(
         self, job: LocalJob, message: ReplicateRequest, shards: list[ShardMetadata], work: _ReceiveTask
     ) -> None:
-        if not message.light:
-            await admit(job, message, work.checkpoint)
         own = [] if message.whole else job.replicas.local_shards(work.checkpoint)
         own = [one for one in own if not job.machine.leftovers.is_duplicate(one.shard)]  # Those may be evicted.
         try:
             known = await self._context.workers.replicate(job.replicas.chunks, own) if own else {}
         except OSError as error:
             raise Degraded(f"node {self._context.node} cannot read its own slots: {error.strerror}.") from error
+        if not message.light:
+            await admit(job, message, shards, known)
 
         async def store(shard: ShardMetadata) -> None:
             if job.replicas.find(shard.rank, shard.checkpoint, shard.root_digest, aux=message.light) is None:

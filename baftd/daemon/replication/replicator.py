@@ -10,6 +10,7 @@ from typing import overload
 import msgpack
 from msgspec.structs import replace as replace_fields
 
+from baftd.checkpoint.health.node_loss import MEMORY_FAILURE
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
@@ -44,6 +45,8 @@ MIN_BACKOFF, MAX_BACKOFF = 1.0, 600.0
 """Bounds in seconds of the backoff after a failed replication of auxiliary state."""
 MEMBERSHIP_TTL = 10.0
 """Seconds for which the list of participating nodes is cached. Also the backoff after two consecutive failures."""
+MAX_MEMORY_BACKOFF = 60.0
+"""The most seconds between rounds while replicas do not fit."""
 
 
 class Replicator:
@@ -94,12 +97,7 @@ class Replicator:
         try:
             self.holders, problem = await self._place_replicas(command)
         except Exception as error:  # report every error: all nodes wait until this one succeeds or aborts the step
-            if not self.problem:
-                log = job.log.warning if self._context.settings.redundancy != "none" else job.log.debug
-                log("no_copies", step=checkpoint.step, why=str(error))
-            pause, self.problem, self.holders = self._retry_delay(), str(error), ()
-            reason = error.message if isinstance(error, BaftError) else self.problem
-            job.apply(job.machine.copy_failed(shards[0].rank, checkpoint, reason[:4000], pause))
+            self._report_failure(checkpoint, command, error)
             if not isinstance(error, BaftError | OSError):
                 raise
             return
@@ -114,6 +112,22 @@ class Replicator:
         for shard in shards:
             job.apply(job.machine.copied(shard.rank, checkpoint, location))
 
+    def _report_failure(self, checkpoint: CheckpointId, command: StartReplication, error: Exception) -> None:
+        """Abort the round on all nodes."""
+        job, replicates = self._job, self._context.settings.redundancy != "none"
+        reason = error.message if isinstance(error, BaftError) else str(error)
+        pause = self._retry_delay()
+        if not isinstance(error, NoRoom):
+            if not self.problem:
+                log = job.log.warning if replicates else job.log.debug
+                log("no_copies", step=checkpoint.step, why=str(error))
+        elif replicates and checkpoint.epoch == command.token.epoch:  # A resume step competes with leftovers.
+            reason = MEMORY_FAILURE + reason
+            pause = min(MEMBERSHIP_TTL * job.replicas.placement.failed_rounds, MAX_MEMORY_BACKOFF)
+        self.problem = str(error)
+        self.holders = ()
+        job.apply(job.machine.copy_failed(command.shards[0].rank, checkpoint, reason[:4000], pause))
+
     def _record_placement(self, checkpoint: CheckpointId, command: StartReplication) -> None:
         """Publish the holders, warn if they do not cover this node's domain, and keep a bypassed twin up to date."""
         job, settings, placement = self._job, self._context.settings, self._job.replicas.placement
@@ -127,7 +141,8 @@ class Replicator:
         if checkpoint.epoch == command.token.epoch:
             if problem and not placement.problem:
                 job.log.warning("domain_not_covered", domain=settings.domain, why=problem)
-                placement.warning = f"losing domain {settings.domain} would lose the checkpoints in memory: {problem}"
+                warning = f"losing domain {settings.domain} would lose the checkpoints in memory: {problem}"
+                placement.warnings["host_domain"] = warning
             placement.problem = problem
         twins = {node for node, peer in self._peers.items() if peer.overlap == 64 and not self._is_outside(node)}
         bypassed = placement.bypasses_twin
@@ -174,7 +189,8 @@ class Replicator:
     async def _place_replicas(self, command: StartReplication) -> tuple[tuple[str, ...], str]:
         """Replicate all shards to the configured number of nodes.
 
-        Return the nodes that succeeded and, if they are too few, the reason. Raises `Degraded` if none succeeded.
+        Return the nodes that succeeded and, if they are too few, the reason. If none succeeded, raises `NoRoom` if a
+        planned holder lacks the memory, and otherwise `Degraded`.
         """
         context, wanted = self._context, self._context.settings.copies
         participants, unresponsive = await self._find_participants(command)
@@ -182,10 +198,12 @@ class Replicator:
         ring = filter(self._qualifies, self._peers.values())
         whole = context.settings.redundancy == "peer" and not command.aux_only
         choice = choose_holders(own, ring, wanted, whole=whole, legacy=self._is_legacy)
+        # One node's second replica must not take the memory of another's first.
+        copies = 1 if self._job.copy_watch.lacks_memory else wanted
         search = HolderSearch(
             choice,
             self._exposure,
-            copies=wanted,
+            copies=copies,
             previous=self.holders,
             present={one.node for one in participants},
             outside=set(filter(self._is_outside, self._peers if own.domain and not self._is_legacy else ())),
@@ -200,9 +218,13 @@ class Replicator:
                 search.on_result(request.node, error, context.clock())
         succeeded = search.holders
         problems = search.problems + [f"{node} is not responding" for node in unresponsive]
-        reason = "; ".join(problems[:4]) or "no other node takes part in the job"
+        default = "memory is short" if succeeded and copies < wanted else "no other node takes part in the job"
+        reason = "; ".join(problems[:4]) or default
         if not succeeded:
             self._membership = None  # another node may be responding by now
+            if full := next((node for node in choice.balanced if node in search.shortages), None):
+                shortage = search.shortages[full]
+                raise NoRoom(f"on node {full}, {shortage.message}", missing=shortage.missing)
             raise Degraded(f"node {self._context.node} has no replicas of its shards on other nodes: {reason}")
         return tuple(succeeded), f"{len(succeeded)} of {wanted} replicas: {reason}" if len(succeeded) < wanted else ""
 
@@ -260,6 +282,7 @@ class Replicator:
         if self._peers_token != token:
             self._peers_token, self._peers, self._replies, self.holders = token, {}, {}, ()
             self._exposure.refusal = None
+            self._exposure.full_holders.clear()
         before = self._is_legacy, {node: peer.domain for node, peer in self._peers.items()}
         for node, alike in shared.items():
             overlap = min(64, 64 * alike // len(message.chunks)) if message.chunks else 64

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from baftd.checkpoint.health.node_loss import ReplicationMonitor
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.clients import ClientTable
@@ -23,6 +24,7 @@ class ScheduledJob(Protocol):
     context: DaemonContext
     clients: ClientTable
     machine: NodeStateMachine
+    copy_watch: ReplicationMonitor
     progress: StepProgress
     counters: Counters
     log: Logger

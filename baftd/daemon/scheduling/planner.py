@@ -535,7 +535,7 @@ class SnapshotPlanner:
         if (decision := self.governor.decision) is None:
             return
         replication = spacing = 0.0
-        if self._job.machine.allocator.is_paced:
+        if self._job.machine.allocator.is_paced and not self._job.copy_watch.lacks_memory:
             replication = self.governor.replication.round_seconds()
             spacing = max(self._min_replication_period, self.governor.breakdown(decision.interval).replication_spacing)
         self.governor.set_minimum(*self.turnaround.interval(decision.step_seconds, self.stride, replication, spacing))

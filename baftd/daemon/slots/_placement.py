@@ -22,5 +22,15 @@ class Placement:
     """The shards go to another domain, although a node of this one holds all of their tensors."""
     problem: str = ""
     """The last `PlacementReport.problem` that was logged."""
-    warning: str = ""
-    """A warning that the next trainer to send a heartbeat shows to the user."""
+    warnings: dict[str, str] = field(default_factory=dict)
+    """The warnings, by kind, that the next trainer to send a heartbeat shows to the user."""
+    failed_rounds: int = 0
+    """The rounds that have failed on any node since the last complete one."""
+    has_warned: bool = False
+    """A lack of memory for replicas has been reported since then."""
+    refused_bytes: int = 0
+    """The buffers that this node has refused in this round, although they would fit beside fewer slots."""
+    promised_bytes: int = 0
+    """The buffers for which its ranks have been asked to give up slots."""
+    review_at: float = 0.0
+    """When to check again whether ranks with two slots can have a third."""

@@ -110,6 +110,10 @@ class ReplicaStore:
         """Return a rank's replicas, including those whose local slots are gone."""
         return [copy for (owner, _), copy in self._replicas.items() if owner == rank]
 
+    def buffer_sizes(self, rank: int) -> list[int]:
+        """Return the bytes in each buffer that holds a replica of the rank, other than of its auxiliary state."""
+        return [_stored_bytes(copy) for copy in self.of_rank(rank) if copy.buffer not in AUX_BUFFERS]
+
     def inventory(self, node: str) -> tuple[StoredShard, ...]:
         """Return all complete replicas as restore sources."""
         return tuple(

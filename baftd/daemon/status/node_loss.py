@@ -128,9 +128,9 @@ def node_loss_status(context: DaemonContext, job: LocalJob, nodes: Sequence[Node
 def placement_report(job: LocalJob) -> PlacementReport | None:
     """Return where this node's shards of the replicated step are, or None if this daemon did not send them."""
     view = job.view
-    if view is None or view.peer is None or not view.is_replicated_by_current_attempt:
+    if view is None or (replicated := job.copy_watch.dependable_step(view)) is None:
         return None
-    return job.replicas.placement.reports.get(view.peer)
+    return job.replicas.placement.reports.get(replicated)
 
 
 def _current_step(job: LocalJob, view: JobView, local: Sequence[Client]) -> int:

@@ -71,9 +71,9 @@ class QueryHandler:
             return pong
         client.stall, client.waiting = ping.stall, ping.waiting
         job.recorder.on_heartbeat(client, ping)
-        if (placement := job.replicas.placement).warning:
-            pong.problems.append(Problem("host_domain", placement.warning, fatal=False))
-            placement.warning = ""
+        warnings = job.replicas.placement.warnings
+        pong.problems += [Problem(kind, text[:4000], fatal=False) for kind, text in warnings.items()]
+        warnings.clear()
         pong.aborted, pong.refused = job.incomplete.newest(client.token.epoch)
         try:
             if (effects := job.machine.allocator.set_unpinned(client.rank, ping.unpinned)) is not None:

@@ -230,8 +230,8 @@ class ActivityTracker:
         newest: dict[TierName, SavedCheckpoint] = {}
         if view.committed is not None:
             newest["memory"] = job.recorder.describe(view.committed)
-        if view.peer is not None and view.is_replicated_by_current_attempt:
-            newest["peer"] = job.recorder.describe(view.peer)
+        if (replicated := job.copy_watch.dependable_step(view)) is not None:
+            newest["peer"] = job.recorder.describe(replicated)
         if view.durable is not None:
             newest["durable"] = job.recorder.describe(view.durable)
         record.checkpoints = newest

@@ -2,7 +2,7 @@
 
 import pytest
 
-from baftd.checkpoint.redundancy._holder_search import Exposure, HolderSearch
+from baftd.checkpoint.redundancy._holder_search import MAX_FULL_NODES, Exposure, HolderSearch
 from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority
 from baftd.checkpoint.redundancy.placement import HolderChoice
 from baftd.errors import NoRoom, Unreachable
@@ -21,6 +21,18 @@ def run_search(exposure, failing=(), error=NoRoom, *, previous=(), is_resume=Fal
         for request in batch:
             search.on_result(request.node, error("no") if request.node in failing else None, now)
     return requests
+
+
+def test_a_full_cluster_is_not_searched_to_its_end():
+    nodes = tuple(f"n{index}" for index in range(2048))
+    search = HolderSearch(
+        HolderChoice((), nodes[:1], nodes[1:]), Exposure(),
+        copies=1, previous=(), present=set(nodes), outside=(), is_resume=False, now=0,
+    )  # fmt: skip
+    while requests := search.next_requests():
+        assert requests[0].reserves
+        search.on_result(requests[0].node, NoRoom("full"), 0)
+    assert len(search.shortages) == MAX_FULL_NODES
 
 
 @pytest.mark.parametrize("error", [NoRoom, Unreachable])

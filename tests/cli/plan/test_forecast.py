@@ -34,7 +34,7 @@ def test_interval_and_memory(cli, flags, steps, limit, copies):
 
 
 def test_bounce_buffers_can_exceed_the_limit(cli):
-    code, found = cli.json("plan", *JOB, "--memory-limit=1600GB", "--bounce-buffers")
+    code, found = cli.json("plan", *JOB, "--memory-limit=1000GB", "--bounce-buffers")
     assert (code, "forecast" in found) == (5, False)
 
 

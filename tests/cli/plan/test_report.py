@@ -108,19 +108,21 @@ def test_windows_and_network_that_do_not_hold_a_step(cli: Cli, declared: Path) -
 
 def test_memory_that_is_not_there_is_refused_with_the_number(cli: Cli, declared: Path) -> None:
     given = ("plan", "--layout", str(declared), "--ranks-per-node", "2", "--redundancy", "peer")
-    code, out, err = cli(*given, "--node-memory", "20 MiB")
+    code, out, _ = cli(*given, "--node-memory", "20 MiB")
+    assert code == 0
+    [needed] = re.findall("warning: the replicas do not fit, .* costs all training. .* at least (.*) per node", out)
+    assert "any one node: recoverable" in cli(*given, "--node-memory", needed)[1]
+    code, out, err = cli(*given, "--node-memory", "10 MiB")
     assert code == 5
     assert "memory: own slots " in out  # the table is there nevertheless
-    assert re.search(r"slots do not fit: node node-\d needs own slots .* MiB of shared memory, but only 20\.0 MiB", err)
-    assert re.search(r"or use --redundancy none \([\d.]+ MiB, which does not survive a node failure\)\.\n$", err)
-    _, _, err = cli(*given, "--node-memory", "10 MiB")
+    assert re.search(r"slots do not fit: node node-\d needs own slots .* MiB of shared memory, but only 10\.0 MiB", err)
     assert err.endswith("Add shared memory or spread the job over more nodes (--ranks-per-node).\n")
-    code, found = cli.json(*given, "--node-memory", "20 MiB")
+    code, found = cli.json(*given, "--node-memory", "10 MiB")
     assert code == 5
     assert found["refused"]["code"] == "no_room"
     assert found["memory"]["fits"] is False
     most = max(node["total"] for node in found["memory"]["nodes"].values())
-    assert found["memory"]["missing"] == most - 20 * MIB
+    assert found["memory"]["missing"] == most - 10 * MIB
     code, found = cli.json(*given, "--node-memory", str(most) + " B")
     assert (code, found["memory"]["fits"], found["memory"]["missing"]) == (0, True, 0)
 
@@ -135,12 +137,13 @@ def test_what_needs_less_memory_is_named(cli: Cli, declared: Path) -> None:
     assert "4 of 5 slots per rank fit: snapshots are skipped while" in out
     _, found = cli.json(*given, "--node-memory", "1 MiB")
     least = {offer["mode"]: offer["node_memory"] for offer in found["redundancy"]["offers"]}
-    code, _, err = cli(*given, "--redundancy", "peer", "--node-memory", f"{least['auto']} B")
-    assert code == 5
-    assert re.search(r"or use --redundancy (auto|parity|replicas) \([\d.]+ MiB\)\.\n$", err)
+    enough_for_auto = found["memory"]["needed_for_replicas"]
+    code, out, _ = cli(*given, "--redundancy", "peer", "--node-memory", f"{enough_for_auto} B")
+    assert code == 0
+    assert "Or use --redundancy auto, which fits." in out
     code, out, err = cli(*given, "--redundancy", "none", "--node-memory", f"{least['none'] - 1} B")
     assert code == 5
-    assert "MiB of node memory missing" in out
+    assert "1 B of node memory missing" in out
     assert "Add shared memory or spread the job over more nodes (--ranks-per-node)." in err
 
 

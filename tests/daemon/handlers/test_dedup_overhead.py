@@ -55,6 +55,7 @@ def test_switch(run_dirs: RunDirs, changes: dict[str, Any], switches: bool) -> N
         ]
         job.clients.of_job.return_value = clients
         job.is_registered.return_value = False
+        job.replicas.placement.promised_bytes = 0
         job.planner.configure_mock(latest_step=0, stride=1, is_copy_bound=case["copy_bound"])
         job.view.cadence.every, job.progress.median_step = case["every"], case["step_seconds"]
         handler = DedupHandler(context)

@@ -93,7 +93,7 @@ def test_a_member_without_room_is_named_to_the_others(shm_path: Path, monkeypatc
             monkeypatch.setattr(parity._memory, "_reserve", 1 << 60)
             problems = {str(one) for one in await group.encode("abc") if one is not None}
             assert len(problems) == 1
-            assert "node b cannot store parity: not enough shared memory" in problems.pop()
+            assert problems.pop().startswith("on node b, own slots 48.0 KiB + parity ")
 
     asyncio.run(body())
 

@@ -2,6 +2,7 @@
 
 Consecutive ranks form pipeline stages. The ranks of a stage hold the same weights, and each holds a part of the stage's
 optimizer state. The program prints one JSON line when it has resumed, and one after the step for each line of input.
+A number on that line adds so many MiB to the auxiliary state, for which the rank needs larger slots.
 """
 
 from __future__ import annotations
@@ -47,11 +48,14 @@ def main() -> int:
     reshard = options.pop("reshard", False)
     parts = parts_of(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), **options)
     arrays = state_at(0, parts)
-    ckpt = attach_arrays(JOB, arrays, parts=parts)
+    extra: dict[str, bytes] = {}
+    ckpt = attach_arrays(JOB, arrays, parts=parts, extra=lambda: extra, load_extra=extra.update)
     step = ckpt.resume(reshard=reshard)
     wrong = [name for name, expected in state_at(step, parts).items() if not np.array_equal(arrays[name], expected)]
     print(json.dumps({"step": step, "wrong": wrong}), flush=True)
-    while sys.stdin.readline():
+    while line := sys.stdin.readline():
+        if line.strip():
+            extra["late"] = os.urandom(int(line) << 20)
         with ckpt.update():
             for array in arrays.values():
                 array += 1

@@ -1,0 +1,71 @@
+"""Real daemons whose replicas do not fit. tests/site/scenarios/fallback.py has the further cases."""
+
+import pytest
+
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import wait_until
+from tests.compat.release import V050, start_release
+from tests.e2e.test_memory_limit import running
+from tests.support.programs.sharded_job import JOB
+
+pytestmark = pytest.mark.slow
+
+SIZES = {"stages": 2, "weight_mib": 12, "moment_mib": 0}
+TIGHT = "34 MiB"
+SETTINGS = {"durable_every": "1 h", "overhead_budget": "100%", "copies_every": "0.2 s"}
+
+
+def node_loss(node):
+    return node.daemon.status().jobs[0].node_loss
+
+
+def warnings(nodes):
+    return sum(log.read_text().count("host_replicas") for node in nodes for log in node.dirs.base.glob("rank-*"))
+
+
+def test_a_job_without_replicas_warns_once_and_resumes_from_the_durable_tier(node_zygote):
+    with Cluster(2, zygote=node_zygote, memory_limit=TIGHT, **SETTINGS) as cluster:
+        nodes = list(cluster.nodes.values())
+        with running(node_zygote, nodes, SIZES) as ranks:
+            ranks.train_until(lambda: warnings(nodes) > 0)
+            durable = cluster.committed("node-a", JOB)
+            assert nodes[0].baftd("pin", str(durable), "--job", JOB).code == 0
+            ranks.commit(3)
+            assert (node_loss(nodes[0]).tier, node_loss(nodes[0]).step) == ("durable", durable)
+            assert warnings(nodes) == 1
+            nodes[1].die()
+        with running(node_zygote, [cluster["node-a"], cluster.replace("node-b")], SIZES) as ranks:
+            assert ranks.resumed == durable
+            ranks.commit(2)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("redundancy", ["auto", "parity"])
+def test_a_state_that_grows_takes_the_memory_of_the_replicas(node_zygote, redundancy):
+    with Cluster(2, zygote=node_zygote, memory_limit="80 MiB", redundancy=redundancy, **SETTINGS) as cluster:
+        nodes = list(cluster.nodes.values())
+        with running(node_zygote, nodes, SIZES) as ranks:
+            ranks.train_until(lambda: cluster.committed("node-a", JOB, tier="peer") > 3)
+            wait_until(lambda: cluster.committed("node-a", JOB, tier="peer") >= ranks.committed, "the last replication")
+            ranks.grow(mib=10)
+            ranks.commit(6)
+            ranks.train_until(lambda: warnings(nodes) > 0)
+            assert node_loss(nodes[0]).tier != "peer"
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_a_small_node_works_with_an_older_daemon(node_zygote, tmp_path):
+    with start_release(V050, tmp_path) as release:
+        cluster = Cluster(2, zygote=node_zygote, **SETTINGS)
+        small, older = nodes = list(cluster.nodes.values())
+        small.dirs.more["memory_limit"] = TIGHT
+        older.daemon.zygote = release
+        with cluster:
+            assert older.daemon.status().version == V050.version
+            with running(node_zygote, nodes, SIZES) as first:
+                first.train_until(lambda: all("of shared memory" in node_loss(node).why for node in nodes))
+                first.commit(3)
+            with running(node_zygote, nodes, SIZES) as second:
+                assert second.resumed >= first.committed
+                second.commit(3)
