@@ -6,6 +6,7 @@ metadata:
 spec:
   # --nnodes plus the spares. Without `completions`, no pod is replaced once one has succeeded.
   parallelism: 3
+  # A trainer's OOM kill also ends `baftd run`, and counts against this limit.
   backoffLimit: 6
   # A new pod starts only after the old one has saved its last step and exited.
   podReplacementPolicy: Failed
