@@ -18,7 +18,6 @@ from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
 from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry, digest
 from baftd.convert.shard_files import ProgressCounter
 from baftd.errors import BaftError
-from baftd.storage.base._stream import BlockReader
 from baftd.storage.base.interface import (
     Cancel,
     CommitRequest,
@@ -95,7 +94,7 @@ class ShardStream:
             checkpoint=CheckpointId(self.token.epoch, self.step),
             rank=self.rank,
             world=self.world,
-            stream=BlockReader(self._chunks(layout)).fill,
+            stream=lambda: self._chunks(layout),
             length=layout.total_length(aux_length),
             chunks=layout.chunks(aux_length),
             digests=self._digests,

@@ -77,7 +77,7 @@ class Bench:
 
     def put(self) -> float:
         """Time an unverified `obstore.put` of the same bytes from memory, with default options."""
-        store = self.tier._store.bulk
+        store = self.tier._store.backend("brief")
         seconds = timed(lambda: obstore.put(store, "plain", self.window))
         obstore.delete(store, "plain")
         return seconds
@@ -90,7 +90,7 @@ class Bench:
     def get(self, checkpoint: CheckpointId) -> float:
         """Time `obstore.get` of the same object into memory."""
         name = f"bench/{checkpoint}/rank-00000.safetensors"
-        return timed(lambda: obstore.get(self.tier._store.bulk, name).bytes())
+        return timed(lambda: obstore.get(self.tier._store.backend("brief"), name).bytes())
 
 
 @contextmanager

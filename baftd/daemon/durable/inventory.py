@@ -10,10 +10,13 @@ from baftd.storage.base.recovery import StoredJob
 __all__ = ["private_store_id", "read_durable"]
 
 
-async def read_durable(context: DaemonContext, job: str, problems: list[str] | None = None) -> ShardInventory | None:
+async def read_durable(
+    context: DaemonContext, job: str, problems: list[str] | None = None, *, waits_for_store: bool = False
+) -> ShardInventory | None:
     """Return the durable tier's inventory of a job.
 
-    Return None if there is no tier or it is unreadable. The latter is logged and appended to `problems`.
+    Return None if there is no tier or it is unreadable. The latter is logged and appended to `problems`. An object
+    store that is throttled soon counts as unreadable, unless `waits_for_store` is set.
     """
     tier = context.tier
     if tier is None:
@@ -21,7 +24,10 @@ async def read_durable(context: DaemonContext, job: str, problems: list[str] | N
     history = await context.coordinator.history(job)
     try:
         store = await private_store_id(context)
-        stored = await context.workers.query_storage(StoredJob.read, tier, job)
+        if waits_for_store:
+            stored = await context.workers.require_storage(job, StoredJob.read, tier, job)
+        else:
+            stored = await context.workers.query_storage(StoredJob.read, tier, job)
     except (BaftError, OSError) as error:
         # An unreadable directory must not prevent a restore from memory.
         context.log.warning("durable_unreadable", job=job, why=str(error))

@@ -97,12 +97,12 @@ async def persist_parent(context: DaemonContext, job: LocalJob, parent: Checkpoi
     """
     if context.tier is None:
         raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
-    stored = await context.workers.query_storage(context.tier.describe, job.name, parent)
+    stored = await context.workers.require_storage(job.name, context.tier.describe, job.name, parent)
     if stored is None or stored.state != "complete":
         # Other nodes may still be reporting that they loaded it.
         await job.wait_until(lambda: newest_persistable(job), REQUEST_TIMEOUT)
         await persist_newest(context, job)
-        stored = await context.workers.query_storage(context.tier.describe, job.name, parent)
+        stored = await context.workers.require_storage(job.name, context.tier.describe, job.name, parent)
     if stored is None or stored.state != "complete":
         raise Degraded(
             f"job {job.name} resumed from step {parent.step} in memory, which its current ranks cannot persist.",
@@ -151,7 +151,7 @@ async def _write_in_place(
     assert context.tier is not None
     if plan_from_memory(await context.coordinator.history(job.name), [inventory], checkpoint) is None:
         return None
-    stored = await context.workers.query_storage(context.tier.describe, job.name, checkpoint)
+    stored = await context.workers.require_storage(job.name, context.tier.describe, job.name, checkpoint)
     if stored is not None and stored.state == "complete":
         return None
     operation = ShardOperation(job)

@@ -173,7 +173,9 @@ class PeerHandler:
     async def _job_in_any_tier(self, name: str) -> LocalJob:
         """Return a job that has data on this node, or raise `Degraded`, so that requests cannot create jobs here."""
         tier = self._context.tier
-        if self._is_open(name) or (tier is not None and name in await self._context.workers.query_storage(tier.jobs)):
+        if self._is_open(name) or (
+            tier is not None and name in await self._context.workers.require_storage(name, tier.jobs)
+        ):
             return await self._open_job(name)
         raise Degraded(f"node {self._context.node} has no data of job {name}.")
 
@@ -191,7 +193,7 @@ class PeerHandler:
         problems: list[str] = []
         relocated, progress = "", self._context.workers.progress
         if message.durable:
-            durable = await read_durable(self._context, message.job, problems)
+            durable = await read_durable(self._context, message.job, problems, waits_for_store=message.waits_for_store)
             if durable is not None and durable.bad:
                 relocated = await self._relocation_problem(message.job, problems)
             if durable is not None and not relocated:

@@ -123,6 +123,10 @@ class DurableRequests:
         """Return True if writes must not be throttled."""
         return bool(self.waiting or self._unattended)
 
+    def is_requested(self, step: int) -> bool:
+        """Return True if a caller on this node has asked for `step` or a later one, or waits for any write."""
+        return self.is_urgent or self._wanted >= step
+
     @property
     def next_check(self) -> float:
         """Return the time at which `advance` is due without an event, or infinity."""

@@ -37,6 +37,7 @@ from baftd.coordination.calls import Finish, ManifestWritten, Submission
 from baftd.coordination.interface import OUTAGE_TIMEOUT
 from baftd.daemon.job._attempt_end import AttemptEnd
 from baftd.daemon.job._durable_requests import Answer, Check, DurableRequests, Outcome, Reason, Repeat, Request
+from baftd.daemon.job._store_wait import StoreWait
 from baftd.daemon.job._write_meter import WriteMeter
 from baftd.daemon.job.finalize import CheckpointFinalizer, spans_directories
 from baftd.daemon.job.journal import JobJournal
@@ -51,6 +52,7 @@ from baftd.daemon.scheduling.progress import StepProgress
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable, VerificationFailed
 from baftd.memory.arena import JobArena
 from baftd.memory.slot_file import IMAGE_OFFSET
+from baftd.storage.base._throttling import StoreThrottled, Waiter, run_waiting
 from baftd.storage.base.interface import (
     ChunkTable,
     HasherFactory,
@@ -75,6 +77,8 @@ MAX_REPLACED = 3
 """Writes in a row that a divergence may replace. A script that keeps repairing itself must not starve the tier."""
 NEARLY_DONE = 0.1
 """The remaining fraction at which a write is finished first, although it delays a preempted job's last step."""
+MAX_HELD_UP = 5.0
+"""Seconds of waiting for a throttled store after which a write no longer counts as nearly done."""
 
 
 class WritingJob(SalvagingJob, Protocol):
@@ -177,7 +181,8 @@ class DurableWriter:
         """The checkpoint that is finalized in this node's directory, but possibly not yet in the others."""
         self._retention_lock = asyncio.Lock()
         self._expedited_until = -inf
-        self._active_finalizations = 0
+        self._finalizing: list[tuple[CheckpointId, FencingToken]] = []
+        self._store_wait = StoreWait()
         self._full_write_reason = ""
         self.recent: deque[CheckpointId] = deque(maxlen=job.context.settings.durable_keep + 1)
         """The newest checkpoints that this daemon has seen become durable, without those marked by then."""
@@ -191,7 +196,13 @@ class DurableWriter:
     @property
     def is_busy(self) -> bool:
         """Return True while this node writes a shard or finalizes a checkpoint."""
-        return bool(self.writes or self._active_finalizations or self.writing_operations)
+        return bool(self.writes or self._finalizing or self.writing_operations)
+
+    @property
+    def _is_awaited(self) -> bool:
+        """Return True if a trainer, a command or a shutdown waits for the job's writes."""
+        context = self._context
+        return self.requests.is_urgent or context.is_shutting_down or context.clock() < self._expedited_until
 
     @property
     def _idle_seconds(self) -> float:
@@ -201,6 +212,8 @@ class DurableWriter:
     @property
     def stall(self) -> str:
         """Describe a write that makes no progress, or return ""."""
+        if self.is_busy and (waited := self._store_wait.stalled_seconds(self._context.clock())) > STALL_TIMEOUT:
+            return f"{self._context.settings.durable_place} has throttled the write for {waited:.0f} s; retrying."
         writes = [(write.work.stalled_seconds, checkpoint.step) for (checkpoint, _), write in self.writes.items()]
         stalled, step = max(writes, default=(0.0, 0))
         stalled = min(stalled, self._idle_seconds)  # A shard may be waiting for the others, or being read back.
@@ -233,8 +246,9 @@ class DurableWriter:
         """Return True if this node has much of an older step left to write, and no caller has asked for that one."""
         job = self._job
         done, total = self._context.workers.write_progress.totals(job.name)
+        is_held_up = bool(self.writes) and self._store_wait.stalled_seconds(self._context.clock()) > MAX_HELD_UP
         return (
-            total - done > max(NEARLY_DONE * total, UNTHROTTLED_BYTES)
+            (is_held_up or total - done > max(NEARLY_DONE * total, UNTHROTTLED_BYTES))
             and not job.machine.history.divergence(CheckpointId(token.epoch, step))
             and not job.end_of(token).has_lost_node  # A lost node may have written its part of the older step.
             and not any(one.reason is Reason.SAVE and one.step < step for one in self.requests.waiting)
@@ -359,9 +373,8 @@ class DurableWriter:
         if self._aborted == shard.checkpoint:  # a retry: a later attempt resumed from it
             self._aborted = None
         work = context.workers.create_work("durable", shard.image_length, within=self._durable_period())
-        is_awaited = self.requests.is_urgent or context.is_shutting_down or context.clock() < self._expedited_until
         # A device rank has no slot for the write, so it should end while the step is still held for its replication.
-        is_awaited |= context.replicates and job.has_device(command.rank)
+        is_awaited = self._is_awaited or (context.replicates and job.has_device(command.rank))
         if is_awaited or shard.image_length <= UNTHROTTLED_BYTES:
             work.expedite()
         if all(checkpoint != shard.checkpoint for checkpoint, _ in self.writes):
@@ -418,13 +431,49 @@ class DurableWriter:
     async def _write_with_retry(self, command: StartPersist, write: _ActiveWrite) -> ShardRecord:
         """Write the shard. If the disk is full, retry once after retention has run."""
         durable = self._context.workers.durable
+
+        def write_shard() -> ShardRecord:
+            return run_waiting(self._waiter(command.shard.checkpoint), self._write_shard, command, write)
+
         if command.rank == 0 and self.requests.failure:  # One node is enough, unless the disk is full.
             await self._free_space(command.token, command.shard.checkpoint, full=False)
         try:
-            return await durable(self._write_shard, command, write, throttle=write.work)
+            return await durable(write_shard, throttle=write.work)
         except NoRoom:
             await self._free_space(command.token, command.shard.checkpoint, full=True)
-        return await durable(self._write_shard, command, write, throttle=write.work)
+        return await durable(write_shard, throttle=write.work)
+
+    def _waiter(self, checkpoint: CheckpointId) -> Waiter:
+        """Return the function that a worker thread calls while the store throttles its write of `checkpoint`."""
+        give_up = threading.Event()
+
+        def waiter(waited: float) -> None:
+            if give_up.is_set():
+                raise StoreThrottled(
+                    f"writing {checkpoint} was aborted, because it blocked snapshots while "
+                    f"{self._context.settings.durable_place} throttled it for {waited:.0f} s.",
+                    hint="If this recurs, check the store's health and its request limits.",
+                )
+            self._context.call_in_loop(self._on_throttled, checkpoint, waited, give_up)
+
+        return waiter
+
+    def _on_throttled(self, checkpoint: CheckpointId, waited: float, give_up: threading.Event) -> None:
+        context, now = self._context, self._context.clock()
+        written, _ = context.workers.write_progress.totals(self._job.name)
+        self._store_wait.on_throttled(now, waited, written)
+        is_periodic = not (self._is_awaited or self.requests.is_requested(checkpoint.step))
+        if self._store_wait.should_give_up(now, is_periodic=is_periodic, blocks_snapshots=self._blocks_snapshots()):
+            give_up.set()
+
+    def _blocks_snapshots(self) -> bool:
+        """Return True if a training rank has no slot, or sees no commits, as when a rank on another node has none."""
+        job, allocator = self._job, self._job.machine.allocator
+        for client in job.clients.of_job(job.name):
+            has_no_slot = allocator.lacks_slot(client.rank) and not allocator.is_settling(client.rank)
+            if client.is_training and (has_no_slot or client.stall is not None):
+                return True
+        return False
 
     async def _free_space(self, token: FencingToken, writing: CheckpointId, *, full: bool) -> None:
         """Apply retention ahead of a write. The last pass may not have run, and a failed write triggers none."""
@@ -526,12 +575,16 @@ class DurableWriter:
 
     async def _finalize(self, command: WriteManifest) -> None:
         job, checkpoint = self._job, command.checkpoint
+        key = (checkpoint, command.token)
+        if key in self._finalizing and self._store_wait.is_throttled(self._context.clock()):
+            return  # The coordinator repeats its command every minute.
         if spans_directories(command):
             self._partially_finalized = checkpoint
-        self._active_finalizations += 1
+        finalizer = CheckpointFinalizer(self._context, self._tier, self._waiter(checkpoint))
+        self._finalizing.append(key)
         try:
             with job.spans.span("manifest", step=checkpoint.step):
-                await CheckpointFinalizer(self._context, self._tier).finalize(job.name, command, job.machine.history)
+                await finalizer.finalize(job.name, command, job.machine.history)
         except (BaftError, OSError) as error:
             failure = self._local_error(error)
             self._record_failure(None, checkpoint, failure)
@@ -540,7 +593,7 @@ class DurableWriter:
             self._finalized = checkpoint
             await self._report(checkpoint, ManifestWritten(checkpoint))
         finally:
-            self._active_finalizations -= 1
+            self._finalizing.remove(key)
             job.changed.set()
 
     async def finalize_for_peer(self, message: FinalizeRequest) -> Ack:

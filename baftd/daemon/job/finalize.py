@@ -9,24 +9,29 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 
 import msgpack
 
 from baftd.checkpoint.commit.events import WriteManifest
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.daemon.runtime._fanout import ask_node
+from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Unreachable
+from baftd.storage.base._throttling import Waiter, run_waiting
 from baftd.storage.base.interface import CommitRequest, ShardRecord, Tier
 from baftd.storage.base.recovery import divergence_tag
+from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import FinalizeRequest
 from baftd.wire.records import read_parts
 
 __all__ = ["FINALIZE_TIMEOUT", "CheckpointFinalizer", "spans_directories"]
 
 FINALIZE_TIMEOUT = 120.0
-"""Seconds for another node to write a manifest, which may involve waiting for shards to become visible."""
+"""Seconds without progress for another node to write a manifest. It may wait for shards to become visible."""
 _MAX_CONCURRENT_REQUESTS = 16
 """Limited because each request lists all shards."""
 
@@ -39,7 +44,8 @@ def spans_directories(command: WriteManifest) -> bool:
 class CheckpointFinalizer:
     """Writes manifests, locally and through other nodes' daemons."""
 
-    def __init__(self, context: DaemonContext, tier: Tier) -> None:
+    def __init__(self, context: DaemonContext, tier: Tier, on_throttled: Waiter = lambda waited: None) -> None:
+        self._on_throttled = on_throttled
         self._context = context
         self._tier = tier
 
@@ -86,7 +92,7 @@ class CheckpointFinalizer:
         checkpoint = CheckpointId(origin.epoch, message.step)
         if mark := history.divergence(checkpoint):
             tag = divergence_tag(checkpoint, mark, time.time())
-            await self._context.workers.durable_metadata(self._tier.put_tag, message.job, tag)
+            await self._store(message.job, self._tier.put_tag, message.job, tag)
         request = CommitRequest(
             message.job,
             checkpoint,
@@ -98,14 +104,24 @@ class CheckpointFinalizer:
             parent=CheckpointId(*message.parent) if message.parent else None,
             by=token,
         )
-        await self._context.workers.durable_metadata(self._tier.commit, request)
+        await self._store(message.job, self._tier.commit, request)
+
+    async def _store(self, job: str, work: Callable[..., object], *args: object) -> None:
+        workers = self._context.workers
+        with workers.store_waiter(job, "write") as keep_alive:
+
+            def waiter(waited: float) -> None:
+                keep_alive(waited)
+                self._on_throttled(waited)
+
+            await workers.durable_metadata(run_waiting, waiter, work, *args)
 
     async def _write_remote(self, nodes: list[str], message: FinalizeRequest, limit: asyncio.Semaphore) -> None:
         """Have one of `nodes`, which share a directory, write the manifest there."""
         async with limit:
             for node in nodes:
                 try:
-                    await self._context.ask(node, message, timeout=FINALIZE_TIMEOUT)
+                    await ask_node(self._context, node, message, Ack, FINALIZE_TIMEOUT, follow=WRITES)
                     return
                 except Unreachable:
                     if node == nodes[-1]:

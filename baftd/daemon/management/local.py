@@ -19,6 +19,7 @@ from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.errors import TryAgain, UsageError
+from baftd.storage.base._throttling import run_waiting
 from baftd.storage.base.forking import copy_shard
 from baftd.storage.base.interface import DurableCheckpoint, Tier
 from baftd.storage.base.tags import PIN, Tag
@@ -76,7 +77,8 @@ class LocalOperations:
             record = await copy_slot(self._jobs[request.job], request)
             return ShardCopied(msgpack.packb([record.to_fields()]))
         if isinstance(request, CopyShard):
-            return await workers.urgent(self._copy_shard, request)
+            with workers.store_waiter(request.new_job, "write") as waiter:
+                return await workers.urgent(run_waiting, waiter, self._copy_shard, request)
         if isinstance(request, UpdateTags):
             await workers.query_storage(self._update_tags, request)
         elif isinstance(request, PersistCheckpoint | PersistNewest):
@@ -117,7 +119,7 @@ class LocalOperations:
         context, name = self._context, request.job
         catalog = NodeCatalog()
         if request.durable and context.tier is not None:
-            catalog = await context.workers.query_storage(self._durable_catalog, name)
+            catalog = await context.workers.require_storage(name, self._durable_catalog, name)
         shards: dict[CheckpointId, list[StoredShard]] = {}
         job = self._jobs.get(name)
         if job is not None:

@@ -221,7 +221,7 @@ class JobSaver:
     async def _durable_reply(self, name: str, checkpoint: CheckpointId) -> SaveReply:
         context, path = self._context, ""
         if context.tier is not None:  # with node-local directories, this node may hold no part of the checkpoint
-            stored = await context.workers.query_storage(context.tier.describe, name, checkpoint)
+            stored = await context.workers.require_storage(name, context.tier.describe, name, checkpoint)
             path = stored.path if stored is not None else ""
         return SaveReply(name, checkpoint.step, checkpoint.epoch, "durable", path)
 

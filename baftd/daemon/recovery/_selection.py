@@ -99,7 +99,7 @@ class Selection(Restore):
     async def _survey(self) -> JobSurvey:
         spec = self._spec
         hold = self._operation.slots == "hold" and not spec.dry_run
-        survey = await self._planner.survey(self._job.name, hold=hold)
+        survey = await self._planner.survey(self._job.name, hold=hold, waits_for_store=True)
         self._operation.include(survey.leases)
         self.highest_step = max(self.highest_step, survey.highest_step)
         # Ranks that have started meanwhile only wait for this restore.

@@ -23,7 +23,6 @@ from baftd.daemon.slots.replica_store import LocalShard
 from baftd.errors import Degraded, VerificationFailed
 from baftd.memory.copy_files import StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.storage.base._stream import BlockReader
 from baftd.storage.io.reader import chunk_runs
 
 RUNS_PER_TRANSFER = 8
@@ -61,10 +60,15 @@ class StreamedShard:
         return FetchedChunks.from_lengths(lengths, bytes(digests))
 
     @contextmanager
-    def reader(self) -> Iterator[Callable[[memoryview], None]]:
+    def reader(self) -> Iterator[Callable[[], Iterator[memoryview]]]:
         """Yield a `ShardWrite.stream`."""
-        with closing(self.chunks()) as chunks:
-            yield BlockReader(map(memoryview, chunks)).fill
+        with ExitStack() as opened:
+
+            def stream() -> Iterator[memoryview]:
+                opened.close()
+                return map(memoryview, opened.enter_context(closing(self.chunks())))
+
+            yield stream
 
 
 def open_stream(job: LocalJob, held: StoredShard, stop: threading.Event, holds: ExitStack) -> StreamedShard:

@@ -188,5 +188,5 @@ def _slot_write(job: LocalJob, index: int, shard: ShardMetadata) -> Iterator[Sha
 @contextmanager
 def _streamed_write(job: LocalJob, stream: StreamedShard) -> Iterator[ShardWrite]:
     chunks = stream.known or stream.verify(lambda done: job.context.workers.progress.record(job.name, "write"))
-    with stream.reader() as read_into:
-        yield replace(describe_write(job, stream.shard, *chunks), stream=read_into)
+    with stream.reader() as blocks:
+        yield replace(describe_write(job, stream.shard, *chunks), stream=blocks)

@@ -39,7 +39,7 @@ from baftd.checkpoint.recovery.distribution import (
     split_plan,
 )
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
-from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, restorable
+from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, recovery_points, restorable
 from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
@@ -168,7 +168,22 @@ class Restore:
                 return False
             return has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories)
 
-        return await self._planner.survey(name, is_sufficient=is_sufficient)
+        survey = await self._planner.survey(name, is_sufficient=is_sufficient)
+        if survey.durable_problems and self._context.settings.durable_url and await self._needs_store(survey):
+            survey = await self._planner.survey(name, is_sufficient=is_sufficient, waits_for_store=True)
+        return survey
+
+    async def _needs_store(self, survey: JobSurvey) -> bool:
+        """Return False if the step to resume from is in memory, so that a throttled store need not be waited for."""
+        name, spec, coordinator = self._job.name, self._spec, self._context.coordinator
+        wants_newest = not spec.fresh and spec.step is None and spec.at_most is None
+        if not wants_newest or self._unavailable:
+            return True
+        history = await coordinator.history(name)
+        newest = recovery_points(history, survey.inventories).newest
+        if newest is None or history.divergence(newest):
+            return True
+        return not has_newest_commit(history, await coordinator.view(name), survey.inventories)
 
     async def _plan_new_epoch(self, survey: JobSurvey) -> RestorePlan:
         job, spec = self._job, self._spec

@@ -136,6 +136,7 @@ class Surveyor:
         quick: bool = False,
         is_sufficient: SurveyCheck | None = None,
         suspects: Collection[str] = (),
+        waits_for_store: bool = False,
     ) -> JobSurvey:
         """Ask every live node for its trainers of a job and, with `shards`, for its shards.
 
@@ -149,6 +150,7 @@ class Surveyor:
             is_sufficient: Decides whether to stop waiting once only silent nodes are left. By default they are awaited
                 until their leases expire.
             suspects: The nodes that count as silent from the start.
+            waits_for_store: Wait for a throttled object store, instead of reporting it as unreadable.
         """
         known = tuple(await self._context.coordinator.nodes(sure=True))
         leases = [lease for lease in known if lease.alive]
@@ -158,7 +160,9 @@ class Surveyor:
         stores = {lease.info.store: lease.info.name for lease in reversed(leases)}
         stores[own] = self._context.node
         reporters = set(stores.values())
-        request = InventoryRequest(node=self._context.node, job=name, shards=shards, hold=hold, rescue=quick)
+        request = InventoryRequest(
+            node=self._context.node, job=name, shards=shards, hold=hold, rescue=quick, waits_for_store=waits_for_store
+        )
         failed: set[str] = set()
         requests = {
             node: self._request_holdings(

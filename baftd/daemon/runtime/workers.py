@@ -16,18 +16,20 @@ import asyncio
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from baftd.daemon.runtime._progress import DataProgress
+from baftd.daemon.runtime._progress import DataProgress, Kind
 from baftd.daemon.runtime.priority import ThreadPriorities
 from baftd.daemon.runtime.storage_reads import MAX_READ_THREADS, StorageReads
 from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.runtime.write_progress import WriteProgress
 from baftd.errors import Degraded
 from baftd.memory.numa import run_on_node
+from baftd.storage.base._throttling import Waiter, run_waiting
 from baftd.system._cgroups import usable_cores
 from baftd.system._threads import ThreadBudget
 
@@ -153,9 +155,32 @@ class WorkerPools:
         finally:
             self.awaited_queries -= 1
 
+    async def require_storage(self, job: str, work: Callable[..., T], *args: Any) -> T:
+        """Like `query_storage`, but wait for a throttled object store, because `job` cannot do without the answer."""
+        with self.store_waiter(job, "transfer") as waiter:
+            return await self.query_storage(run_waiting, waiter, work, *args)
+
+    @contextmanager
+    def store_waiter(self, job: str, kind: Kind) -> Iterator[Waiter]:
+        """Yield a waiter that ends its wait when the block is left or the daemon stops.
+
+        The wait has its own limit, and counts as progress so that trainers and other nodes do not time out first.
+        """
+        cancel = self.create_cancel_event()
+
+        def waiter(waited: float) -> None:
+            if cancel.is_set():
+                raise Degraded("the wait for the throttled store was canceled.")
+            self.progress.record(job, kind)
+
+        try:
+            yield waiter
+        finally:
+            cancel.set()
+
     async def _query_storage(self, work: Callable[..., T], *args: Any) -> T:
         if self._storage_timeout is None:
-            return await self.urgent(work, *args)
+            return await self._submit(self._query_pool, work, *args)
         now = self._clock()
         if (
             self._pending_queries

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from itertools import chain
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.header import header_length, parse_shard_header, plan_shard
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, digest
-from baftd.storage.base._stream import BlockReader, verified_chunks
+from baftd.storage.base._stream import verified_chunks
 from baftd.storage.base.interface import Cancel, ShardRecord, ShardWrite, Tier
 
 __all__ = ["copy_shard"]
@@ -47,12 +47,18 @@ def copy_shard(
             token, step=old.step, updates=old.updates, aux_length=old.aux_length, saved_at=old.saved_at
         )
         header_chunks = [memoryview(header)[start : start + CHUNK] for start in range(0, len(header), CHUNK)]
+        unread = [chunks]
+
+        def stream() -> Iterator[memoryview]:
+            rest = unread.pop() if unread else islice(verified_chunks(source), old.header_chunks, None)
+            return chain(header_chunks, rest)
+
         shard = ShardWrite(
             job=new_job,
             checkpoint=CheckpointId(token.epoch, old.step),
             rank=rank,
             world=old.world,
-            stream=BlockReader(chain(header_chunks, chunks)).fill,
+            stream=stream,
             length=new.total_length(old.aux_length),
             chunks=new.chunks(old.aux_length),
             digests=b"".join(map(digest, header_chunks)) + source.digests[DIGEST_BYTES * old.header_chunks :],

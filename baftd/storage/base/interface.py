@@ -12,7 +12,7 @@ from __future__ import annotations
 import ctypes
 import os
 import threading
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Annotated, Any, Literal, Protocol
@@ -124,8 +124,10 @@ class ShardWrite:
     """If None, or if the tier has no hard links, the shard is stored as one safetensors file."""
     hasher: HasherFactory = plain_hasher
     """Digests the chunks that the write reads from `fd`, which need not be all."""
-    stream: Callable[[memoryview], None] | None = None
-    """Replaces `fd` for a shard that no file holds, and excludes `incremental`. Fills a buffer with the next bytes."""
+    stream: Callable[[], Iterator[memoryview]] | None = None
+    """Replaces `fd` for a shard that no file holds, and excludes `incremental`. Each call yields the bytes from
+    the start, in blocks that are valid until the next one.
+    """
 
 
 @dataclass(frozen=True)

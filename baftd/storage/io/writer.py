@@ -27,6 +27,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from baftd.errors import BaftError, Degraded, VerificationFailed
+from baftd.storage.base._stream import BlockReader
 from baftd.storage.base.interface import Cancel, Limiter, ShardWrite
 from baftd.storage.io.file_ops import FileOps, enable_direct_io
 
@@ -58,21 +59,22 @@ class TransferControl:
 
     def admit(self, nbytes: int, what: str) -> None:
         """Wait until the limiter admits `nbytes`. Raise `Degraded` if canceled or past the deadline."""
-        self._check(what)
+        self.check(what)
         delay = self.limiter(nbytes) if self.limiter is not None else 0.0
         if delay <= 0:
             return
         if self.deadline is not None:
             delay = min(delay, max(0.0, self.deadline - self.clock()))
         (self.cancel if self.cancel is not None else threading.Event()).wait(delay)
-        self._check(what)
+        self.check(what)
 
     def for_readback(self, written: int) -> TransferControl:
         """Return the control for reading back this transfer's `written` bytes, which counts as its progress."""
         report = self.progress
         return replace(self, limiter=None, progress=report and (lambda _: report(written)))
 
-    def _check(self, what: str) -> None:
+    def check(self, what: str) -> None:
+        """Raise `Degraded` if canceled or past the deadline."""
         if self.cancel is not None and self.cancel.is_set():
             raise Degraded(f"{what} was canceled. No partial data was left behind.")
         if self.deadline is not None and self.clock() >= self.deadline:
@@ -246,16 +248,17 @@ class SequentialReader:
     def __init__(self, shard: ShardWrite, label: str) -> None:
         self._shard = shard
         self._label = label
+        self._stream = BlockReader(shard.stream()) if shard.stream is not None else None
         self._offset = 0
         self._chunk = 0
         self._begin_chunk()
 
     def read_into(self, buffer: memoryview) -> None:
         """Fill `buffer` with the next bytes. Raises `VerificationFailed`, or the stream's error."""
-        if self._shard.stream is None:
+        if self._stream is None:
             read_slot(self._shard, self._label, buffer, self._offset)
         else:
-            self._shard.stream(buffer)
+            self._stream.fill(buffer)
         self._offset += len(buffer)
         at = 0
         while at < len(buffer):

@@ -8,28 +8,33 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from math import inf
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from baftd._advice import format_install_command
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
+from baftd.storage.base._throttling import LONG_WAIT, SHORT_WAIT, Waiter, current_waiter
 from baftd.storage.io.writer import run_niced
+from baftd.storage.objectstore._retry import FIRST_DELAY, MAX_DELAY, Retrier, WaitPolicy
 from baftd.storage.objectstore.credentials import CredentialProvider, find_keys, find_region
 from baftd.storage.objectstore.errors import is_missing, is_server_response, is_timeout, translate_store_error
+from baftd.telemetry import get_logger
 
 if TYPE_CHECKING:
-    from obstore.store import ObjectStore
+    from obstore.store import ObjectStore, RetryConfig
 
 __all__ = ["REQUEST_TIMEOUT", "ObjectInfo", "ObjectStoreClient", "run_abortable"]
 
 T = TypeVar("T")
 
 REQUEST_TIMEOUT = 10.0
-"""Seconds allowed for a small request including its retries, or for each 1,000 objects of a listing."""
+"""Seconds allowed for a small request with its retries, or for each 1,000 objects of a listing, unless throttled."""
 PROBE_TIMEOUT = 2.0
 """Seconds allowed for probing a store that was unresponsive."""
 _ATTEMPTS = 3
@@ -38,6 +43,29 @@ _MAX_CONCURRENT_READS = 16
 """Maximum number of small objects read concurrently."""
 _POLL_INTERVAL = 0.1
 """Seconds between abort checks."""
+_WARN_AFTER = 5.0
+_WARNING_INTERVAL = 60.0
+"""Seconds between warnings about requests that have been throttled for `_WARN_AFTER` seconds."""
+
+Retries = Literal["none", "brief", "long"]
+_RETRY_CONFIGS: dict[Retries, RetryConfig] = {
+    "none": {"max_retries": 0},
+    "brief": {
+        "max_retries": 10,
+        "retry_timeout": timedelta(seconds=40),  # The cause must be known before an upload counts as stalled.
+        "backoff": {"max_backoff": timedelta(seconds=0.5)},
+    },
+    "long": {
+        "max_retries": 1000,
+        "retry_timeout": timedelta(minutes=4),  # A retry is not signed again, and credentials may last only 5 minutes.
+        "backoff": {
+            "init_backoff": timedelta(seconds=FIRST_DELAY),
+            "max_backoff": timedelta(seconds=MAX_DELAY),
+            "base": 3,
+        },
+    },
+}
+"""The retries that obstore makes by itself, with jitter. See `_retry`."""
 
 
 @dataclass(frozen=True)
@@ -70,17 +98,13 @@ def run_abortable(work: Callable[[], Coroutine[Any, Any, T]], abort_reason: Call
 
 @dataclass
 class _ConnectionState:
-    """Reachability state, shared by all copies of a client."""
+    """The state that all copies of a client share."""
 
     probe_timeout: float
     """Timeout in seconds of the probe that must succeed before the next request, or 0 if no probe is needed."""
-
-
-@dataclass
-class _LastResponse:
-    """The time of the store's latest response."""
-
-    at: float = 0.0
+    stores: dict[Retries, ObjectStore] = field(default_factory=dict)
+    warned_at: float = -inf
+    lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class ObjectStoreClient:
@@ -107,29 +131,99 @@ class ObjectStoreClient:
         self._clock = clock
         self._timeout = timeout
         self._connection = _ConnectionState(min(timeout, REQUEST_TIMEOUT / _ATTEMPTS))
-        self._store = _connect(url, endpoint, seconds=timeout / _ATTEMPTS)
-        self.bulk = _connect(url, endpoint, seconds=600.0)
-        """The store for large transfers, whose callers enforce their own timeouts."""
+        self._endpoint = endpoint
+        self._store = self.backend("none")
+        self._policy = WaitPolicy(SHORT_WAIT)
+        self._check_fence: Callable[[], object] | None = None
+
+    def backend(self, retries: Retries) -> ObjectStore:
+        """Return the obstore store that makes these retries. The caller enforces a timeout."""
+        stores = self._connection.stores
+        with self._connection.lock:
+            if retries not in stores:
+                stores[retries] = _connect(self.url, self._endpoint, _RETRY_CONFIGS[retries])
+            return stores[retries]
 
     def for_operation(self, operation: str) -> ObjectStoreClient:
-        """Return a copy whose errors name the operation, such as "writing the shard of rank 3"."""
-        client = copy(self)
+        """Return a copy whose errors name the operation, such as "writing the shard of rank 3".
+
+        Within `run_waiting`, the copy waits as that function says.
+        """
+        waiter = current_waiter.get()
+        client = copy(self) if waiter is None else self.waiting(waiter)
         client.operation = operation
         return client
 
-    def request(
-        self, work: Callable[[], Coroutine[Any, Any, T]], name: str, last_response: _LastResponse | None = None
-    ) -> T:
-        """Run small requests with a timeout and translate their errors.
+    def waiting(self, *waiters: Waiter) -> ObjectStoreClient:
+        """Return a copy that waits `LONG_WAIT` for a throttled store, and also reports to `waiters`."""
+        client = copy(self)
+        client._policy = WaitPolicy(LONG_WAIT, (*self._policy.waiters, *waiters))
+        return client
 
-        `work` can update `last_response` to extend the timeout while the store keeps responding. A store that has not
-        responded yet, or was unresponsive, is probed first, so that an unreachable store fails fast.
+    def waiting_briefly(self) -> ObjectStoreClient:
+        """Return a copy that waits only `SHORT_WAIT`."""
+        client = copy(self)
+        client._policy = WaitPolicy(SHORT_WAIT, self._policy.waiters)
+        return client
+
+    @property
+    def waits_long(self) -> bool:
+        """Whether this copy comes from `waiting`."""
+        return self._policy.limit == LONG_WAIT
+
+    def fenced_by(self, check_fence: Callable[[], object]) -> ObjectStoreClient:
+        """Return a copy that calls `check_fence` before it repeats a throttled write or deletion.
+
+        The caller's own check may be minutes old by then.
         """
-        where = f"{self.url}/{name}".rstrip("/")
-        if self._connection.probe_timeout:
-            self._run_with_timeout(self._probe, where, self._connection.probe_timeout)
+        client = copy(self)
+        client._check_fence = check_fence
+        return client
+
+    def retrier(self, name: str) -> Retrier:
+        """Return the retrier for one call on the object or prefix `name`."""
+        policy = WaitPolicy(self._policy.limit, (self._warn_throttled, *self._policy.waiters))
+        return Retrier(f"{self.operation} failed: {self._locate(name)}", policy, self._clock)
+
+    def _locate(self, name: str) -> str:
+        return f"{self.url}/{name}".rstrip("/")
+
+    def _warn_throttled(self, waited: float) -> None:
+        now = self._clock()
+        if waited >= _WARN_AFTER and now - self._connection.warned_at >= _WARNING_INTERVAL:
+            self._connection.warned_at = now
+            get_logger("daemon").warning("durable_throttled", path=self.url, operation=self.operation)
+
+    def _request(
+        self, request: Callable[[], Awaitable[T]], name: str, *, is_change: bool = False, is_compound: bool = False
+    ) -> T:
+        """Send one small request.
+
+        Args:
+            is_change: Whether it writes or deletes.
+            is_compound: Whether it may consist of many requests, so that one try gets the whole timeout.
+        """
+
+        async def try_once(retrier: Retrier) -> T:
+            if is_change and retrier.was_throttled and self._check_fence is not None:
+                await retrier.watch(asyncio.to_thread(self._check_fence))
+            return await (request() if is_compound else self._with_try_timeout(request()))
+
+        return self._run(lambda retrier: retrier.send(partial(try_once, retrier)), name)
+
+    async def _with_try_timeout(self, request: Awaitable[T]) -> T:
+        has_connections = not self.url.startswith("file://")  # Otherwise another try would be no faster.
+        return await asyncio.wait_for(request, self._timeout / _ATTEMPTS if has_connections else None)
+
+    def _run(self, work: Callable[[Retrier], Coroutine[Any, Any, T]], name: str) -> T:
+        """Run small requests for as long as the store responds, and translate their errors.
+
+        A store that has not responded yet, or was unresponsive, is probed first, so that an unreachable one fails fast.
+        """
+        if probe_timeout := self._connection.probe_timeout:
+            self._run_with_timeout(lambda retrier: retrier.send(self._probe), name, probe_timeout)
             self._connection.probe_timeout = 0.0
-        return self._run_with_timeout(work, where, self._timeout, last_response)
+        return self._run_with_timeout(work, name, self._timeout)
 
     async def _probe(self) -> None:
         """Send a HEAD request. Any response, even an error, shows that the store is reachable."""
@@ -141,25 +235,24 @@ class ObjectStoreClient:
             if not is_server_response(error):
                 raise
 
-    def _run_with_timeout(
-        self,
-        work: Callable[[], Coroutine[Any, Any, T]],
-        where: str,
-        seconds: float,
-        last_response: _LastResponse | None = None,
-    ) -> T:
-        last = last_response or _LastResponse()
-        last.at = self._clock()
+    def _run_with_timeout(self, work: Callable[[Retrier], Coroutine[Any, Any, T]], name: str, seconds: float) -> T:
+        where = self._locate(name)
+        retrier = self.retrier(name)
         hint = "Run `baftd doctor` to test the store."
         if self.url.startswith("s3://") and find_keys() is None:
             hint = "No credentials were found in the environment: the lookup of an instance role may have failed."
         timeout_error = Degraded(
             f"{self.operation} failed: {where}: the store has not responded for {seconds:.2g} s.", hint=hint
         )
+
+        def abort_reason() -> BaftError | None:
+            return timeout_error if self._clock() - retrier.responsive_at >= seconds else None
+
         try:
-            return run_abortable(work, lambda: timeout_error if self._clock() - last.at >= seconds else None)
-        except BaftError:
-            self._connection.probe_timeout = min(PROBE_TIMEOUT, self._timeout)
+            return run_abortable(partial(work, retrier), abort_reason)
+        except BaftError as error:
+            if error is timeout_error:
+                self._connection.probe_timeout = min(PROBE_TIMEOUT, self._timeout)
             raise
         except Exception as error:  # obstore's exceptions have no common base class
             if is_missing(error):
@@ -181,23 +274,37 @@ class ObjectStoreClient:
                 [one["path"].rpartition("/")[2] for one in found["objects"]],
             )
 
-        return self.request(work, prefix)
+        return self._request(work, prefix)
 
     def list_objects(self, prefix: str) -> dict[str, ObjectInfo]:
         """Return all objects under `prefix`, which ends with "/", by relative name."""
         import obstore
 
-        last_response = _LastResponse()
+        most_listed = 0
 
-        async def work() -> dict[str, ObjectInfo]:
-            found = {}
-            async for batch in obstore.list(self._store, prefix, chunk_size=1000):
-                last_response.at = self._clock()
-                for one in batch:
-                    found[one["path"].removeprefix(prefix)] = ObjectInfo(one["size"], one["e_tag"] or "")
-            return found
+        async def read_pages(retrier: Retrier, retries: Retries) -> dict[str, ObjectInfo]:
+            nonlocal most_listed
+            found: dict[str, ObjectInfo] = {}
+            pages = obstore.list(self.backend(retries), prefix, chunk_size=1000)
+            while True:
+                next_page = anext(pages, None)
+                page = await (self._with_try_timeout(next_page) if retries == "none" else next_page)
+                if page is None:
+                    return found
+                for entry in page:
+                    found[entry["path"].removeprefix(prefix)] = ObjectInfo(entry["size"], entry["e_tag"] or "")
+                retrier.record_progress(is_repeated=len(found) <= most_listed)
+                most_listed = max(most_listed, len(found))
 
-        return self.request(work, prefix, last_response)
+        async def try_once(retrier: Retrier) -> dict[str, ObjectInfo]:
+            if not most_listed:
+                return await read_pages(retrier, "none")
+            # A listing cannot be continued on every store, so it begins again and obstore repeats single pages.
+            if retrier.was_throttled:
+                return await retrier.watch(read_pages(retrier, "long"))
+            return await read_pages(retrier, "brief")
+
+        return self._run(lambda retrier: retrier.send(partial(try_once, retrier)), prefix)
 
     def head(self, name: str) -> ObjectInfo:
         """Return the size and ETag of an object."""
@@ -207,7 +314,7 @@ class ObjectStoreClient:
             one = await obstore.head_async(self._store, name)
             return ObjectInfo(one["size"], one["e_tag"] or "")
 
-        return self.request(work, name)
+        return self._request(work, name)
 
     def read(self, name: str, limit: int) -> bytes:
         """Read a small object. Raise `FormatError` if it exceeds `limit` bytes."""
@@ -220,27 +327,31 @@ class ObjectStoreClient:
         """Read small objects concurrently. A missing or oversized object maps to its error."""
         import obstore
 
-        async def one(name: str, turn: asyncio.Semaphore) -> bytes | FileNotFoundError | FormatError:
-            async with turn:
-                try:
-                    found = await obstore.get_async(self._store, name)
-                    if found.meta["size"] > limit:
-                        size = found.meta["size"]
-                        return FormatError(f"{self.url}/{name} is damaged: it has {size} bytes, more than {limit}.")
-                    return bytes(await found.bytes_async())
-                except FileNotFoundError as error:
-                    if is_missing(error):
-                        return FileNotFoundError(2, "is missing", f"{self.url}/{name}")
-                    raise
+        async def get(name: str) -> bytes | FileNotFoundError | FormatError:
+            try:
+                found = await self._with_try_timeout(obstore.get_async(self._store, name))
+                if found.meta["size"] > limit:
+                    size = found.meta["size"]
+                    return FormatError(f"{self.url}/{name} is damaged: it has {size} bytes, more than {limit}.")
+                return bytes(await found.bytes_async())
+            except FileNotFoundError as error:
+                if is_missing(error):
+                    return FileNotFoundError(2, "is missing", f"{self.url}/{name}")
+                raise
 
-        async def work(batch: Sequence[str]) -> list[bytes | FileNotFoundError | FormatError]:
+        async def work(batch: Sequence[str], retrier: Retrier) -> list[bytes | FileNotFoundError | FormatError]:
             turn = asyncio.Semaphore(_MAX_CONCURRENT_READS)
-            return await asyncio.gather(*(one(name, turn) for name in batch))
+
+            async def get_in_turn(name: str) -> bytes | FileNotFoundError | FormatError:
+                async with turn:
+                    return await retrier.send(partial(get, name))
+
+            return await asyncio.gather(*map(get_in_turn, batch))
 
         result: dict[str, bytes | FileNotFoundError | FormatError] = {}
         for at in range(0, len(names), 8 * _MAX_CONCURRENT_READS):
             batch = names[at : at + 8 * _MAX_CONCURRENT_READS]
-            result.update(zip(batch, self.request(partial(work, batch), batch[0]), strict=True))
+            result.update(zip(batch, self._run(partial(work, batch), batch[0]), strict=True))
         return result
 
     def read_range(self, name: str, start: int, length: int) -> bytes:
@@ -250,7 +361,7 @@ class ObjectStoreClient:
         async def work() -> bytes:
             return bytes(await obstore.get_range_async(self._store, name, start=start, length=length))
 
-        return self.request(work, name)
+        return self._request(work, name)
 
     # ------------------------------------------------------------------------------------------ writing
 
@@ -261,7 +372,7 @@ class ObjectStoreClient:
         async def work() -> None:
             await obstore.put_async(self._store, name, data, use_multipart=False)
 
-        self.request(work, name)
+        self._request(work, name, is_change=True)
 
     def create(self, name: str, data: bytes) -> bool:
         """Create a small object, or return False if it exists.
@@ -270,21 +381,16 @@ class ObjectStoreClient:
         created it.
         """
         import obstore
-        from obstore.exceptions import AlreadyExistsError, GenericError, PreconditionError
+        from obstore.exceptions import AlreadyExistsError, PreconditionError
 
         async def work() -> bool:
-            while True:  # until the request's timeout; obstore does not repeat a conditional write that timed out
-                try:
-                    await obstore.put_async(self._store, name, data, mode="create")
-                except (AlreadyExistsError, PreconditionError):
-                    return False
-                except GenericError as error:
-                    if not is_timeout(error):
-                        raise
-                else:
-                    return True
+            try:
+                await obstore.put_async(self._store, name, data, mode="create")
+            except (AlreadyExistsError, PreconditionError):
+                return False
+            return True
 
-        return self.request(work, name)
+        return self._request(work, name, is_change=True)
 
     def remove(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones."""
@@ -292,16 +398,19 @@ class ObjectStoreClient:
 
         wanted = list(names)
 
+        # Some stores take a request for each object. One that fails must not make all the others start over.
+        store = self.backend("brief" if len(wanted) > 1 else "none")
+
         async def one(name: str) -> None:
             try:
-                await obstore.delete_async(self._store, name)
+                await obstore.delete_async(store, name)
             except FileNotFoundError as error:
                 if not is_missing(error):
                     raise
 
         async def work(batch: list[str]) -> None:
             try:
-                await obstore.delete_async(self._store, batch)
+                await obstore.delete_async(store, batch)
             except FileNotFoundError as error:
                 if not is_missing(error):
                     raise
@@ -309,7 +418,7 @@ class ObjectStoreClient:
 
         for at in range(0, len(wanted), 1000):
             batch = wanted[at : at + 1000]
-            self.request(partial(work, batch), batch[0])
+            self._request(partial(work, batch), batch[0], is_change=True, is_compound=len(wanted) > 1)
 
 
 @cache
@@ -339,8 +448,8 @@ def _check_prefix_support(url: str) -> None:
         )
 
 
-def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
-    """Create the obstore store for `url`. `seconds` is the timeout of a single request attempt."""
+def _connect(url: str, endpoint: str, retry_config: RetryConfig) -> ObjectStore:
+    """Create the obstore store for `url`."""
     try:
         from obstore.store import AzureStore, GCSStore, LocalStore, S3Store
     except ImportError as error:
@@ -356,10 +465,10 @@ def _connect(url: str, endpoint: str, *, seconds: float) -> ObjectStore:
     options: dict[str, Any] = {
         "client_options": {
             "connect_timeout": timedelta(seconds=3),
-            "timeout": timedelta(seconds=seconds),
+            "timeout": timedelta(minutes=10),
             **({"allow_http": True} if server.startswith("http://") else {}),
         },
-        "retry_config": {"max_retries": 5, "retry_timeout": timedelta(seconds=min(60.0, 2 * seconds))},
+        "retry_config": retry_config,
     }
     bucket, _, prefix = path.partition("/")
     if prefix:

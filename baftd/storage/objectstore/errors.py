@@ -5,17 +5,33 @@ obstore's own message is never included, because it is long and may contain part
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 from baftd.errors import BaftError, Degraded, NoRoom
 from baftd.storage.objectstore.credentials import find_region
 
-__all__ = ["is_invalid_range", "is_missing", "is_server_response", "is_timeout", "translate_store_error"]
+__all__ = [
+    "is_invalid_range",
+    "is_missing",
+    "is_server_response",
+    "is_throttled",
+    "is_timeout",
+    "is_transient",
+    "translate_store_error",
+]
 
 _CODE = re.compile(r"<Code>([^<]{1,100})</Code>")
 _STATUS = re.compile(r"status code: ([0-9]{3} [A-Za-z ]{1,40})")
 _NO_BUCKET = re.compile(r"NoSuchBucket|ContainerNotFound|specified bucket does not exist")
 _FULL = re.compile(r"StorageFull|QuotaExceeded|InsufficientStorage|507 Insufficient|No space left")
+_THROTTLED = re.compile(
+    r"status code: (429|503)\b"
+    r"|(<Code>|\(code: )(429|503|SlowDown|ServerBusy|OperationTimedOut|Throttling|TooManyRequests|RequestLimitExceeded)"
+)
+"""S3 answers 503, Google 429 or 503, and Azure 503 or 500 OperationTimedOut. The completion of an upload and a bulk
+deletion can carry the code in a response with status 200.
+"""
 _REDIRECT = re.compile(r"redirect without LOCATION|BareRedirect|status code: 301\b", re.I)
 """S3 answers a request to the wrong region with a 301 that obstore cannot follow."""
 _WRONG_REGION = re.compile(
@@ -46,7 +62,25 @@ def is_invalid_range(error: Exception) -> bool:
 
 def is_timeout(error: Exception) -> bool:
     """Return whether the request timed out."""
+    if isinstance(error, asyncio.TimeoutError):
+        return True
     return re.search(r"kind: Timeout|operation timed out|TimedOut", str(error)) is not None
+
+
+def is_throttled(error: Exception) -> bool:
+    """Return whether the store has asked for fewer requests."""
+    text = str(error)
+    return not isinstance(error, BaftError) and _THROTTLED.search(text) is not None and not _FULL.search(text)
+
+
+def is_transient(error: Exception) -> bool:
+    """Return whether the request may succeed if it is repeated at once, as after a broken connection."""
+    text = str(error)
+    if isinstance(error, BaftError) or _FULL.search(text):
+        return False
+    if status := _STATUS.search(text):
+        return status[1].startswith(("5", "408"))
+    return is_timeout(error) or (type(error).__name__ == "GenericError" and not is_server_response(error))
 
 
 def is_server_response(error: Exception) -> bool:

@@ -6,13 +6,13 @@ Describing a complete checkpoint reads only its `MANIFEST`. Shard manifests are 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from msgspec.structs import asdict
 
 from baftd.checkpoint.model.ids import CheckpointId, step_directory
 from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
+from baftd.storage.base._throttling import StoreThrottled
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.inventory import (
     CHECKPOINT_LIMIT,
@@ -104,13 +104,16 @@ class ObjectInventory:
 
     def _read_manifests(self, names: Sequence[str]) -> Mapping[str, bytes | Exception]:
         """Read `MANIFEST` objects. One that the store refuses maps to its error, so that it cannot hide the others."""
-        with suppress(Degraded):  # find out below which ones failed
+        try:
             return self.store.read_all(names, CHECKPOINT_LIMIT)
+        except Degraded as error:  # find out below which ones failed
+            if isinstance(error, StoreThrottled) and not self.store.waits_long:
+                raise  # Only a long wait can show that the cause is a single object.
         read: dict[str, bytes | Exception] = {}
         failures = 0
         for name in names:
             try:
-                read.update(self.store.read_all([name], CHECKPOINT_LIMIT))
+                read.update(self.store.waiting_briefly().read_all([name], CHECKPOINT_LIMIT))
             except Degraded as error:
                 read[name] = error
                 failures += 1

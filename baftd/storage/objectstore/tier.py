@@ -6,6 +6,7 @@ directory: `<prefix>/<job>/step-<k>.e<epoch>/rank-00000.safetensors` and so on.
 
 Differences from a directory:
 
+- The store may throttle requests. `baftd.storage.base._throttling` says for how long each call then waits.
 - Readers take no lease. A read fails if the checkpoint is deleted meanwhile.
 - A sweep removes incomplete checkpoints of superseded epochs, which can never be completed.
 - The parts of a killed upload appear in no listing. On S3 with static keys, a sweep aborts such uploads (see
@@ -77,7 +78,7 @@ from baftd.storage.objectstore.download import download, download_range
 from baftd.storage.objectstore.fence import ObjectFence
 from baftd.storage.objectstore.inventory import ObjectInventory, Objects
 from baftd.storage.objectstore.multipart_gc import S3Uploads
-from baftd.storage.objectstore.upload import STALL_TIMEOUT, TransferWatchdog, Upload
+from baftd.storage.objectstore.upload import STALL_TIMEOUT, Upload
 
 __all__ = ["ObjectTier"]
 
@@ -148,7 +149,6 @@ class ObjectTier:
         """See `Tier.write_shard`."""
         job, checkpoint, rank, length = shard.job, shard.checkpoint, shard.rank, shard.length
         inventory = self._inventory(job, f"writing the shard of rank {rank} of {checkpoint}")
-        store = inventory.store
         manifest = ShardManifest.from_write(shard, self.node)
         if shard.incremental is not None:
             shard.incremental.warn(
@@ -158,8 +158,11 @@ class ObjectTier:
         bounds = TransferControl(
             self._clock, limiter, cancel, timeout_at if deadline is None else min(timeout_at, deadline), progress
         )
-        fence, writer = ObjectFence(store, job), by or shard.token
+        inventory, bounds = _for_transfer(inventory, bounds)
+        fence, writer = ObjectFence(inventory.store, job), by or shard.token
         fence.open(writer)
+        store = inventory.store.fenced_by(lambda: fence.check(writer))
+        inventory = replace(inventory, store=store)
         prefix = inventory.prefix(checkpoint)
         if writer.epoch > checkpoint.epoch:  # keep a sweep from treating the objects as stale
             store.put(f"{prefix}/{writer_marker_name(writer.epoch)}", b"")
@@ -170,7 +173,8 @@ class ObjectTier:
         label = f"rank {rank}: {self.url}/{name}"
         e_tag = Upload(store, shard, bounds, label, lambda: fence.check(writer), self._stall_timeout).run(name)
         encoded = manifest.encode()
-        with _deleted_on_error(store, name, lambda: fence.check(writer)):
+        cleanup_fence = replace(fence, store=fence.store.waiting_briefly())
+        with _deleted_on_error(store.waiting_briefly(), name, lambda: cleanup_fence.check(writer)):
             found = store.head(name)
             if found.nbytes != length or (e_tag and found.e_tag and found.e_tag != e_tag):
                 raise VerificationFailed(
@@ -213,6 +217,7 @@ class ObjectTier:
     def commit(self, request: CommitRequest) -> DurableCheckpoint:
         """See `Tier.commit`. All shards must be in this store."""
         inventory = self._inventory(request.job, f"committing {request.checkpoint}")
+        inventory = replace(inventory, store=inventory.store.waiting())
         prefix = inventory.prefix(request.checkpoint)
         path = f"{self.url}/{prefix}"
         refusal = f"{path} cannot be committed"
@@ -229,8 +234,9 @@ class ObjectTier:
         stored = self._check_shards(inventory, request, refusal)
         fence.check(by)
         name = f"{prefix}/{CHECKPOINT_MANIFEST}"
-        if not inventory.store.create(name, manifest.encode()) and not self._is_committed(inventory, manifest):
-            inventory.store.put(name, manifest.encode())  # replace a damaged manifest: all shards were just checked
+        store = inventory.store.fenced_by(lambda: fence.check(by))
+        if not store.create(name, manifest.encode()) and not self._is_committed(inventory, manifest):
+            store.put(name, manifest.encode())  # replace a damaged manifest: all shards were just checked
         return request.result(path, stored)
 
     def _check_shards(self, inventory: ObjectInventory, request: CommitRequest, refusal: str) -> list[ShardRecord]:
@@ -304,6 +310,7 @@ class ObjectTier:
         self, inventory: ObjectInventory, checkpoint: CheckpointId, record: ShardRecord, bounds: TransferControl
     ) -> VerifyResult:
         """Verify one shard. Damage is returned in the result; cancellation or an outage raises `Degraded`."""
+        inventory, bounds = _for_transfer(inventory, bounds)
         name = f"{inventory.prefix(checkpoint)}/{shard_name(record.rank)}"
         label = f"rank {record.rank}: {self.url}/{name}"
         try:
@@ -334,8 +341,8 @@ class ObjectTier:
         """See `Tier.fetch`."""
         inventory = self._inventory(job, f"reading the shard of rank {rank} of {checkpoint}", saved_as)
         prefix = inventory.prefix(checkpoint)
+        inventory, bounds = _for_transfer(inventory, TransferControl(self._clock, None, cancel, None, progress))
         manifest, record = self._committed_shard(inventory, checkpoint, rank)
-        bounds = TransferControl(self._clock, None, cancel, None, progress)
         read = ShardRead(manifest, bounds, f"rank {rank}: {record.path}", sink, select)
         download(inventory.store, f"{prefix}/{shard_name(rank)}", read, self._stall_timeout)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(read.table), manifest.digests)
@@ -346,13 +353,13 @@ class ObjectTier:
     ) -> Iterator[ShardReader]:
         """See `Tier.open_reader`."""
         inventory = self._inventory(job, f"reading the shard of rank {rank} of {checkpoint}", saved_as)
+        inventory, bounds = _for_transfer(inventory, TransferControl(self._clock))
         manifest, record = self._committed_shard(inventory, checkpoint, rank)
         name = f"{inventory.prefix(checkpoint)}/{shard_name(rank)}"
         label = f"rank {rank}: {record.path}"
 
         def read_into(buffer: memoryview, offset: int) -> None:
-            watchdog = TransferWatchdog(f"reading {label}", TransferControl(self._clock), self._stall_timeout)
-            download_range(inventory.store, name, label, buffer, offset, watchdog)
+            download_range(inventory.store, name, label, buffer, offset, bounds, self._stall_timeout)
 
         yield ShardReader(record, manifest.chunks(), manifest.digests, read_into)
 
@@ -503,6 +510,26 @@ class ObjectTier:
             return False
         prefixes, objects = self._store.children(f"{name}/")
         return any(checkpoint_of(one) for one in prefixes) or any(fence_epoch(one) for one in objects)
+
+
+def _for_transfer(inventory: ObjectInventory, bounds: TransferControl) -> tuple[ObjectInventory, TransferControl]:
+    """Return the inventory and control for a transfer that waits for a throttled store, within `bounds`.
+
+    The wait repeats the last progress report, so that the callers' timeouts do not take it for a hang.
+    """
+    most_done = 0
+
+    def report(done: int) -> None:
+        nonlocal most_done
+        most_done = max(most_done, done)  # An upload may begin again.
+        if bounds.progress is not None:
+            bounds.progress(most_done)
+
+    def on_wait(waited: float) -> None:
+        bounds.check(inventory.store.operation)
+        report(most_done)
+
+    return replace(inventory, store=inventory.store.waiting(on_wait)), replace(bounds, progress=report)
 
 
 @contextmanager

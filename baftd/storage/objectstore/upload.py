@@ -2,60 +2,60 @@
 
 A process that can write to the slot can change or truncate it at any time. Each part is therefore copied with `preadv`
 into a private buffer, so that the hashed bytes are the bytes sent. The store assembles the object only after the last
-part, so partial objects are never visible. Memory use is `MAX_CONCURRENT_PARTS` + 2 parts.
+part, so partial objects are never visible. `_parts` bounds the memory.
+
+obstore at first repeats a failed part only briefly, so that a full or unreachable store fails fast. If the cause turns
+out to be throttling, the upload begins again, and each part now backs off for minutes.
 
 `TransferWatchdog` aborts an upload that stalls or exceeds its deadline. After an orderly failure (damage, fencing, or
-cancellation between parts) the uploaded parts are deleted. If the store is unresponsive, they remain.
+cancellation between parts) the uploaded parts are deleted. If the store is unresponsive or throttled, they may
+remain.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from math import inf
 
 from baftd.errors import BaftError, Degraded
 from baftd.storage.base.interface import ShardWrite
 from baftd.storage.io.writer import SequentialReader, TransferControl
-from baftd.storage.objectstore.client import ObjectStoreClient, run_abortable
+from baftd.storage.objectstore._parts import BufferBudget, plan_parts
+from baftd.storage.objectstore._retry import Retrier
+from baftd.storage.objectstore.client import ObjectStoreClient, Retries, run_abortable
 from baftd.storage.objectstore.errors import translate_store_error
 
-__all__ = ["MAX_CONCURRENT_PARTS", "PART_BYTES", "STALL_TIMEOUT", "TransferWatchdog", "Upload", "part_size"]
+__all__ = ["STALL_TIMEOUT", "TransferWatchdog", "Upload"]
 
-PART_BYTES = 8 << 20
-"""Default part size. Stores accept at most 10,000 parts, equal in size except the last. S3 requires at least 5 MiB."""
-MAX_CONCURRENT_PARTS = 8
-"""Maximum number of parts in flight."""
-MAX_CONCURRENT_UPLOADS = 8
-"""Maximum number of shards in flight in one process, which bounds the buffers at 640 MiB with the default part size."""
-_upload_slots = threading.BoundedSemaphore(MAX_CONCURRENT_UPLOADS)
+_buffer_budget = BufferBudget()
 STALL_TIMEOUT = 60.0
-"""Seconds without a completed part after which a transfer is aborted."""
-_MAX_PARTS = 9000
+"""Seconds without a completed part after which a transfer is aborted, unless it is throttled."""
 _CANCEL_GRACE = 5.0
 """Seconds that a canceled upload gets to delete its parts."""
-
-
-def part_size(length: int) -> int:
-    """Return the part size for an object of `length` bytes: `PART_BYTES`, or more whole MiB if needed."""
-    minimum = -(-length // _MAX_PARTS)
-    return max(PART_BYTES, -(-minimum // (1 << 20)) << 20)
 
 
 class TransferWatchdog:
     """Decides when to abort a transfer: on cancellation, at its deadline, or after a stall."""
 
-    def __init__(self, operation: str, bounds: TransferControl, stall_timeout: float = STALL_TIMEOUT) -> None:
+    def __init__(self, operation: str, bounds: TransferControl, retrier: Retrier, stall_timeout: float) -> None:
+        self._retrier = retrier
         self._operation = operation
         self._bounds = bounds
         self._stall_timeout = stall_timeout
         self._last_progress = bounds.clock()
         self._cancelled: float | None = None
 
-    def record_progress(self) -> None:
-        """Record that the transfer made progress."""
-        self._last_progress = self._bounds.clock()
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Count a block as progress. It must have its own timeout, and may itself wait for a throttled store."""
+        self._last_progress = inf
+        try:
+            yield
+        finally:
+            self._last_progress = self._bounds.clock()
 
     def abort_reason(self) -> BaftError | None:
         """Return the error to abort the transfer with, or None to continue."""
@@ -69,7 +69,7 @@ class TransferWatchdog:
                 f"{self._operation} did not finish before its deadline.",
                 hint="The store is too slow: raise durable_timeout, durable_every or durable_rate.",
             )
-        if now - self._last_progress > self._stall_timeout:
+        if now - max(self._last_progress, self._retrier.responsive_at) > self._stall_timeout:
             return Degraded(
                 f"{self._operation} was aborted: no part was transferred for {self._stall_timeout:g} s.",
                 hint="Run `baftd doctor` to test the store.",
@@ -99,6 +99,10 @@ class _BufferPool:
         self._in_use.append((buffer, part))
         return part
 
+    def clear(self) -> None:
+        """Free the buffers now. A traceback may keep the upload alive for much longer."""
+        self._in_use.clear()
+
 
 @dataclass
 class Upload:
@@ -115,7 +119,9 @@ class Upload:
     label: str
     before_complete: Callable[[], object]
     stall_timeout: float = STALL_TIMEOUT
-    _offset: int = 0
+    _most_accepted: int = 0
+    _failed_at: float = 0.0
+    _source_error: BaftError | None = None
 
     def run(self, name: str) -> str:
         """Write the object `name` and return its ETag.
@@ -123,61 +129,98 @@ class Upload:
         Raises `VerificationFailed` if a chunk does not match its digest, `Degraded` or `NoRoom`. Errors from
         `before_complete` propagate.
         """
-        with _upload_slots:
-            return self._upload(name)
-
-    def _upload(self, name: str) -> str:
-        import obstore
-
-        self._part = part_size(self.shard.length)
-        self._buffers = _BufferPool(min(self._part, self.shard.length))
-        self._reader = SequentialReader(self.shard, self.label)
-        self._watchdog = TransferWatchdog(f"writing {self.label}", self.bounds, self.stall_timeout)
-
-        async def work() -> str:
-            done = await obstore.put_async(
-                self.store.bulk,
-                name,
-                self,
-                use_multipart=self.shard.length > self._part,  # otherwise a single request
-                chunk_size=self._part,
-                max_concurrency=MAX_CONCURRENT_PARTS,
-            )
-            return done["e_tag"] or ""
-
-        try:
-            tag = run_abortable(work, self._watchdog.abort_reason)
-        except BaftError:
-            raise
-        except Exception as error:  # obstore's exceptions have no common base class
-            raise translate_store_error(error, self.store.operation, f"{self.store.url}/{name}") from error
+        self._operation = f"writing {self.label}"
+        self._plan = plan_parts(self.shard.length, self.shard.world)
+        self._buffers = _BufferPool(min(self._plan.size, self.shard.length))
+        upload = self._upload_parts if self.shard.length > self._plan.size else self._upload_whole
+        with _buffer_budget.reserve(self._plan.buffer_bytes, lambda: self.bounds.check(self._operation)):
+            self._retrier = self.store.retrier(name)
+            self._watchdog = TransferWatchdog(self._operation, self.bounds, self._retrier, self.stall_timeout)
+            try:
+                tag = run_abortable(lambda: upload(name), self._abort_reason)
+            except BaftError:
+                raise
+            except Exception as error:  # obstore's exceptions have no common base class
+                raise translate_store_error(error, self.store.operation, f"{self.store.url}/{name}") from error
+            finally:
+                self._buffers.clear()
         self._report_progress(self.shard.length)
         return tag
 
-    def __aiter__(self) -> Upload:
-        return self
+    def _abort_reason(self) -> BaftError | None:
+        if self._source_error is not None and self.bounds.clock() - self._failed_at > _CANCEL_GRACE:
+            return self._source_error  # obstore is still trying to delete the parts.
+        return self._watchdog.abort_reason()
 
-    async def __anext__(self) -> memoryview:
-        """Return the next part. obstore calls this whenever it has capacity for another one.
+    async def _upload_whole(self, name: str) -> str:
+        import obstore
 
-        Blocking the event loop is harmless here, because obstore sends from its own threads.
-        """
-        self._watchdog.record_progress()
-        if self._offset >= self.shard.length:
-            await asyncio.to_thread(self.before_complete)
-            self._watchdog.record_progress()
-            raise StopAsyncIteration
-        size = min(self._part, self.shard.length - self._offset)
-        self.bounds.admit(size, f"writing {self.label}")
+        data = await self._read_part(SequentialReader(self.shard, self.label), self.shard.length)
+
+        async def try_once() -> str:
+            await self._confirm()
+            result = await obstore.put_async(self.store.backend("none"), name, data, use_multipart=False)
+            return result["e_tag"] or ""
+
+        return await self._retrier.send(try_once)
+
+    async def _upload_parts(self, name: str) -> str:
+        import obstore
+
+        async def put(retries: Retries) -> str:
+            try:
+                result = await obstore.put_async(
+                    self.store.backend(retries),
+                    name,
+                    self._parts(),
+                    use_multipart=True,
+                    chunk_size=self._plan.size,
+                    max_concurrency=self._plan.concurrency,
+                )
+            except Exception:
+                if self._source_error is not None:  # obstore reports a failure to delete the parts in its place.
+                    raise self._source_error from None
+                raise
+            return result["e_tag"] or ""
+
+        async def try_once() -> str:
+            return await (self._retrier.watch(put("long")) if self._retrier.was_throttled else put("brief"))
+
+        return await self._retrier.send(try_once, transient_retries=0)
+
+    async def _parts(self) -> AsyncIterator[memoryview]:
+        """Yield the parts of one try. obstore takes the next one whenever it has capacity for it."""
+        size, length = self._plan.size, self.shard.length
+        in_flight = self._plan.concurrency * size
+        try:
+            reader = SequentialReader(self.shard, self.label)
+            for offset in range(0, length, size):
+                part = await self._read_part(reader, min(size, length - offset))
+                if (accepted := offset - in_flight) > 0:
+                    self._retrier.record_progress(is_repeated=accepted <= self._most_accepted)
+                    self._most_accepted = max(self._most_accepted, accepted)
+                self._report_progress(accepted + len(part))
+                yield part
+            await self._confirm()
+        except BaftError as error:
+            self._source_error = error
+            self._failed_at = self.bounds.clock()
+            raise
+
+    async def _read_part(self, reader: SequentialReader, size: int) -> memoryview:
+        """Read the next part. Blocking the event loop is harmless, because obstore sends from its own threads."""
+        self.bounds.admit(size, self._operation)
         part = self._buffers.take(size)
-        if self.shard.stream is None:
-            self._reader.read_into(part)
-        else:
-            await asyncio.to_thread(self._reader.read_into, part)  # The stream may run an event loop of its own.
-        self._offset += size
-        self._report_progress(self._offset - MAX_CONCURRENT_PARTS * self._part)
-        self._watchdog.record_progress()
+        with self._watchdog.paused():
+            if self.shard.stream is None:
+                reader.read_into(part)
+            else:
+                await asyncio.to_thread(reader.read_into, part)  # The stream may run an event loop of its own.
         return part
+
+    async def _confirm(self) -> None:
+        with self._watchdog.paused():
+            await asyncio.to_thread(self.before_complete)
 
     def _report_progress(self, done: int) -> None:
         if self.bounds.progress is not None and done > 0:

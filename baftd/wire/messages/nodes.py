@@ -185,6 +185,8 @@ class InventoryRequest(NodeMessage, tag="holdings_request"):
     report_parent: tuple[WireToken, list[Rank]] | None = None
     """Report these ranks' shards of the checkpoint that the epoch starts from, although no process has loaded them."""
     digests: DigestQuery | None = None
+    waits_for_store: bool = False
+    """Wait for a throttled object store. Releases before 0.6.0 report it as unreadable."""
 
 
 class LiveTrainer(Struct, frozen=True, kw_only=True):
