@@ -8,8 +8,7 @@ obstore at first repeats a failed part only briefly, so that a full or unreachab
 out to be throttling, the upload begins again, and each part now backs off for minutes.
 
 `TransferWatchdog` aborts an upload that stalls or exceeds its deadline. After an orderly failure (damage, fencing, or
-cancellation between parts) the uploaded parts are deleted. If the store is unresponsive or throttled, they may
-remain.
+cancellation between parts) the uploaded parts are deleted. An unresponsive or throttled store may keep them.
 """
 
 from __future__ import annotations
