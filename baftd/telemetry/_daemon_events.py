@@ -35,6 +35,7 @@ LEADS = {
     "durable_not_fenced": "older attempts could not be locked out of the durable tier",
     "durable_not_incremental": "the durable write is not incremental",
     "durable_not_told": "the durable checkpoint could not be reported to the coordinator",
+    "durable_throttled": "{path} is throttling requests, which delays {operation}",
     "durable_unreadable": "the durable tier< at {path}> cannot be read",
     "durable_write_canceled": "the durable write was canceled",
     "durable_write_failed": "the durable write failed",
