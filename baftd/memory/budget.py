@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+from collections import Counter
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
@@ -18,7 +19,7 @@ from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import preflight
 from baftd.memory._kernel import Kernel
-from baftd.memory._peaks import PeakTracker
+from baftd.memory._peaks import HOST, NUMA, PeakTracker
 from baftd.memory.arena import ArenaRoot
 
 __all__ = ["MemoryBudget", "PrivateMemory"]
@@ -57,8 +58,12 @@ def _occupied(path: str) -> int:
 class MemoryBudget:
     """Admits the allocations of all jobs on a node. Thread-safe. Checks and reservations can block briefly."""
 
-    def __init__(self, root: ArenaRoot, *, limit: int = 0, reserve: int = 0) -> None:
-        """Create the budget. `limit` is `memory_limit`, or 0 for none, and `reserve` is `memory_reserve`."""
+    def __init__(self, root: ArenaRoot, *, limit: int = 0, reserve: int = 0, upload_buffers: int = 0) -> None:
+        """Create the budget. `limit` is `memory_limit`, or 0 for none, and `reserve` is `memory_reserve`.
+
+        `upload_buffers` is the most private memory that writes to the durable tier take.
+        """
+        self._upload_buffers = upload_buffers
         self.peaks = PeakTracker(Kernel())
         self._root = root
         self._limit = limit
@@ -198,6 +203,15 @@ class MemoryBudget:
         readings = self._read(reservations, optional=optional)
         return preflight.check(self._root.shm_dir, reserve=self._reserve, readings=readings, **sizes)
 
+    def _peak_margins(self, readings: preflight.MemoryLimits) -> Counter[str]:
+        """Add the upload buffers to the observed peaks. Only the final save may be fast enough to fill them."""
+        margins = self.peaks.sample()
+        if self._upload_buffers:
+            buffers = min(self._upload_buffers, self._root.usage())  # they hold copies of slots
+            for scope in (HOST, NUMA, *(group.path for group in readings.cgroups)):
+                margins[scope] += buffers
+        return margins
+
     def _read(self, reservations: Iterable[_Reservation], *, optional: bool = False) -> preflight.MemoryLimits:
         # Reservations are read first: memory that is allocated meanwhile then counts twice instead of not at all.
         reserved = sum(reservation.unused() for reservation in reservations)
@@ -205,7 +219,7 @@ class MemoryBudget:
         requested = sum(memory.requested for memory in private)
         readings = preflight.read(self._root.shm_dir)
         if optional:
-            readings = replace(readings, peak_margins=self.peaks.sample())
+            readings = replace(readings, peak_margins=self._peak_margins(readings))
         used = self._root.usage() + requested + sum(memory.allocated for memory in private) if self._limit else 0
         readings = replace(readings, memory_available=readings.memory_available - requested)
         return replace(readings, reserved=reserved, memory_limit=self._limit, arena_used=used)

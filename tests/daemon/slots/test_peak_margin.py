@@ -12,6 +12,8 @@ from baft_client import attach_arrays
 from baftd.cli.main import main
 from baftd.daemon.service import ServiceHooks
 from baftd.memory._kernel import CgroupLimit, Kernel
+from baftd.memory.arena import ArenaRoot
+from baftd.memory.budget import MemoryBudget
 from scripts.harness.daemon import RunDirs, wait_until
 from tests.support.idle_job import MIB, slot_files
 from tests.support.own_daemon import own_daemon
@@ -56,3 +58,13 @@ def test_a_peak_at_the_limit_leaves_the_required_slots(
             assert "the trainers' peaks leave" in capsys.readouterr().out
             main(["doctor", *elsewhere])
             assert "the daemon can allocate another 9" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("slots", "margin"), [(2, 2), (8, 4)])
+def test_optional_slots_leave_the_buffers_of_an_upload(
+    run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch, slots: int, margin: int
+) -> None:
+    monkeypatch.setattr(Kernel, "cgroups", lambda kernel: (CgroupLimit("/job", limit=20 * MIB, used=0),))
+    monkeypatch.setattr(ArenaRoot, "usage", lambda root: slots * MIB)
+    budget = MemoryBudget(ArenaRoot(run_dirs.settings().shm_dir), upload_buffers=4 * MIB)
+    assert (budget.available(), budget.available(optional=True)) == (20 * MIB, (20 - margin) * MIB)
