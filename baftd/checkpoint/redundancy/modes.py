@@ -21,7 +21,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 
-from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_per_node, assign_to_all_holders
 from baftd.checkpoint.redundancy._refusals import place_within
 from baftd.checkpoint.redundancy.fault_tolerance import FaultTolerance, fault_tolerance
@@ -183,7 +182,7 @@ def compare_modes(
         if rule is SlotRule.USUAL or memory is None:
             return need
         has_third = rule is SlotRule.CAPPED and policy.slots.steady * need.slot_bytes <= memory
-        return need.with_slots(policy.slots.steady if has_third else MIN_SLOTS)
+        return need.with_slots(policy.slots.steady if has_third else 2)
 
     estimates = []
     for mode in MODES:
