@@ -46,15 +46,15 @@ prepare_python() {
     install_requirements "$target" "$(requirements "${@:2}")" "$target/bin/python" -m pip install
 }
 
-# unpack_arm64 ROOT PACKAGES...: unpack Debian's arm64 packages and their dependencies into ROOT.
+# unpack_debian ARCHITECTURE ROOT PACKAGES...: unpack Debian's packages and their dependencies into ROOT.
 # apt gets a state of its own, so the host's architectures and package lists stay as they are.
-unpack_arm64() {
-    local root=$1 state=$1.apt archive
-    local apt=(apt-get -o APT::Architecture=arm64 -o APT::Architectures=arm64
+unpack_debian() {
+    local root=$2 state=$2.apt archive
+    local apt=(apt-get -o "APT::Architecture=$1" -o "APT::Architectures=$1"
         -o "Dir::State=$state" -o "Dir::State::status=$state/status" -o "Dir::Cache=$state")
     mkdir -p "$state"/{lists,archives}/partial && touch "$state/status" || return 1
     quietly "${apt[@]}" update || return 1
-    quietly "${apt[@]}" install --download-only --no-install-recommends -y "${@:2}" || return 1
+    quietly "${apt[@]}" install --download-only --no-install-recommends -y "${@:3}" || return 1
     for archive in "$state"/archives/*.deb; do
         dpkg -x "$archive" "$root" || return 1
     done
@@ -72,7 +72,7 @@ prepare_aarch64() {
     fi
     if [ ! -x "$target/bin/python" ]; then
         say "unpacking an arm64 Python into $target"
-        if ! unpack_arm64 "$target/sysroot" python3 libpython3-dev libstdc++6 libxxhash-dev; then
+        if ! unpack_debian arm64 "$target/sysroot" python3 libpython3-dev libstdc++6 libxxhash-dev; then
             say "apt-get could not fetch arm64 packages (see above); the aarch64 tests will be skipped"
             return
         fi

@@ -3,7 +3,7 @@
 #
 #   scripts/test.sh                   the default group: every package, and a real kill-and-resume per adapter
 #   scripts/test.sh --slow            the slow group: real processes, fault matrices and integrations
-#   scripts/test.sh --full            both groups, plus benchmarks, larger matrices, other Pythons and aarch64
+#   scripts/test.sh --full            both groups, plus benchmarks, larger matrices, other Pythons and emulated machines
 #   scripts/test.sh --latest          the adapters on Python 3.12, with the newest release of each framework
 #   scripts/test.sh tests/wire -n 0   any pytest arguments; a path selects from both groups
 #   scripts/test.sh --prepare         only install what both groups need
@@ -16,6 +16,8 @@ cd "$(dirname "$0")/.."
 . scripts/prepare.sh
 # shellcheck source=scripts/prepare_platforms.sh
 . scripts/prepare_platforms.sh
+# shellcheck source=scripts/prepare_machines.sh
+. scripts/prepare_machines.sh
 
 selects_slow_tests() {
     local argument
@@ -52,6 +54,7 @@ if [[ " $* " == *" --full "* ]]; then
     prepare_frameworks scripts/frameworks/full/*.txt
     prepare_shells
     prepare_platforms
+    prepare_machines
 fi
 
 if [ "${1:-}" = "--prepare" ]; then

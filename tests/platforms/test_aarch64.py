@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from scripts.harness.daemon import ROOT
-from tests.support.platforms import TIMEOUT, Platform
+from tests.support.platforms import TIMEOUT, Platform, build_for_aarch64
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(2 * TIMEOUT)]
 
@@ -33,11 +33,7 @@ IN_A_CHILD = "import subprocess, sys; subprocess.run([sys.executable, '-c', *sys
 
 @pytest.fixture(scope="module")
 def arm(tmp_path_factory: pytest.TempPathFactory) -> Platform:
-    platform = Platform("aarch64", tmp_path_factory.mktemp("aarch64"))
-    # Debian's arm64 Python calls aarch64-linux-gnu-gcc, which on this host is the cross compiler.
-    platform.environ["CPPFLAGS"] = f"-idirafter{platform.prefix}/sysroot/usr/include"
-    assert platform.build().name.endswith("-abi3-linux_aarch64.whl")
-    return platform
+    return build_for_aarch64(tmp_path_factory.mktemp("aarch64"))
 
 
 def test_child_processes_have_the_machine_the_page_size_and_the_native_engine(arm: Platform) -> None:

@@ -69,3 +69,12 @@ class Platform:
         output = self.python("-m", "pytest", "-q", "--tb=short", f"--junit-xml={report}", *arguments)
         print(output)
         assert ElementTree.parse(report).find(".//skipped") is None
+
+
+def build_for_aarch64(directory: Path) -> Platform:
+    """Return the aarch64 platform, with the extensions built in its copy of the checkout."""
+    platform = Platform("aarch64", directory)
+    # Debian's arm64 Python calls aarch64-linux-gnu-gcc, which on this host is the cross compiler.
+    platform.environ["CPPFLAGS"] = f"-idirafter{platform.prefix}/sysroot/usr/include"
+    assert platform.build().name.endswith("-abi3-linux_aarch64.whl")
+    return platform
