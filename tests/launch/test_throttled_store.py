@@ -104,3 +104,16 @@ def test_a_periodic_write_that_blocks_snapshots_gives_up(start, front, run_dirs,
     front.rule = lambda request: False
     wait_for_log(run_dirs, "event=durable ")
     assert run.process.poll() is None
+
+
+@pytest.mark.full
+def test_a_throttled_store_is_not_called_hung(start, front, run_dirs):
+    run = start()
+    run.wait_for_text("trained 3.0")
+    front.rule = lambda request: True
+    wait_for_log(run_dirs, "host_fault")
+    front.rule = lambda request: False
+    fault = next(line for line in daemon_log(run_dirs).splitlines() if "host_fault" in line)
+    run.process.terminate()
+    assert durable_step(run) > 3
+    assert "has throttled the requests" in fault

@@ -12,13 +12,15 @@ from baftd.daemon.host.watcher import BlockingProbe, Check, HostWatcher, fault_e
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateAppeared
-from baftd.deadline import probe_write
+from baftd.deadline import HUNG_TIMEOUT, probe_write
 from baftd.storage.filesystem.store_id import StoreGuard
 
 __all__ = ["HostChecks"]
 
 _PROBED_JOB = "baftd-probe"
 """A job that need not exist. Looking for its fence is one request to an object store."""
+_STORE_PROBE_TIMEOUT = 3 * HUNG_TIMEOUT
+"""The client's own limits end first, and tell a throttled store from one that does not respond."""
 
 
 class HostChecks:
@@ -48,7 +50,7 @@ class HostChecks:
             self._probes.append(directory.probe)
             checks.append(Check("durable", f"durable_dir {guard.root}", 3.0, directory))
         elif context.tier is not None:
-            probe = self._in_thread(partial(context.tier.newest_token, _PROBED_JOB))
+            probe = self._in_thread(partial(context.tier.newest_token, _PROBED_JOB), _STORE_PROBE_TIMEOUT)
             checks.append(Check("durable", f"durable_url {settings.durable_url}", 15.0, probe))
         if settings.redis:
             checks.append(Check("redis", f"Redis at {context.coordinator.name}", 1.0, self.redis))
@@ -64,8 +66,8 @@ class HostChecks:
         """Wait briefly for the running probes. Return False if one hangs."""
         return all(probe.join() for probe in self._probes)
 
-    def _in_thread(self, function: Callable[[], object]) -> BlockingProbe:
-        self._probes.append(BlockingProbe(function))
+    def _in_thread(self, function: Callable[[], object], timeout: float = HUNG_TIMEOUT) -> BlockingProbe:
+        self._probes.append(BlockingProbe(function, timeout))
         return self._probes[-1]
 
     def _check_run_dir(self) -> None:
