@@ -149,17 +149,28 @@ class CapacityPlan:
         memory = self.offer.memory
         return max(memory, key=lambda node: (memory[node].total, node))
 
+    @property
+    def can_save(self) -> bool:
+        """Whether the slots fit into a node's memory, if necessary without replicas."""
+        return self.node_memory is None or self.offer.node_memory <= self.node_memory
+
     def memory_error(self) -> NoRoom | None:
-        """Return an error with suggestions if the slots do not fit into a node's memory, or None if they do."""
+        """Return an error if the slots or the replicas do not fit into a node's memory, or None if they do."""
         from baftd.checkpoint.redundancy.memory_estimate import describe_shortfall
 
         limit = self.node_memory
         if limit is None:
             return None
-        problem = describe_shortfall(self.offer.memory, limit)
-        if not problem:
+        missing = max(self.offer.node_memory, self.offer.replica_memory) - limit
+        if missing <= 0:
             return None
-        need = self.offer.node_memory
+        if self.can_save:
+            return NoRoom(
+                f"the job would save, but its redundancy needs {format_bytes(missing, rounding='up')} more per node.",
+                hint="Add shared memory, or change --redundancy or --copies.",
+                missing=missing,
+            )
+        problem = describe_shortfall(self.offer.memory, limit)
         remedies = ["add shared memory", "spread the job over more nodes (--ranks-per-node)"]
         fitting = [one for one in self.choice.estimates if one.node_memory <= limit and _is_supported(one.mode)]
         if fitting:
@@ -170,7 +181,7 @@ class CapacityPlan:
         return NoRoom(
             f"slots do not fit: {problem}.",
             hint=f"{advice[0].upper()}{advice[1:]}.",
-            missing=need - limit,
+            missing=missing,
         )
 
 

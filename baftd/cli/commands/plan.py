@@ -182,7 +182,9 @@ def _plan(arguments: argparse.Namespace) -> int:
     ranks = range(first, layout.world if last == -1 else last)
     restore = None if arguments.onto is None else estimate_reshard(plan.offer.assignment, layout_file(arguments.onto))
     bubbles = read_bubbles(arguments, layout, plan.offer.assignment, _pacing(arguments, source))
-    predicted = None if bubbles is None or memory_error else forecast(plan, bubbles, hardware, settings, bounce=bounce)
+    predicted = None
+    if bubbles is not None and plan.can_save:
+        predicted = forecast(plan, bubbles, hardware, settings, bounce=bounce)
     if arguments.json:
         fields = plan_document(plan, ranks, arguments.rank, memory_error)
         if bubbles is not None:

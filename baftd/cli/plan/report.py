@@ -206,7 +206,7 @@ def _memory_lines(plan: CapacityPlan) -> list[str]:
         needed = format_bytes(offer.spread_memory, rounding="up")
         lines.append(f"  covering the loss of a failure domain does not fit: it needs {needed} per node")
     fewest = min(usage.slots_per_rank for usage in offer.memory.values() if usage.slots)
-    if fewest < offer.slots.peak and plan.memory_error() is None:
+    if fewest < offer.slots.peak and plan.can_save:
         holder = "a durable write" if len(offer.memory) == 1 or offer.falls_back else "a replication or a durable write"
         lines.append(
             f"  {fewest} of {offer.slots.peak} slots per rank fit: snapshots are skipped while {holder} holds a slot"
@@ -228,7 +228,7 @@ def _replica_warning(plan: CapacityPlan) -> str:
         return ""
     size = format_bytes(offer.replica_memory, rounding="up")
     advice = f"Give /dev/shm and memory_limit at least {size} per node."
-    if plan.memory_error() is not None:
+    if not plan.can_save:
         return f"surviving the loss of a node takes more memory than the slots alone. {advice}"
     if not offer.falls_back:
         return f"fewer replicas fit than --copies asks for. {advice}"

@@ -22,7 +22,8 @@ JOB = ("--rank-bytes=10GB", "--world=4", "--ranks-per-node=1", "--step-ms=6000",
 def test_the_plan_gives_up_the_replicas_that_do_not_fit(cli, flags, slots, falls_back, needed_gb):
     code, found = cli.json("plan", *JOB, *flags)
     memory = found["memory"]
-    assert (code, memory["falls_back"], found["survival"]["any"]["1"]) == (0, falls_back, not falls_back)
+    assert (code, memory["fits"]) == ((5, False) if needed_gb else (0, True))
+    assert (memory["falls_back"], found["survival"]["any"]["1"]) == (falls_back, not falls_back)
     assert memory["nodes"]["node-0"]["slots_per_rank"] == slots
     assert (memory["needed_for_replicas"] or 0) == pytest.approx(needed_gb * 1e9, rel=0.01)
     assert (found["forecast"]["replication_cores"] == 0) == falls_back
@@ -30,8 +31,8 @@ def test_the_plan_gives_up_the_replicas_that_do_not_fit(cli, flags, slots, falls
 
 def test_a_job_needs_two_slots(cli):
     code, found = cli.json("plan", *JOB, "--node-memory=19GB")
-    assert code == 5
-    assert found["memory"]["missing"] == pytest.approx(1e9, rel=0.01)
+    assert (code, "forecast" in found) == (5, False)
+    assert found["memory"]["missing"] == pytest.approx(21e9, rel=0.01)
 
 
 def test_a_node_with_a_small_stage_stands_in_for_a_full_one():

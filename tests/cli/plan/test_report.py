@@ -109,7 +109,7 @@ def test_windows_and_network_that_do_not_hold_a_step(cli: Cli, declared: Path) -
 def test_memory_that_is_not_there_is_refused_with_the_number(cli: Cli, declared: Path) -> None:
     given = ("plan", "--layout", str(declared), "--ranks-per-node", "2", "--redundancy", "peer")
     code, out, _ = cli(*given, "--node-memory", "20 MiB")
-    assert code == 0
+    assert code == 5
     [needed] = re.findall("warning: the replicas do not fit, .* costs all training. .* at least (.*) per node", out)
     assert "any one node: recoverable" in cli(*given, "--node-memory", needed)[1]
     code, out, err = cli(*given, "--node-memory", "10 MiB")
@@ -121,7 +121,7 @@ def test_memory_that_is_not_there_is_refused_with_the_number(cli: Cli, declared:
     assert code == 5
     assert found["refused"]["code"] == "no_room"
     assert found["memory"]["fits"] is False
-    most = max(node["total"] for node in found["memory"]["nodes"].values())
+    most = found["memory"]["needed_for_replicas"]
     assert found["memory"]["missing"] == most - 10 * MIB
     code, found = cli.json(*given, "--node-memory", str(most) + " B")
     assert (code, found["memory"]["fits"], found["memory"]["missing"]) == (0, True, 0)
@@ -139,7 +139,7 @@ def test_what_needs_less_memory_is_named(cli: Cli, declared: Path) -> None:
     least = {offer["mode"]: offer["node_memory"] for offer in found["redundancy"]["offers"]}
     enough_for_auto = found["memory"]["needed_for_replicas"]
     code, out, _ = cli(*given, "--redundancy", "peer", "--node-memory", f"{enough_for_auto} B")
-    assert code == 0
+    assert code == 5
     assert "Or use --redundancy auto, which fits." in out
     code, out, err = cli(*given, "--redundancy", "none", "--node-memory", f"{least['none'] - 1} B")
     assert code == 5
