@@ -79,7 +79,8 @@ async def _admit_required(
     job: LocalJob, message: ReplicateRequest, shards: Sequence[ShardMetadata], known: Container[ChunkKey]
 ) -> None:
     """Admit replicas that have nowhere better to go. Their sender's estimate is too coarse to refuse them."""
-    context, budget, checkpoint = job.context, job.machine.leftovers.budget, shards[0].checkpoint
+    budget = job.machine.leftovers.budget
+    checkpoint = shards[0].checkpoint
     slots = _required_slot_bytes(job, checkpoint)
 
     def buffers(nbytes: int) -> int:
@@ -89,7 +90,7 @@ async def _admit_required(
         return NUM_BUFFERS * (nbytes + budget.required(replicated or checkpoint, without=message.node))
 
     nbytes = sum(shard.image_length for shard in shards)
-    available = await context.workers.urgent(context.available_memory, job.name)
+    available = await _available(job)
     if available < slots + buffers(nbytes):
         if known:
             nbytes = await _unknown_bytes(job, message.node, shards, known)
@@ -136,16 +137,24 @@ async def _unknown_bytes(job: LocalJob, node: str, shards: Sequence[ShardMetadat
     return sum(await run_transfers(context, calls))
 
 
+async def _available(job: LocalJob) -> int:
+    """Return the bytes that the job may hold. Replication must not resume in the memory of the trainers' peaks."""
+    context = job.context
+    if job.copy_watch.lacks_memory:
+        return await context.workers.urgent(partial(context.memory.available, job.name, optional=True))
+    return await context.workers.urgent(context.available_memory, job.name)
+
+
 async def _make_available(job: LocalJob, needed: int) -> int:
     """Free other jobs' memory if this one cannot have `needed` bytes in total, and return how many it can have."""
     context = job.context
     while True:
-        available = await context.workers.urgent(context.available_memory, job.name)
+        available = await _available(job)
         if available >= needed or context.reclaim is None or set(context.root.jobs()) <= {job.name}:
             return available
         freed, _ = await context.reclaim(job.name, needed - available)
         if not freed:  # A concurrent call may have freed some.
-            return await context.workers.urgent(context.available_memory, job.name)
+            return await _available(job)
 
 
 def _own_shards(job: LocalJob, checkpoint: CheckpointId) -> list[ShardMetadata]:

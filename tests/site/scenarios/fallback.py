@@ -1,6 +1,7 @@
 """Jobs whose replicas may not fit into memory. Limits are multiples of a node's state."""
 
 import signal
+from collections import Counter
 from functools import partial
 
 from tests.site.measurement import FILE_OVERHEAD
@@ -165,6 +166,23 @@ for mode in ("auto", "parity"):
         variant = partial(limited, ratio, ratio, settings={"redundancy": mode})
         variant(name=f"fallback_survives_faults-{mode}-{ratio}", ranks_per_node=2)(_survive_faults)
         variant(name=f"replication_resumes-{mode}-{ratio}", full=(mode, ratio) != ("auto", 2.1))(_regain_memory)
+
+
+@limited(2.6, 2.6)
+def replication_does_not_resume_in_the_memory_of_a_peak(site):
+    from baftd.memory._peaks import HOST
+
+    expect_fallback(site)
+    margins = Counter({HOST: 1 << 40})
+    for node in site.nodes:
+        node.service.context.memory.peaks.sample = margins.copy
+    set_limit(site, 4.1)
+    placement = site.nodes[0].service.jobs[JOB].replicas.placement
+    rounds = placement.failed_rounds + 2
+    site.wait_until(lambda: placement.failed_rounds >= rounds or site.committed["peer"], "two more rounds", 300)
+    assert not site.committed["peer"]
+    margins.clear()
+    expect_replicas(site)
 
 
 def _commit_every_step(site):
