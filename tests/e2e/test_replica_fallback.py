@@ -1,5 +1,7 @@
 """Real daemons whose replicas do not fit. tests/site/scenarios/fallback.py has the further cases."""
 
+import re
+
 import pytest
 
 from scripts.harness.cluster import Cluster
@@ -51,6 +53,21 @@ def test_a_state_that_grows_takes_the_memory_of_the_replicas(node_zygote, redund
             ranks.commit(6)
             ranks.train_until(lambda: warnings(nodes) > 0)
             assert node_loss(nodes[0]).tier != "peer"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("redundancy", ["auto", "parity"])
+def test_the_memory_that_the_warning_names_is_enough(node_zygote, redundancy):
+    with Cluster(2, zygote=node_zygote, memory_limit=TIGHT, redundancy=redundancy, **SETTINGS) as cluster:
+        nodes = list(cluster.nodes.values())
+        with running(node_zygote, nodes, SIZES) as ranks:
+            ranks.train_until(lambda: warnings(nodes) > 0)
+            needed = re.search(r"need ([\d.]+ MiB)", node_loss(nodes[0]).why)[1]
+    with Cluster(2, zygote=node_zygote, memory_limit=needed, redundancy=redundancy, **SETTINGS) as cluster:
+        nodes = list(cluster.nodes.values())
+        with running(node_zygote, nodes, SIZES) as ranks:
+            ranks.train_until(lambda: warnings(nodes) or nodes[0].daemon.status().jobs[0].counters["copied"] >= 4)
+            assert not warnings(nodes)
 
 
 @pytest.mark.full

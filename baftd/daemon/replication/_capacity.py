@@ -24,6 +24,9 @@ REFUSAL_DELAY = 1.0
 """Seconds by which a refusal is delayed if fewer slots would make it unnecessary. It aborts the round, and the other
 nodes in that position must get their requests first, or only a few of them would give up slots in each round.
 """
+METADATA_SHARE = 0.005
+METADATA_BYTES_PER_RANK = 4 << 20
+"""The size that a refusal recommends includes these, for chunk lists, page tables and auxiliary state that grows."""
 
 
 async def measure_capacity(job: LocalJob, checkpoint: CheckpointId) -> tuple[int, int]:
@@ -208,8 +211,9 @@ async def _refuse(job: LocalJob, checkpoint: CheckpointId, available: int, buffe
                 await asyncio.sleep(REFUSAL_DELAY)
         else:
             slots = fewest
+    recommended = int((slots + buffers) * (1 + METADATA_SHARE)) + len(ranks) * METADATA_BYTES_PER_RANK
     size = partial(format_bytes, rounding="up")
     return (
-        f"own slots {size(slots)} + {contents} {size(buffers)} need {size(slots + buffers)} of shared memory, "
+        f"own slots {size(slots)} + {contents} {size(buffers)} + metadata need {size(recommended)} of shared memory, "
         f"but the job can have {format_bytes(available, rounding='down')}.{remedy}"
     )

@@ -40,9 +40,10 @@ def on_round_completed(job: LocalJob, checkpoint: CheckpointId) -> None:
     if checkpoint.epoch != job.machine.history.epoch:
         return
     placement = job.replicas.placement
-    if placement.has_warned:
+    is_second_in_a_row = not placement.failed_rounds  # The first one shows only that one of two buffers fits.
+    if placement.has_warned and is_second_in_a_row:
+        placement.has_warned = False
         job.log.info("replication_resumed", step=checkpoint.step)
-    placement.has_warned = False
     placement.failed_rounds = 0
     placement.refused_bytes = 0
     placement.warnings.pop("host_replicas", None)

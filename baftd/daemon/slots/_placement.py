@@ -27,7 +27,7 @@ class Placement:
     failed_rounds: int = 0
     """The rounds that have failed on any node since the last complete one."""
     has_warned: bool = False
-    """A lack of memory for replicas has been reported since then."""
+    """A lack of memory for replicas has been reported, and its end has not."""
     refused_bytes: int = 0
     """The buffers that this node has refused in this round, although they would fit beside fewer slots."""
     promised_bytes: int = 0
