@@ -117,3 +117,15 @@ def test_a_throttled_store_is_not_called_hung(start, front, run_dirs):
     run.process.terminate()
     assert durable_step(run) > 3
     assert "has throttled the requests" in fault
+
+
+@pytest.mark.full
+def test_a_throttled_launch_is_not_advised_to_start_afresh(start, front):
+    front.rule = lambda request: True
+    run = start()
+    run.wait_for_text("is throttling requests. Saves and restores wait")
+    front.rule = lambda request: False
+    run.wait_for_text("trained 3.0")
+    run.process.terminate()
+    assert durable_step(run) >= 3
+    assert "fresh=True" not in run.output

@@ -17,11 +17,13 @@ from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded
 from baftd.memory import preflight
 from baftd.settings import Settings
+from baftd.storage.base._throttling import StoreThrottled
 
-__all__ = ["MISSING", "check_durable_tier", "check_incremental", "store_advice"]
+__all__ = ["MISSING", "THROTTLED_ADVICE", "check_durable_tier", "check_incremental", "store_advice"]
 
 MISSING = "does not exist"
 """The text of the finding for a missing durable directory."""
+THROTTLED_ADVICE = "Saves and restores wait for it. If this lasts, check the store's health and its request limits."
 
 
 def check_durable_tier(settings: Settings) -> Finding:
@@ -101,6 +103,8 @@ def store_advice(error: BaftError, url: str) -> str:
     from baftd.storage.objectstore.credentials import find_keys
     from baftd.storage.objectstore.errors import translate_store_error
 
+    if isinstance(error, StoreThrottled):
+        return THROTTLED_ADVICE
     cause = error.__cause__
     if cause is None:  # no error from the client library: the request ran into our own timeout
         is_generic = isinstance(error, Degraded) and not (url.startswith("s3://") and find_keys() is None)
