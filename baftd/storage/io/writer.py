@@ -76,10 +76,10 @@ class TransferControl:
     def check(self, what: str) -> None:
         """Raise `Degraded` if canceled or past the deadline."""
         if self.cancel is not None and self.cancel.is_set():
-            raise Degraded(f"{what} was canceled. No partial data was left behind.")
+            raise Degraded(f"{what} was canceled.")
         if self.deadline is not None and self.clock() >= self.deadline:
             raise Degraded(
-                f"{what} did not finish before its deadline. No partial data was left behind.",
+                f"{what} did not finish before its deadline.",
                 hint="The storage is too slow for this checkpoint schedule: raise durable_every or durable_rate.",
             )
 
