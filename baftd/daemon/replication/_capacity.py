@@ -16,6 +16,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.slots.fetch import ShardTransfer, run_transfers, run_until_stopped
 from baftd.display import format_bytes
 from baftd.errors import NoRoom
+from baftd.memory import journal
 from baftd.memory.copy_files import ChunkKey, list_chunks
 from baftd.memory.slot_file import file_size
 from baftd.wire.messages.nodes import ReplicateRequest
@@ -211,9 +212,9 @@ async def _refuse(job: LocalJob, checkpoint: CheckpointId, available: int, buffe
                 await asyncio.sleep(REFUSAL_DELAY)
         else:
             slots = fewest
-    recommended = int((slots + buffers) * (1 + METADATA_SHARE)) + len(ranks) * METADATA_BYTES_PER_RANK
+    metadata = int(METADATA_SHARE * (slots + buffers)) + len(ranks) * METADATA_BYTES_PER_RANK + journal.REWRITE_BYTES
     size = partial(format_bytes, rounding="up")
     return (
-        f"own slots {size(slots)} + {contents} {size(buffers)} + metadata need {size(recommended)} of shared memory, "
-        f"but the job can have {format_bytes(available, rounding='down')}.{remedy}"
+        f"own slots {size(slots)} + {contents} {size(buffers)} + metadata need {size(slots + buffers + metadata)} "
+        f"of shared memory, but the job can have {format_bytes(available, rounding='down')}.{remedy}"
     )
