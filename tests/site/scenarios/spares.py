@@ -4,6 +4,7 @@ import signal
 
 from tests.site.hardware import PIECE, Rates
 from tests.site.kernel import kernel
+from tests.site.measurement import FILE_OVERHEAD
 from tests.site.registry import scenario
 from tests.site.scenarios.membership import SMALL, printed
 from tests.site.spec import REFERENCE
@@ -184,7 +185,7 @@ def spare_releases_its_slots(site):
 @scenario(**PAIR, full=True)
 def spare_with_less_memory(site):
     site.wait_for_commit("peer")
-    site.spec.settings["memory_limit"] = f"{site.spec.shard_bytes * 6} B"
+    site.spec.settings["memory_limit"] = f"{5.1 * (site.spec.shard_bytes + FILE_OVERHEAD):.0f} B"
     spare = site.boot()
     site.wait_until(lambda: _logged(site, spare, "spare_not_ready"), "a denial", within=20)
     assert len(_files(spare)) == 3
