@@ -13,13 +13,16 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
-from baftd.checkpoint.planning.assignment import Assignment
 from baftd.checkpoint.redundancy.memory_policy import slot_counts
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
-from baftd.checkpoint.redundancy.replica_plan import ReplicaPlan
 from baftd.checkpoint.serialization.shard import PAGE
 from baftd.display import format_bytes
+
+if TYPE_CHECKING:  # These import NumPy, which would lengthen the daemon's start.
+    from baftd.checkpoint.planning.assignment import Assignment
+    from baftd.checkpoint.redundancy.replica_plan import ReplicaPlan
 
 __all__ = ["NodeMemory", "describe_shortfall", "memory_per_node", "slot_overhead"]
 
