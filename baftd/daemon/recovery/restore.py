@@ -175,7 +175,9 @@ class Restore:
 
     async def _needs_store(self, survey: JobSurvey) -> bool:
         """Return False if the step to resume from is in memory, so that a throttled store need not be waited for."""
-        name, spec, coordinator = self._job.name, self._spec, self._context.coordinator
+        name = self._job.name
+        spec = self._spec
+        coordinator = self._context.coordinator
         wants_newest = not spec.fresh and spec.step is None and spec.at_most is None
         if not wants_newest or self._unavailable:
             return True

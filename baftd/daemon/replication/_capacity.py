@@ -32,7 +32,9 @@ METADATA_BYTES_PER_RANK = 4 << 20
 
 async def measure_capacity(job: LocalJob, checkpoint: CheckpointId) -> tuple[int, int]:
     """Return the bytes of this node's shards, and the bytes per step of other nodes that fit beside its slots."""
-    context, shards, buffers = job.context, _own_shards(job, checkpoint), NUM_BUFFERS
+    context = job.context
+    shards = _own_shards(job, checkpoint)
+    buffers = NUM_BUFFERS
     slots = sum(_kept_bytes(job, shard, unregistered=context.required_slots) for shard in shards)
     if context.settings.redundancy != "parity" and not all(job.is_registered(shard.rank) for shard in shards):
         buffers = 1  # A rank may yet get a slot less. The second buffer is not needed before that is known.
