@@ -463,7 +463,8 @@ class _Turn:
         if action.set_aside:
             reason = f"it was set aside as a trial, and may be the cause of: {incident.reason[:200]}"
             roster.set_aside |= dict.fromkeys(action.set_aside, reason)
-            self._log(f"restarts have not helped, so a spare is tried in place of {name_nodes(action.set_aside)}.")
+            why = "it is not known which node is broken" if incident.kind == "hardware" else "restarts have not helped"
+            self._log(f"{why}, so a spare is tried in place of {name_nodes(action.set_aside)}.")
         elif keeps_culprit and has_no_spare:
             self._log(f"{name_nodes(incident.repeated)} cannot be replaced, because there is no spare.")
 

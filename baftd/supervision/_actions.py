@@ -26,7 +26,7 @@ class Rule:
     """The response to one kind of incident.
 
     Attributes:
-        evicts_after: A suspect is replaced once it has ended this many attempts in a row. 0 stands for never.
+        evicts_after: A single suspect is replaced once it has ended this many attempts in a row. 0 stands for never.
         is_excused: Whether the attempt is left out of a crash loop, unless the incident is recurring.
         if_recurring: What an unattended run does when restarts do not help: "try spares", "retry" or "stop".
         unattended: What the setting would do while the incident lasts.
@@ -89,6 +89,8 @@ def _replace_nodes(
 ) -> Action:
     """Add the evictions, or else a trial of spares."""
     rule = RULES[incident.kind]
+    if rule.evicts_after == 1 and incident.is_shared:
+        return add_trial(action, incident, evidence, history, spares)
     if rule.evicts_after == 1:
         limit = surplus if incident.repeated else spares  # the job shrinks only after a second failure
         return replace(action, evict=tuple(incident.suspects)[:limit])

@@ -21,6 +21,7 @@ from baftd.checkpoint.model._incident import (
     RankEvidence,
 )
 from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.supervision._errors import signature
 from baftd.supervision._failures import TOGETHER, NodeFailure, failures_in_order, find_causes
 from baftd.supervision._recurrence import cleared_by_errors, compare_with_history, open_incidents
 from baftd.supervision._stalls import find_stall
@@ -144,7 +145,10 @@ class _Case:
         nodes = sorted(first_errors)
         if not nodes:
             return None
-        return self._incident("hardware", f"{name_nodes(nodes)} had a hardware error: {first_errors[nodes[0]]}", nodes)
+        error = next(iter(first_errors.values()))
+        reason = f"{name_nodes(nodes)} had a hardware error: {error}"
+        # A broken link reaches all nodes of its domain, and a kernel's bug can look like broken memory.
+        return self._incident("hardware", reason, nodes, signature=signature(error), is_shared=len(nodes) > 1)
 
     def _unhealthy(self) -> Incident | None:
         nodes = sorted(node for node, report in self._evidence.items() if report.health)
@@ -234,7 +238,16 @@ class _Case:
             what += ", at a place where long work gets an hour"
         reason = f"{what}; {self._describe_stall()}"
         suspects = {self._node_of[rank] for rank in self._stalled}
-        return self._incident("hang", reason, suspects, signature="stall", place=place, is_tolerated=is_tolerated)
+        incident = self._incident("hang", reason, suspects, signature="stall", place=place, is_tolerated=is_tolerated)
+        return replace(incident, probable=self._probable_nodes())
+
+    def _probable_nodes(self) -> tuple[str, ...]:
+        if self._stall is None or self._stall.is_certain:
+            return ()
+        nodes = dict.fromkeys(self._node_of[rank] for rank in self._stall.ranks if rank in self._node_of)
+        if len(nodes) == len(self._members):
+            return ()
+        return tuple(nodes)[:MAX_SUSPECTS]
 
     def _possibly_working(self) -> list[RankEvidence]:
         """Return the ranks whose stall may be long work."""

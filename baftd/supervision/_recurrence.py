@@ -40,9 +40,12 @@ def compare_with_history(new: Incident, history: History) -> Incident:
         is_recurring = bool(repeated) and new.steps <= FEW_STEPS
     else:
         unexplained = [old for old in earlier if old.kind in ("hang", "unknown") and not old.suspects]
-        is_recurring = len(unexplained) >= 2
+        was_probable = any(node in old.probable for old in unexplained for node in new.probable)
+        is_recurring = was_probable or len(unexplained) >= 2
     new = replace(new, repeated=repeated, is_recurring=is_recurring)
 
+    if new.kind == "hardware" and not new.is_shared:  # a replacement can be broken too
+        return new
     if new.signature and (new.suspects or new.is_shared):
         return _compare_symptoms(new, earlier)
     return new
@@ -79,8 +82,8 @@ def _compare_symptoms(new: Incident, earlier: list[Incident]) -> Incident:
     """The same symptom clears a node if it follows its node rank, or if it is an error and the job is still down."""
     is_hang = new.kind == "hang"
     in_outage = [] if is_hang else _since_last_recovery(new, earlier)
-    in_turn = [old for old in in_outage if old.signature == new.signature]
-    at_same_rank = [old for old in earlier if old.signature == new.signature and _has_node_ranks_of(new, old)]
+    in_turn = [old for old in in_outage if _has_same_symptom(new, old)]
+    at_same_rank = [old for old in earlier if _has_same_symptom(new, old) and _has_node_ranks_of(new, old)]
     related = in_turn + at_same_rank
 
     earlier_suspects = {node for old in related for node in old.suspects}
@@ -106,6 +109,11 @@ def _since_last_recovery(new: Incident, earlier: list[Incident]) -> list[Inciden
     newest_first = earlier[::-1]
     short_attempts = list(takewhile(lambda incident: incident.steps <= FEW_STEPS, [new, *newest_first]))
     return newest_first[: len(short_attempts)]
+
+
+def _has_same_symptom(new: Incident, old: Incident) -> bool:
+    """A signature covers only the beginning of an error, which a hardware error can share with others."""
+    return old.signature == new.signature and (old.kind == "hardware") == (new.kind == "hardware")
 
 
 def _has_node_ranks_of(new: Incident, old: Incident) -> bool:

@@ -1,8 +1,8 @@
-"""Try spares in place of members when restarts do not help, and no node is clearly at fault. This module has no I/O."""
+"""Try spares in place of members when no single node is clearly at fault. This module has no I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -46,17 +46,38 @@ def penalties(history: History, set_aside: Collection[str], members: Collection[
 def _choose_trial(
     incident: Incident, evidence: Mapping[str, Evidence], history: History, spares: int
 ) -> tuple[str, ...]:
-    """Return the members that change places with spares. Earlier suspects go first, and then the first to fail."""
-    is_streak = [one.suspects for one in history.incidents[-LONG_STREAK:]] == [incident.suspects] * LONG_STREAK
-    if is_streak and 0 < len(incident.suspects) < len(evidence):
-        return incident.repeated[:spares]
+    """Return the members that change places with spares."""
+    if incident.kind == "hardware":
+        failed = (one.node for one in failures_in_order(evidence) if one.failure.source == "hardware")
+        return _first_untried(failed, evidence, history, spares)
     if not incident.suspects:
-        earlier = (node for one in reversed(history.incidents) for node in one.suspects if node in evidence)
-        ordered = dict.fromkeys([*earlier, *(one.node for one in failures_in_order(evidence)), *evidence])
-        stand_ins = {node for rank, node in enumerate(evidence) if rank in history.tried.values()}
-        candidates = tuple(node for node in ordered if node not in stand_ins)
-    elif len(history.tried) < SHARED_TRIALS * spares and len(incident.suspects) < max(2, len(evidence)):
-        candidates = incident.repeated
-    else:
-        return ()
-    return tuple(node for node in candidates if node not in history.tried)[:spares]
+        return _first_untried(_by_suspicion(incident, evidence, history), evidence, history, spares)
+
+    is_streak = [one.suspects for one in history.incidents[-LONG_STREAK:]] == [incident.suspects] * LONG_STREAK
+    if is_streak and len(incident.suspects) < len(evidence):
+        return incident.repeated[:spares]
+    has_trials_left = len(history.tried) < SHARED_TRIALS * spares
+    if has_trials_left and len(incident.suspects) < max(2, len(evidence)):
+        return tuple(node for node in incident.repeated if node not in history.tried)[:spares]
+    return ()
+
+
+def _by_suspicion(incident: Incident, evidence: Mapping[str, Evidence], history: History) -> Iterator[str]:
+    """Yield the members for an incident without suspects, the most likely cause first. A node can come up again."""
+    newest_first = history.incidents[::-1]
+    probable_before = [node for old in newest_first for node in old.probable]
+    yield from (node for node in incident.probable if node in probable_before)
+    yield from (node for old in newest_first for node in old.suspects)
+    yield from incident.probable
+    yield from probable_before
+    yield from (failed.node for failed in failures_in_order(evidence))
+    yield from evidence
+
+
+def _first_untried(
+    nodes: Iterable[str], evidence: Mapping[str, Evidence], history: History, count: int
+) -> tuple[str, ...]:
+    """Return the first members among `nodes` that have neither been tried nor stand in for a node that has."""
+    tried_ranks = set(history.tried.values())
+    untried = {node for rank, node in enumerate(evidence) if rank not in tried_ranks and node not in history.tried}
+    return tuple(node for node in dict.fromkeys(nodes) if node in untried)[:count]

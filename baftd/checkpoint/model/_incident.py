@@ -129,6 +129,8 @@ class Incident(Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str
     suspects: dict[str, int] = {}
     """The nodes that the evidence points to, with their node ranks."""
+    probable: tuple[str, ...] = ()
+    """For a hang without suspects, the nodes that weaker evidence points to. Trials begin with them."""
     at: float = 0.0
     """The Unix time of the diagnosis."""
     is_ongoing: bool = False
