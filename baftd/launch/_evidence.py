@@ -163,7 +163,8 @@ class EvidenceCollector:
         """Record an answer, and return whether the rank has moved. Its place counts once the step `is_slow`."""
         watch, lines = self._watches[rank_key(rank)], tuple(probe.lines)
         if has_moved := probe != watch.probe:
-            watch.probe, watch.moved_at = probe, now
+            watch.moved_at = now
+        watch.probe = probe
         pairs = zip(watch.place if is_slow and watch.place is not None else lines, lines, strict=False)
         watch.answered_at, watch.place = now, tuple(a for a, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
         return has_moved
@@ -201,6 +202,7 @@ class EvidenceCollector:
             is_still=is_silent or watch.answered_at > watch.moved_at, stack=tuple(map(encodable, probe.stack)),
             collectives=dict(probe.collectives), collectives_at_boundary=dict(probe.collectives_at_boundary),
             lines=tuple(probe.lines), lines_at_boundary=tuple(probe.lines_at_boundary), place=watch.place,
+            may_launch=probe.may_launch, queue=probe.queue, completed=probe.completed,
         )  # fmt: skip
 
 

@@ -6,7 +6,7 @@ import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-__all__ = ["MAX_TRACEBACK", "WAIT_FRAME", "Phase", "Probe", "RankError", "RankResult", "RankState"]
+__all__ = ["MAX_TRACEBACK", "WAIT_FRAME", "DeviceQueue", "Phase", "Probe", "RankError", "RankResult", "RankState"]
 
 MAX_TRACEBACK = 1 << 16
 WAIT_FRAME = "<wait>"
@@ -23,6 +23,17 @@ class Phase(enum.IntEnum):
     FINISHED = 3
     LEFT = 4
     """The session was closed without `finish()`, usually by an exception."""
+
+
+class DeviceQueue:
+    """What has become of the collectives, sends and receives that a rank has enqueued on its device."""
+
+    UNKNOWN = ""
+    EMPTY = "empty"
+    PENDING = "pending"
+    """Some have not completed. A backend that records starts reports one of the next two instead."""
+    STARTED = "started"
+    NOT_STARTED = "not_started"
 
 
 @dataclass(frozen=True)
@@ -142,6 +153,9 @@ class Probe:
         collectives_at_boundary: The same numbers at the end of a recent step, which all ranks choose alike.
         lines: The line numbers of the training thread's outer frames, outermost first.
         lines_at_boundary: The same at the end of its last step, or when it resumed. Empty up to baftd 0.4.0.
+        may_launch: Whether the thread may be calling an accelerator, where any call can block behind a collective.
+        queue: A `DeviceQueue`. It is read only once the rank is still, so it is left out of comparisons.
+        completed: If `queue` is known, the number of operations that have completed in all process groups.
     """
 
     stack: Sequence[str] = ()
@@ -149,3 +163,6 @@ class Probe:
     collectives_at_boundary: Mapping[str, int] = field(default_factory=dict)
     lines: tuple[int, ...] = field(default=(), kw_only=True)
     lines_at_boundary: tuple[int, ...] = field(default=(), kw_only=True)
+    may_launch: bool = field(default=False, kw_only=True)
+    queue: str = field(default=DeviceQueue.UNKNOWN, kw_only=True, compare=False)
+    completed: int = field(default=0, kw_only=True, compare=False)

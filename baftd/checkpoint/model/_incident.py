@@ -62,6 +62,9 @@ class RankEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
     lines_at_boundary: tuple[int, ...] = ()
     place: tuple[int, ...] | None = None
     """The outer `lines` that have not changed since its step became late. None if it has not answered."""
+    may_launch: bool = False
+    queue: str = ""
+    completed: int = 0
 
 
 class BadState(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from baft_client.process import _stack
+from baft_client.process._device_watch import DeviceWatch
 from baft_client.process._empty_loop import EmptyLoop
 from baft_client.process.exit_reason import current_error, describe_error
 from baftd.deadline import call_with_deadline
@@ -49,11 +50,13 @@ class RunReporter:
 
     Attributes:
         collective_counts: Returns the number of collectives entered in each process group. Any thread may call it.
+        device: Adds the state of the rank's accelerator to a probe.
         was_audited: Whether an earlier attempt of the same `baftd run` passed its audits.
     """
 
     def __init__(self, identity: RankIdentity, reporting: Reporting = Reporting.STEPS) -> None:
         self.collective_counts: Callable[[], Mapping[str, int]] = dict
+        self.device = DeviceWatch()
         self.was_audited = False
         self._counts_at_boundary: Mapping[str, int] = {}
         self._lines_at_boundary: tuple[int, ...] = ()
@@ -216,7 +219,8 @@ class RunReporter:
         counts = self.collective_counts()
         frames = _stack.walk(sys._current_frames().get(self._training_thread))
         stack, lines = _stack.describe(frames), _stack.line_numbers(frames)
-        return Probe(stack, counts, self._counts_at_boundary, lines=lines, lines_at_boundary=self._lines_at_boundary)
+        probe = Probe(stack, counts, self._counts_at_boundary, lines=lines, lines_at_boundary=self._lines_at_boundary)
+        return self.device.complete(probe, frames)
 
 
 def _estimate_import_time() -> float:
