@@ -37,7 +37,9 @@ ERRORS = {
 OTHER_EFFECTS = {
     "segfault": "the process dies of SIGSEGV",
     "stop": "the process gets SIGSTOP",
-    "hang": "the training thread blocks before its collective",
+    "hang": "the training thread blocks before its collective, in its loader",
+    "hang_in_forward": "it blocks in host code below `forward()`, which looks like a wait for the device",
+    "device_hang": "the rank enqueues its collective, which its device never reaches; needs `Spec.enqueues`",
     "freeze": "it blocks and holds the GIL, so that the process answers no probe and handles no signal",
     "dead_link": "all ranks enter the collective, which never completes",
     "evaluation": "the rank works alone for `seconds`",

@@ -10,6 +10,7 @@ import itertools
 import random
 import signal
 import traceback
+from contextlib import contextmanager
 
 import greenlet
 
@@ -63,7 +64,7 @@ class Kernel:
         process = thread.process
         if turn != thread.turn or process.status is not None:
             return
-        if process.stopped or process.frozen:
+        if process.stopped or process.gil_holder not in (None, thread):
             process.postponed.append((thread, turn))
             return
         if process is not self._loaded:
@@ -201,7 +202,8 @@ class Process:
         self.pid = FIRST_PID + len(kernel.processes)
         self.parent = kernel.thread and kernel.process
         self.status = self.exited_at = None
-        self.stopped = self.frozen = False
+        self.stopped = False
+        self.gil_holder = None
         self.threads, self.handlers, self.postponed = {}, {}, []
         self.resources = {}
         """For each open socket, lock and watcher, the function to call at exit."""
@@ -231,9 +233,20 @@ class Process:
             self.stopped = True
         elif number == signal.SIGCONT:
             self.stopped = False
-            while self.postponed:
-                kernel.call_later(kernel.delay(50e-6), kernel.resume, *self.postponed.pop())
+            self._resume_postponed()
         elif callable(handler := self.handlers.get(number)):
             Thread(handler, "signal", (number, None), process=self).start()
         elif handler != signal.SIG_IGN:
             self.exit(-number)
+
+    @contextmanager
+    def holding_gil(self):
+        """Let no other thread of the process run, including its signal handlers."""
+        self.gil_holder = kernel.thread
+        yield
+        self.gil_holder = None
+        self._resume_postponed()
+
+    def _resume_postponed(self):
+        while self.postponed:
+            kernel.call_later(kernel.delay(50e-6), kernel.resume, *self.postponed.pop())

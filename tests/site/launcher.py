@@ -9,7 +9,7 @@ from baftd.launch import _member, monitor, supervisor
 from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.signals import SignalInbox
 from baftd.system.processes import find_process
-from tests.site import trainer
+from tests.site import places, trainer
 from tests.site.failures import ABORT, LIBRARIES
 from tests.site.kernel import Process, WaitQueue, kernel, wait_for
 from tests.site.spec import JOB
@@ -25,9 +25,12 @@ class Group:
         self.attempt, self.world, self.launchers, self.ranks = attempt, world, [], {}
         self.changed = WaitQueue()
         self.entered = [0] * world
+        """The collectives that each rank's host has enqueued."""
+        self.hung_devices = set()
         self.start_seconds = 0.0
         """What the slowest rank spends on importing and compiling."""
         self._completed = 0
+        self._receiving = set()
         self._broken = self.fresh = self.has_dead_link = False
 
     @cached_property
@@ -40,17 +43,35 @@ class Group:
         self.changed.notify()
 
     def all_reduce(self, rank):
-        library = LIBRARIES[kernel.process.node.site.spec.library]
-        count = self.entered[rank] = self.entered[rank] + 1
-        if min(self.entered) == count and not (self.has_dead_link or self._broken):
+        spec = kernel.process.node.site.spec
+        count = self.entered[rank] + 1
+        if rank in spec.early_waits:
+            self._wait_for_earlier_stages(rank, count, spec)
+        self.entered[rank] = count
+        if min(self.entered) == count and not (self.has_dead_link or self.hung_devices or self._broken):
             self._completed = count
+        if self._completed == count or spec.early_waits:
             self.changed.notify()
+        self._wait(places.log_loss if spec.enqueues else wait_for, lambda: self._completed >= count)
+
+    def _wait_for_earlier_stages(self, rank, count, spec):
+        earlier = [other for other in range(self.world) if other not in spec.early_waits]
+
+        def has_input():
+            return all(self.entered[other] >= count and other not in self.hung_devices for other in earlier)
+
+        self._receiving.add(rank)
+        self._wait(places.EARLY_WAITS[spec.early_waits[rank]], has_input)
+        self._receiving.remove(rank)
+
+    def _wait(self, place, is_done):
+        library = LIBRARIES[kernel.process.node.site.spec.library]
 
         def reset():
             return self._broken and library.peer_exited
 
-        wait_for(lambda: self._completed >= count or reset(), [self.changed], library.timeout)
-        if self._completed < count:
+        place(lambda: is_done() or reset(), [self.changed], library.timeout)
+        if not is_done():
             if (text := reset() or library.timed_out) == ABORT:
                 trainer.die(signal.SIGABRT)
             raise trainer.expected(RuntimeError(text))

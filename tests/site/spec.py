@@ -38,6 +38,12 @@ class Spec:
     """A key of `failures.LIBRARIES`."""
     counts_collectives: bool = True
     """MindSpore and JAX do not."""
+    enqueues: bool = False
+    """Whether baftd's probe sees an accelerator, on which a host enqueues its collective and blocks elsewhere."""
+    recorder: str = ""
+    """With `enqueues`, whether the backend tells which collectives have "completed", or also which have "started"."""
+    early_waits: dict[int, str] = field(default_factory=dict)
+    """With `enqueues`, the ranks that first wait for the others, each with a key of `places.EARLY_WAITS`."""
     floats: bool = False
     """Whether the tensors have a floating-point type, so that the daemon checks that they are finite."""
     steps: int = 1_000_000

@@ -14,15 +14,17 @@ from baft_client.session import Session
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import BaftError, NothingRestorable
+from tests.site import places
 from tests.site.accelerator import Accelerator
 from tests.site.failures import ERRORS
 from tests.site.hardware import PIECE
-from tests.site.kernel import kernel, wait_for
+from tests.site.kernel import kernel
 from tests.site.spec import JOB
 
 UPDATE_SHARE = 0.1
 DIFFERING = {"weights": slice(None), "word": 5, "optimizer": slice(PIECE // 8), "optimizer word": 5}
 SKIP_REASON = "state_dict() raised an error"
+STALLS = {"hang": places.load_batch, "hang_in_forward": places.forward, "freeze": places.dispatch}
 
 _spoiled = {}
 """For each attempt and effect, "nan" or "differ", the first step that a fault has spoiled, and the rank."""
@@ -105,9 +107,10 @@ def _meet_faults(site, group, rank, phase, session=None, step=0, steps_made=0):
             case "stop":
                 process.send_signal(signal.SIGSTOP)
                 kernel.sleep(0)
-            case "hang" | "freeze":
-                process.frozen = fault.effect == "freeze"
-                wait_for(lambda: False, [])
+            case "hang" | "hang_in_forward" | "freeze":
+                STALLS[fault.effect](lambda: False, [])
+            case "device_hang":
+                group.hung_devices.add(rank)
             case "dead_link":
                 group.has_dead_link = True
             case "evaluation" | "paused_evaluation":
