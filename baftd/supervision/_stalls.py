@@ -7,30 +7,40 @@ hosts queue further work. And not every wait shows in a stack. A finding is cert
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model._incident import RankEvidence
-from baftd.supervision.rank_state import WAIT_FRAME
+from baftd.supervision.rank_state import WAIT_FRAME, DeviceQueue
 
-__all__ = ["Stall", "find_stall", "is_waiting"]
+__all__ = ["Stall", "find_stall", "is_waiting", "remark_on_devices"]
 
 _WAIT = re.compile(
     r"(\w*_)?(all_?reduce|all_?gather|reduce_?scatter|all_?to_?all|barrier|synchronize|block_until_ready|asnumpy)\w* "
     r"|_engine_run_backward |\w+ \((distributed_c10d|_functional_collectives)\.py"
 )
 """Frames of waits that have no `WAIT_FRAME`: those of older trainers, and of a script's own collectives."""
+_PENDING = (DeviceQueue.PENDING, DeviceQueue.STARTED, DeviceQueue.NOT_STARTED)
 _ENDED = ("left", "finished")
 _NOT_ENTERED = "did not enter a collective that other ranks have entered"
 
 
 @dataclass(frozen=True)
 class Stall:
-    """The ranks that the others wait for. `is_certain` means that the evidence suffices to suspect their nodes."""
+    """The ranks that the others wait for.
+
+    Attributes:
+        ranks: Those to which the strongest evidence points.
+        why: That evidence.
+        is_certain: Whether it suffices to suspect their nodes.
+        alternatives: Otherwise, the ranks to which weaker evidence points, the most likely first.
+    """
 
     ranks: Sequence[int]
     why: str
     is_certain: bool
+    alternatives: Sequence[int] = ()
 
 
 def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
@@ -50,6 +60,24 @@ def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
     return _Comparison(ranks, active, world).find_stall()
 
 
+def remark_on_devices(ranks: Sequence[RankEvidence]) -> str:
+    """Return a sentence on what the evidence cannot show if all ranks may be waiting, or else ""."""
+    answered = [rank for rank in ranks if rank.state not in (*_ENDED, "silent")]
+    is_any_accounted_for = any(
+        rank.state in ("paused", "stopped") or rank.queue in (DeviceQueue.EMPTY, DeviceQueue.NOT_STARTED)
+        for rank in answered
+    )
+    do_all_wait = all(is_waiting(rank) or _may_wait_unseen(rank) for rank in answered)
+    if len(answered) < 2 or is_any_accounted_for or not do_all_wait:
+        return ""
+    if any(rank.queue == DeviceQueue.STARTED for rank in answered):
+        return "The devices wait in collectives, as they do when a link has failed"
+    return (
+        "A stalled device cannot be located unless the backend records which collectives have started, "
+        "as NCCL does with TORCH_NCCL_ENABLE_TIMING=1"
+    )
+
+
 class _Comparison:
     """Compares the ranks of a job that has stopped moving."""
 
@@ -58,25 +86,43 @@ class _Comparison:
         self._active = active
         self._world = world
         self._answered = [rank for rank in active if rank.state != "silent" and (rank.stack or rank.collectives)]
-        self._absent, ahead = _compare_counts(self._answered)
-        self._busy = [rank for rank in self._answered if not is_waiting(rank) and rank.rank not in ahead]
+        self._groups = _members_by_group(self._answered)
+        self._absent, ahead = _compare_counts(self._groups)
+        self._on_device = [_idle_device(self._answered), _computing_device(self._answered)]
+        waiting = ahead | {rank.rank for rank in self._answered if is_waiting(rank)}
+        if any(self._on_device):  # which is what the ranks with pending collectives wait for
+            waiting.update(rank.rank for rank in self._answered if rank.queue in _PENDING)
+        self._busy = [rank for rank in self._answered if rank.rank not in waiting]
         """The ranks that show no sign of waiting for another."""
         self._located = self._answered or active
         self._last = {rank.rank for rank in _least_advanced(self._located)}
         self._busy_and_last = [rank for rank in self._busy if rank.rank in self._last]
 
     def find_stall(self) -> Stall | None:
-        """Try each kind of evidence, from the strongest to the weakest."""
-        return (
-            self._busy_outside_collective()
-            or self._missing()
-            or self._blocked_in_kernel()
-            or self._unresponsive()
-            or self._not_waiting()
-            or self._outside_collective()
-            or self._behind()
-            or self._at_another_line()
-        )
+        """Return the strongest finding. Unless it is certain, the others become its alternatives."""
+        findings = self._findings()
+        if not findings:
+            return None
+        strongest = findings[0]
+        if strongest.is_certain:
+            return strongest
+        named = dict.fromkeys(number for finding in findings for number in finding.ranks)
+        return replace(strongest, alternatives=tuple(named)[len(strongest.ranks) :])
+
+    def _findings(self) -> list[Stall]:
+        """Return what each kind of evidence shows, from the strongest to the weakest."""
+        direct = [self._busy_outside_collective(), self._missing(), self._blocked_in_kernel()]
+        by_waits = [self._not_waiting(), *self._on_device, self._outside_collective()]
+        by_position = [self._completed_fewer(), self._behind(), self._at_another_line()]
+
+        # A wait can hold the GIL too. So silence says less than a wait that points to fewer ranks.
+        by_silence = self._unresponsive()
+        rival = next(filter(None, by_waits), None)
+        if by_silence and rival and len(rival.ranks) < len(by_silence.ranks):
+            ordered = [*direct, *by_waits, by_silence, *by_position]
+        else:
+            ordered = [*direct, by_silence, *by_waits, *by_position]
+        return [finding for finding in ordered if finding is not None]
 
     def _busy_outside_collective(self) -> Stall | None:
         absent = [rank for rank in self._busy if rank.rank in self._absent]
@@ -103,6 +149,8 @@ class _Comparison:
         silent = [rank for rank in self._active if rank.state == "silent"]
         if 0 < len(self._busy) <= len(silent):  # a wait can hold the GIL
             return _probable(self._busy, "it runs Python code, while the other ranks are blocked in a native call")
+        if 0 < len(self._answered) < len(silent):
+            return _probable(self._answered, "it responds, while most ranks are blocked in a native call")
         if silent and self._answered:
             return _probable(silent, "no Python thread responds there, unlike on the other ranks")
         return None
@@ -119,6 +167,18 @@ class _Comparison:
     def _outside_collective(self) -> Stall | None:
         absent = [rank for rank in self._answered if rank.rank in self._absent and rank.state != "paused"]
         return _probable(absent, _NOT_ENTERED) if absent else None
+
+    def _completed_fewer(self) -> Stall | None:
+        """Find the ranks that lag behind most members of a group, which usually run the same program."""
+        lagging: dict[int, RankEvidence] = {}
+        for members in self._groups.values():
+            known = [rank for rank in members if rank.queue]
+            for usual, count in Counter(rank.completed for rank in known).most_common(1):
+                if 2 * count > len(members):
+                    lagging.update((rank.rank, rank) for rank in known if rank.completed < usual)
+        if not lagging:
+            return None
+        return _probable(list(lagging.values()), "its device has completed fewer collectives than those of its peers")
 
     def _behind(self) -> Stall | None:
         unpaused = [rank for rank in self._active if rank.rank in self._last and rank.state != "paused"]
@@ -154,7 +214,8 @@ class _Comparison:
         are_others_held = is_any_still and all(rank.is_still or is_waiting(rank) for rank in others)
         # Of ranks in different places, some may wait for the rest.
         stacks = {rank.stack for rank in chosen if rank.is_still and rank.state != "blocked"}
-        is_certain = is_plausible and covers_job and are_others_held and len(stacks) <= 1
+        may_be_waiting = len(stacks) > 1 or any(map(_may_wait_unseen, chosen))
+        is_certain = is_plausible and covers_job and are_others_held and not may_be_waiting
         return Stall(_numbers(chosen), why, is_certain)
 
 
@@ -171,12 +232,42 @@ def is_waiting(rank: RankEvidence) -> bool:
     return rank.state == "paused" or any(frame == WAIT_FRAME or _WAIT.match(frame) for frame in rank.stack[:4])
 
 
-def _compare_counts(ranks: Sequence[RankEvidence]) -> tuple[set[int], set[int]]:
-    """Return the ranks that are behind in a process group and ahead in none, and those that are ahead in one."""
+def _may_wait_unseen(rank: RankEvidence) -> bool:
+    """Return whether a rank may be waiting for its device, whatever its stack shows."""
+    return rank.is_still and (rank.may_launch or rank.queue in _PENDING)
+
+
+def _idle_device(ranks: Sequence[RankEvidence]) -> Stall | None:
+    """Find hosts that have stalled, also where a stack cannot tell that from a wait.
+
+    Like all findings about devices, this is only probable: the backend does not see other libraries' communication.
+    """
+    idle = [rank for rank in ranks if rank.queue == DeviceQueue.EMPTY and rank.state != "paused"]
+    # A collective on the CPU leaves the device idle too.
+    stalled = [rank for rank in idle if not any("(distributed_c10d.py" in frame for frame in rank.stack[:4])]
+    if not 0 < len(stalled) <= sum(rank.queue in _PENDING for rank in ranks):
+        return None
+    return _probable(stalled, "its device has no collective to wait for, while those of other ranks do")
+
+
+def _computing_device(ranks: Sequence[RankEvidence]) -> Stall | None:
+    """Find devices that have stalled ahead of a collective."""
+    computing = [rank for rank in ranks if rank.queue == DeviceQueue.NOT_STARTED]
+    if not computing or not any(rank.queue == DeviceQueue.STARTED for rank in ranks):
+        return None
+    return _probable(computing, "its device has not reached its next collective, while other devices wait in one")
+
+
+def _members_by_group(ranks: Sequence[RankEvidence]) -> dict[str, list[RankEvidence]]:
     groups: dict[str, list[RankEvidence]] = {}
     for rank in ranks:
         for group in rank.collectives:
             groups.setdefault(group, []).append(rank)
+    return groups
+
+
+def _compare_counts(groups: dict[str, list[RankEvidence]]) -> tuple[set[int], set[int]]:
+    """Return the ranks that are behind in a process group and ahead in none, and those that are ahead in one."""
     behind: set[int] = set()
     ahead: set[int] = set()
     for group, members in groups.items():
