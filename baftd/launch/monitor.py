@@ -13,6 +13,7 @@ from operator import attrgetter
 
 from baftd.display import join_limited
 from baftd.errors import BaftError
+from baftd.launch._relay import OutputRelay
 from baftd.launch.attempt import Attempt
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.supervision.rank_file import RankDirectory, RankFile
@@ -78,6 +79,7 @@ class AttemptMonitor:
         release: Callable[[str, int], None],
         is_replaceable: Callable[[], bool] = lambda: False,
         is_restart: bool = False,
+        output: OutputRelay | None = None,
     ) -> None:
         self._attempt = attempt
         self._ranks = ranks
