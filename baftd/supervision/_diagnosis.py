@@ -6,7 +6,7 @@ only if its own evidence points to it. Suspecting no node is better than suspect
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,11 +24,14 @@ from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.supervision._errors import signature
 from baftd.supervision._failures import TOGETHER, NodeFailure, failures_in_order, find_causes
 from baftd.supervision._recurrence import cleared_by_errors, compare_with_history, open_incidents
-from baftd.supervision._stalls import find_stall
+from baftd.supervision._stalls import find_stall, remark_on_devices
 from baftd.supervision._text import name_nodes
 
 MAX_REASON_LENGTH = 2000
 NO_NODE_RANK = -1
+WORK = "work"
+"""The signature of the incident for a job that works, but makes no steps."""
+_NOT_REPEATED = ". If that has interrupted work between two steps, such as an export, the restart may not repeat it"
 
 
 def diagnose(
@@ -44,7 +47,10 @@ def diagnose(
     cleared = cleared_by_errors(case.causes, members, open_incidents(history, incident.steps))
     cleared.difference_update(incident.suspects)
     cleared.update(incident.cleared)
-    return replace(incident, cleared=tuple(sorted(cleared)))
+    reason = incident.reason
+    if case.may_have_interrupted_work(incident):
+        reason = reason[: MAX_REASON_LENGTH - len(_NOT_REPEATED)] + _NOT_REPEATED
+    return replace(incident, reason=reason, cleared=tuple(sorted(cleared)))
 
 
 def diagnose_ongoing(
@@ -52,7 +58,7 @@ def diagnose_ongoing(
 ) -> Incident | None:
     """Explain what is wrong with a running attempt. Only if the evidence `is_complete` can it rule out a pause."""
     case = _Case(evidence, members, history, now)
-    incident = case.hang("a step is late") if is_complete and case.is_hanging() else case.divergence()
+    incident = (case.missing_step() if is_complete else None) or case.divergence()
     if incident is None:
         return None
     return replace(incident, is_ongoing=True, steps=0)
@@ -61,6 +67,16 @@ def diagnose_ongoing(
 def find_bad_state(evidence: Mapping[str, Evidence]) -> BadState | None:
     """Return the first node's finding of a divergence, if any node has one."""
     return next((report.bad_state for report in evidence.values() if report.bad_state), None)
+
+
+def has_recurred(bad: BadState, history: History) -> bool:
+    """Return whether a job has diverged again before it had passed its previous divergence."""
+    return bad.good_step < history.bad_steps.get(bad.job, 0)
+
+
+def is_left_to_script(bad: BadState, history: History) -> bool:
+    """Return whether the job is a trial of a sweep that going back has not helped. Its script may drop it."""
+    return history.is_sweep and has_recurred(bad, history)
 
 
 def is_unattended(evidence: Mapping[str, Evidence]) -> bool:
@@ -159,15 +175,23 @@ class _Case:
 
     def _diverged(self) -> Incident | None:
         """Only an unattended run ends an attempt for a divergence."""
-        return self.divergence() if is_unattended(self._evidence) else None
+        bad = find_bad_state(self._evidence)
+        if bad is None or not is_unattended(self._evidence):
+            return None
+        if is_left_to_script(bad, self._history):
+            # The script may have given up, with an error or an exit status. Anything else has only coincided.
+            has_expired = any(report.expired for report in self._evidence.values())
+            has_died = any(not cause.has_error and (cause.is_of_rank or cause.failure.signal) for cause in self.causes)
+            if has_expired or has_died:
+                return None
+        return self.divergence()
 
     def divergence(self) -> Incident | None:
         """Return the incident for a state that is not finite, or for replicas that differ."""
         bad = find_bad_state(self._evidence)
         if bad is None:
             return None
-        is_recurring = bad.good_step < self._history.bad_steps.get(bad.job, 0)
-        return self._incident("diverged", bad.reason.rstrip("."), is_recurring=is_recurring)
+        return self._incident("diverged", bad.reason.rstrip("."), is_recurring=has_recurred(bad, self._history))
 
     def _expired_limit(self) -> Incident | None:
         for report in self._evidence.values():
@@ -213,13 +237,31 @@ class _Case:
 
     # ------------------------------------------------------------------ hangs
 
-    def is_hanging(self) -> bool:
-        """Return whether a step is late, and neither a failure nor a pause accounts for that."""
-        is_late = any(report.is_late for report in self._evidence.values())
-        if self._failures or not is_late:
-            return False
+    def missing_step(self) -> Incident | None:
+        """Return the incident for a step that is late, unless a failure, a pause or work accounts for that."""
+        reports = self._evidence.values()
         states = {rank.state for rank in self._ranks.values()}
-        return "stopped" in states or states.isdisjoint({"paused", "finished"})
+        is_stopped = "stopped" in states
+        is_paused = not states.isdisjoint({"paused", "finished"})
+        if self._failures or (is_paused and not is_stopped):
+            return None
+        if is_stopped or not any(report.is_working for report in reports):
+            return self.hang("a step is late") if any(report.is_late for report in reports) else None
+        if any(report.is_overlong for report in reports):
+            reason = (
+                "no step has finished for an hour, but the job still loads batches, calls a model or writes files. "
+                "If that is intended, wrap it in ckpt.paused(). Otherwise restart the job"
+            )
+            return self._incident("hang", reason, signature=WORK)
+        return None
+
+    def may_have_interrupted_work(self, incident: Incident) -> bool:
+        """Return whether the end of the attempt may have cut short what the script does after a step."""
+        reports = self._evidence.values()
+        has_step_limit_expired = any(report.expired in ("learned", "fixed") for report in reports)
+        if has_step_limit_expired and incident.place is not None:
+            return True
+        return bool(self._steps) and any(report.is_working for report in reports)
 
     def hang(self, what: str) -> Incident:
         """Return the incident for a job that makes no steps."""
@@ -232,11 +274,13 @@ class _Case:
         working = self._possibly_working()
         place = None
         if working:
-            place = (min(self._stalled, default=ALL_RANKS), working[0].place or ())
+            place = (min(self._stalled, default=ALL_RANKS), _place_of(working[0]))
         is_tolerated = any(map(self._is_at_known_place, working))
         if is_tolerated:
             what += ", at a place where long work gets an hour"
         reason = f"{what}; {self._describe_stall()}"
+        if remark := remark_on_devices(list(self._ranks.values())):
+            reason += f". {remark}"
         suspects = {self._node_of[rank] for rank in self._stalled}
         incident = self._incident("hang", reason, suspects, signature="stall", place=place, is_tolerated=is_tolerated)
         return replace(incident, probable=self._probable_nodes())
@@ -244,10 +288,12 @@ class _Case:
     def _probable_nodes(self) -> tuple[str, ...]:
         if self._stall is None or self._stall.is_certain:
             return ()
-        nodes = dict.fromkeys(self._node_of[rank] for rank in self._stall.ranks if rank in self._node_of)
-        if len(nodes) == len(self._members):
+        if len(self._nodes_of(self._stall.ranks)) == len(self._members):
             return ()
-        return tuple(nodes)[:MAX_SUSPECTS]
+        return self._nodes_of([*self._stall.ranks, *self._stall.alternatives])[:MAX_SUSPECTS]
+
+    def _nodes_of(self, ranks: Iterable[int]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(self._node_of[rank] for rank in ranks if rank in self._node_of))
 
     def _possibly_working(self) -> list[RankEvidence]:
         """Return the ranks whose stall may be long work."""
@@ -263,14 +309,14 @@ class _Case:
     def _is_at_known_place(self, rank: RankEvidence) -> bool:
         """Return whether the learned limit has already ended an attempt where this rank is."""
         places = (lines for number, lines in self._history.places if number in (ALL_RANKS, rank.rank))
-        return any(_is_same_place(lines, rank.place or ()) for lines in places)
+        return any(_is_same_place(lines, _place_of(rank)) for lines in places)
 
     def _describe_stall(self) -> str:
         stall = self._stall
         if stall is None:
             return "cannot tell which rank stalled"
         first = self._ranks.get(min(stall.ranks))
-        nodes = sorted({self._node_of[rank] for rank in stall.ranks if rank in self._node_of})
+        nodes = sorted(self._nodes_of(stall.ranks))
         text = format_ranks(stall.ranks)
         if first is not None and len(stall.ranks) == 1:
             text += f" (pid {first.pid})"
@@ -284,6 +330,16 @@ class _Case:
         return text
 
 
-def _is_same_place(known: tuple[int, ...], lines: tuple[int, ...]) -> bool:
-    """Return whether one stack of line numbers begins with the other."""
-    return known[: len(lines)] == lines[: len(known)]
+def _place_of(rank: RankEvidence) -> tuple[int, ...]:
+    """Return a rank's place. It is empty if it is unknown, or so vague that it covers the whole training loop."""
+    place = rank.place or ()
+    leads_to_loop = rank.lines_at_boundary[: len(place)] == place and len(place) < len(rank.lines)
+    return () if leads_to_loop else place
+
+
+def _is_same_place(known: tuple[int, ...], current: tuple[int, ...]) -> bool:
+    """Return whether two stacks agree as far as both go. An unknown place matches only another unknown one."""
+    if not known or not current:
+        return not known and not current
+    depth = min(len(known), len(current))
+    return known[:depth] == current[:depth]
