@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 ABORT = "abort"
 """In place of an error's text: a watchdog thread kills the process with SIGABRT, and Python sees nothing."""
+LINK_ERROR = "CUDA error: uncorrectable NVLink error detected during the execution"
 
 
 class Library(NamedTuple):
@@ -42,6 +43,7 @@ OTHER_EFFECTS = {
     "device_hang": "the rank enqueues its collective, which its device never reaches; needs `Spec.enqueues`",
     "freeze": "it blocks and holds the GIL, so that the process answers no probe and handles no signal",
     "dead_link": "all ranks enter the collective, which never completes",
+    "broken_link": "all ranks get the same hardware error in the collective",
     "evaluation": "the rank works alone for `seconds`",
     "paused_evaluation": "likewise, inside `paused()`",
     "nan": "the weights of all ranks are not finite from this step on; needs `Spec.floats`",

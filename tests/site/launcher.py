@@ -8,9 +8,10 @@ from types import SimpleNamespace
 from baftd.launch import _member, monitor, supervisor
 from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.signals import SignalInbox
+from baftd.supervision.rank_state import DeviceQueue
 from baftd.system.processes import find_process
 from tests.site import places, trainer
-from tests.site.failures import ABORT, LIBRARIES
+from tests.site.failures import ABORT, LIBRARIES, LINK_ERROR
 from tests.site.kernel import Process, WaitQueue, kernel, wait_for
 from tests.site.spec import JOB
 from tests.site.system import replace
@@ -31,6 +32,7 @@ class Group:
         """What the slowest rank spends on importing and compiling."""
         self._completed = 0
         self._receiving = set()
+        self._link_error = ""
         self._broken = self.fresh = self.has_dead_link = False
 
     @cached_property
@@ -42,13 +44,29 @@ class Group:
         self._broken |= process.node.powered
         self.changed.notify()
 
+    def break_link(self):
+        """Let all ranks that use the link get the same hardware error."""
+        self._link_error = LINK_ERROR
+        self.changed.notify()
+
+    def read_queue(self, rank, recorder):
+        """Return what the rank's flight recorder shows."""
+        if self.entered[rank] == self._completed and rank not in self._receiving:
+            queue = DeviceQueue.EMPTY
+        elif recorder == "started":
+            queue = DeviceQueue.NOT_STARTED if rank in self.hung_devices else DeviceQueue.STARTED
+        else:
+            queue = DeviceQueue.PENDING
+        return queue, self._completed
+
     def all_reduce(self, rank):
         spec = kernel.process.node.site.spec
         count = self.entered[rank] + 1
         if rank in spec.early_waits:
             self._wait_for_earlier_stages(rank, count, spec)
         self.entered[rank] = count
-        if min(self.entered) == count and not (self.has_dead_link or self.hung_devices or self._broken):
+        is_blocked = self.has_dead_link or self.hung_devices or self._link_error or self._broken
+        if min(self.entered) == count and not is_blocked:
             self._completed = count
         if self._completed == count or spec.early_waits:
             self.changed.notify()
@@ -68,7 +86,7 @@ class Group:
         library = LIBRARIES[kernel.process.node.site.spec.library]
 
         def reset():
-            return self._broken and library.peer_exited
+            return self._link_error or (self._broken and library.peer_exited)
 
         place(lambda: is_done() or reset(), [self.changed], library.timeout)
         if not is_done():

@@ -10,6 +10,7 @@ from baft_client.adapter.loading import load_resharded
 from baft_client.device.copier import StreamCopier
 from baft_client.device.runtime import Device
 from baft_client.engine.base import EngineHooks
+from baft_client.process import _stack
 from baft_client.session import Session
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -20,6 +21,7 @@ from tests.site.failures import ERRORS
 from tests.site.hardware import PIECE
 from tests.site.kernel import kernel
 from tests.site.spec import JOB
+from tests.site.system import replace
 
 UPDATE_SHARE = 0.1
 DIFFERING = {"weights": slice(None), "word": 5, "optimizer": slice(PIECE // 8), "optimizer word": 5}
@@ -69,6 +71,7 @@ def main(site, group, rank):
     group.start_seconds = max(group.start_seconds, seconds + spec.compile_seconds)
     kernel.sleep(seconds)
     hooks = EngineHooks(throttle=int(spec.rates.copy / node.hardware.gb_per_byte))
+    replace(_stack, _uses_device=lambda: spec.enqueues)
     session = None
     try:
         _meet_faults(site, group, rank, "import")
@@ -79,6 +82,8 @@ def main(site, group, rank):
         )  # fmt: skip
         if spec.counts_collectives:
             session.run_reporter.collective_counts = lambda: {"0": group.entered[rank]}
+        if spec.recorder:
+            session.run_reporter.device.read_queue = partial(group.read_queue, rank, spec.recorder)
         _train(site, group, rank, session)
     except Exception as error:
         if not (isinstance(error, BaftError) or hasattr(error, "is_expected")):
@@ -113,6 +118,8 @@ def _meet_faults(site, group, rank, phase, session=None, step=0, steps_made=0):
                 group.hung_devices.add(rank)
             case "dead_link":
                 group.has_dead_link = True
+            case "broken_link":
+                group.break_link()
             case "evaluation" | "paused_evaluation":
                 with session.paused() if fault.effect == "paused_evaluation" else nullcontext():
                     _evaluate(kernel.now + fault.seconds)
