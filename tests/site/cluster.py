@@ -172,6 +172,7 @@ class Site:
         """Add a `Fault`, and return it."""
         assert effect in ERRORS | OTHER_EFFECTS, f"there is no effect {effect}"
         assert effect != "nan" or self.spec.floats, "integers are always finite"
+        assert effect != "overflow" or self.spec.loss_scale, "only a loss scaler notices overflows"
         self.log.add("FAULT", effect=effect, node=node and node.name, **conditions)
         self.faults.append(Fault(effect, node, **conditions))
         return self.faults[-1]

@@ -46,6 +46,8 @@ OTHER_EFFECTS = {
     "broken_link": "all ranks get the same hardware error in the collective",
     "evaluation": "the rank works alone for `seconds`",
     "paused_evaluation": "likewise, inside `paused()`",
+    "visible_evaluation": "likewise, with a batch each second instead of `paused()`",
+    "overflow": "after this step's update, the gradients of all ranks overflow for good; needs `Spec.loss_scale`",
     "nan": "the weights of all ranks are not finite from this step on; needs `Spec.floats`",
     "differ": "the rank's weights differ from its replicas' from this step on",
 }

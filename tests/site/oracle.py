@@ -25,6 +25,8 @@ from tests.site.kernel import kernel
 from tests.site.spec import JOB
 from tests.site.trainer import has_defect, weights
 
+DIVERGED = ("nan", "overflow")
+
 
 def _without_numbers(text):
     return re.sub(r"\d+", "#", text).rstrip(".")
@@ -59,7 +61,10 @@ class Oracle:
 
     def is_sound(self, step):
         """Return whether a step of the current lineage is finite, and equal on all replicas."""
-        return not any(has_defect(self._spec, defect, self.lineage[step], step) for defect in ("nan", "differ"))
+        return not any(has_defect(self._spec, defect, self.lineage[step], step) for defect in (*DIVERGED, "differ"))
+
+    def _has_diverged(self, step):
+        return any(has_defect(self._spec, defect, self.lineage[step], step) for defect in DIVERGED)
 
     def _has_differed(self, step):
         return any(has_defect(self._spec, "differ", attempt, step) for attempt in self.resumes)
@@ -91,7 +96,7 @@ class Oracle:
             tier, step = event.fields.get("tier", "durable"), event.fields["step"]
             if self.lineage[step : step + 1] == [self._attempts[event.fields["epoch"]]]:
                 self.committed[tier] = max(self.committed[tier], step)
-                if not has_defect(self._spec, "nan", self.lineage[step], step):
+                if not self._has_diverged(step):
                     self._finite[tier] = max(self._finite[tier], step)
 
     def _on_decision(self, event):
@@ -123,7 +128,7 @@ class Oracle:
         if not status:
             step, saved = len(self.lineage) - 1, self.committed["durable" if settings.durable_place else "memory"]
             assert saved == step, f"baftd run has succeeded with step {saved} saved, but {step} trained"
-            assert not has_defect(self._spec, "nan", self.lineage[step], step), "baftd run has succeeded with NaN"
+            assert not self._has_diverged(step), "baftd run has succeeded with a diverged step"
 
     def on_resume(self, attempt, silent=0):
         self._silent.setdefault(attempt, silent)

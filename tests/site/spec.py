@@ -44,6 +44,10 @@ class Spec:
     """With `enqueues`, whether the backend tells which collectives have "completed", or also which have "started"."""
     early_waits: dict[int, str] = field(default_factory=dict)
     """With `enqueues`, the ranks that first wait for the others, each with a key of `places.EARLY_WAITS`."""
+    loss_scale: float = 0.0
+    """If set, the job has a loss scaler, which starts at this scale and halves it down to 1."""
+    bad_batches: tuple[int, ...] = ()
+    """The steps whose gradients overflow in a healthy job."""
     floats: bool = False
     """Whether the tensors have a floating-point type, so that the daemon checks that they are finite."""
     steps: int = 1_000_000

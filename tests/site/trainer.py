@@ -29,7 +29,7 @@ SKIP_REASON = "state_dict() raised an error"
 STALLS = {"hang": places.load_batch, "hang_in_forward": places.forward, "freeze": places.dispatch}
 
 _spoiled = {}
-"""For each attempt and effect, "nan" or "differ", the first step that a fault has spoiled, and the rank."""
+"""For each attempt and effect, "nan", "overflow" or "differ", the first step that a fault has spoiled, and the rank."""
 
 
 def has_defect(spec, defect, attempt, step):
@@ -123,16 +123,33 @@ def _meet_faults(site, group, rank, phase, session=None, step=0, steps_made=0):
             case "evaluation" | "paused_evaluation":
                 with session.paused() if fault.effect == "paused_evaluation" else nullcontext():
                     _evaluate(kernel.now + fault.seconds)
-            case "nan" | "differ":
+            case "visible_evaluation":
+                _evaluate_batches(kernel.now + fault.seconds, session)
+            case "nan" | "overflow" | "differ":
                 _spoiled.setdefault((group.attempt, fault.effect), (step, rank))
             case _:
                 raise expected(ERRORS[fault.effect](rank))
+
+
+def _scale_loss(spec, scaler, attempt, step):
+    """Report the outcome of a step's update, as an adapter does."""
+    if step in spec.bad_batches or _spoiled_rank("overflow", attempt, step - 1) is not None:
+        overflows = scaler.report.overflows if scaler.report else 0
+        scaler.record_overflow(max(1.0, spec.loss_scale * 0.5**overflows))
+    else:
+        scaler.record_update(step)
 
 
 def _evaluate(until):
     while kernel.now < until:  # probes find it at either line
         kernel.sleep(kernel.random.random())
         kernel.sleep(kernel.random.random())
+
+
+def _evaluate_batches(until, session):
+    while kernel.now < until:
+        kernel.sleep(1)
+        session.run_reporter._progress._found += 1  # `note_progress` would count for all simulated processes
 
 
 def _train(site, group, rank, session):
@@ -161,10 +178,12 @@ def _train(site, group, rank, session):
         load_resharded(resumed.shards, sources, rank)
         step, origin = resumed.step, int(state[0, 0]) >> 52
     assert np.array_equal(state, weights(spec, origin, step, rank)), f"rank {rank} loaded wrong bytes for step {step}"
-    for effect in ("nan", "differ"):  # training does not repair a spoiled checkpoint
+    for effect in ("nan", "overflow", "differ"):  # training does not repair a spoiled checkpoint
         if (spoiled := _spoiled_rank(effect, origin, step)) is not None:
             _spoiled[group.attempt, effect] = step, spoiled
     session.restored()
+    if spec.loss_scale:
+        session._state.overflows.resume(step)
     site.oracle.on_restored(group.attempt, resumed, origin)
 
     if step:  # a new job has no optimizer state yet
@@ -176,6 +195,8 @@ def _train(site, group, rank, session):
         kernel.sleep(spec.step_seconds * (1 - UPDATE_SHARE) - lag)
         _meet_faults(site, group, rank, "step", session, step + 1, step - resumed.step)
         group.all_reduce(rank)
+        if spec.loss_scale:
+            _scale_loss(spec, session._state.overflows, group.attempt, step + 1)
         session.fence(step)
         accelerator.synchronize()
         step += 1
