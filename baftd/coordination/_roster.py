@@ -286,6 +286,7 @@ class _Turn:
         since = roster.incident.at if roster.incident else now
         is_complete = evidence.keys() == self._members
         roster.incident = diagnose_ongoing(evidence, self._node_ranks(), roster.history, since, is_complete=is_complete)
+        roster.worked_at = max((report.worked_at for report in evidence.values()), default=0.0)
 
         first = reports[roster.members[0]] if self._state(roster.members[0]) == "running" else None
         if first is not None:

@@ -9,7 +9,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import Evidence
+from baftd.checkpoint.model._incident import BadState, Evidence, Incident
 from baftd.errors import Degraded, UsageError
 from baftd.launch import jobs
 from baftd.launch._evidence import EvidenceCollector
@@ -17,10 +17,12 @@ from baftd.launch._incident_link import IncidentLink
 from baftd.launch._limits import Limits
 from baftd.launch._membership import Membership
 from baftd.launch._run_record import RunRecord
+from baftd.launch._work import WorkTracker
 from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
 from baftd.launch.monitor import AttemptMonitor, Outcome
 from baftd.settings import Settings, format_duration
 from baftd.supervision._actions import RULES
+from baftd.supervision._diagnosis import WORK, is_left_to_script
 from baftd.supervision.rank_state import RankState
 
 HANG_STATUS = 124
@@ -29,6 +31,8 @@ MIN_LATE_START = 60.0
 """Seconds before a slow start is an incident. A restart has a checkpoint to load, unlike the first start."""
 RENDEZVOUS_TIME = 240.0
 """Seconds after which a command that has not attached may fail only because it has waited. JAX waits for 300."""
+WORK_INTERVAL = 10.0
+"""Seconds between two reports of this node's progress to the other nodes."""
 
 
 class AttemptWatch:
@@ -57,19 +61,40 @@ class AttemptWatch:
         self._began = time.monotonic()
         self._expired = self._not_resumed = ""
         self._lost: Sequence[str] = ()
-        self._reported: set[tuple[str, float, bool]] = set()
+        self._work = WorkTracker()
+        self._worked_at = 0.0
+        self._latest_worked_at = membership.worked_at
+        self._reported: set[tuple[object, ...]] = set()
         link.bad_state = link.request = None
 
     def evidence(self) -> Evidence:
         """Return all that this node knows about the attempt."""
         liveness = self._liveness
         is_due = bool(liveness.start_seconds) or time.monotonic() - self._began >= MIN_LATE_START
+        bad = self._bad_state
         return replace(
-            self.collector.evidence(), is_late=is_due and liveness.is_slow and liveness.is_overdue,
-            expired=self._expired, lost=tuple(self._lost), bad_state=self._link.bad_state,
-            start_seconds=liveness.start_seconds, longest_gap=liveness.longest_gap, unattended=self._limits.unattended,
-            request=self._link.request, not_resumed=self._not_resumed,
-        )  # fmt: skip
+            self.collector.evidence(),
+            is_late=is_due and liveness.is_slow and liveness.is_overdue,
+            is_working=liveness.is_slow and liveness.is_working,
+            is_overlong=liveness.is_overlong,
+            worked_at=self._worked_at,
+            expired=self._expired,
+            lost=tuple(self._lost),
+            bad_state=bad,
+            is_sweep=bad is not None and self._record.has_finished_other_job(bad.job),
+            start_seconds=liveness.start_seconds,
+            longest_gap=liveness.longest_gap,
+            is_uncached=self._limits.is_uncached,
+            unattended=self._limits.unattended,
+            request=self._link.request,
+            not_resumed=self._not_resumed,
+        )
+
+    @property
+    def _bad_state(self) -> BadState | None:
+        """The daemon's finding, unless the command has gone on to another job."""
+        bad = self._link.bad_state
+        return None if bad is None or bad.job in self._record.superseded else bad
 
     def wait(self, monitor: AttemptMonitor) -> Outcome:
         """Wait for the attempt's outcome. Some of its processes may still be running."""
@@ -84,7 +109,7 @@ class AttemptWatch:
         if monitor.is_terminating:
             return outcome
         self._link.sync(self._membership, has_exited=self._limits.unattended)
-        if self._limits.unattended and not outcome.status and (bad := self._link.bad_state) is not None:
+        if self._limits.unattended and not outcome.status and (bad := self._bad_state) is not None:
             outcome = Outcome(Degraded.exit_code, f"the command has succeeded, but job {bad.job} has diverged")
         return self._follow_operator(monitor.read_ranks(), has_succeeded=not outcome.status) or outcome
 
@@ -108,11 +133,23 @@ class AttemptWatch:
         if (verdict := self._ask_liveness(monitor, ranks)) is not None:
             return None if monitor.is_terminating else self._apply(verdict)
         self._probe(monitor)
+        self._follow_work(ranks)
         self._compare()
-        if epoch and self._limits.unattended and (bad := self._link.bad_state) is not None and bad.is_lasting:
-            self.is_abandoned = True
-            return Outcome(Degraded.exit_code, f"job {bad.job} diverged and was terminated")
-        return None
+        return self._follow_divergence() if epoch and self._limits.unattended else None
+
+    def _follow_divergence(self) -> Outcome | None:
+        bad = self._bad_state
+        if bad is None or not bad.is_lasting:
+            return None
+        if is_left_to_script(bad, self._limits.history):
+            self._report_once(
+                ("sweep", bad.job),
+                f"job {bad.job} has diverged again, and keeps step {bad.good_step}. The command has finished another "
+                "job before, so it continues. The run fails only if its last job has diverged.",
+            )
+            return None
+        self.is_abandoned = True
+        return Outcome(Degraded.exit_code, f"job {bad.job} diverged and was terminated")
 
     def _ask_liveness(self, monitor: AttemptMonitor, ranks: Sequence[RankState]) -> Broken | Hung | NotStarted | None:
         liveness = self._liveness
@@ -152,24 +189,53 @@ class AttemptWatch:
     def _probe(self, monitor: AttemptMonitor) -> None:
         collector, liveness, now = self.collector, self._liveness, time.monotonic()
         for rank, probe in monitor.read_probes(collector.awaited_ranks()):
+            self._work.on_probe(now, rank, probe)
             if collector.on_probe(now, rank, probe, is_slow=liveness.is_slow):
                 liveness.on_movement()
         if liveness.is_worth_probing:
             monitor.request_probes(collector.ranks_to_probe(now))
 
+    def _follow_work(self, ranks: Sequence[RankState]) -> None:
+        """Pass on the progress of this node's ranks, and that of other nodes, for which they may be waiting."""
+        now = time.monotonic()
+        has_worked = self._work.has_worked(now, ranks)
+        if not self._liveness.is_slow:
+            self._worked_at = 0.0
+        elif has_worked:
+            self._worked_at = self._membership.shared_time(now) // WORK_INTERVAL * WORK_INTERVAL
+        # Only a change counts, because the nodes' clocks may disagree.
+        latest = self._membership.worked_at
+        has_other_node_worked = latest not in (0.0, self._latest_worked_at, self._worked_at)
+        self._latest_worked_at = latest
+        if has_worked or has_other_node_worked:
+            self._liveness.on_work()
+
     def _compare(self) -> None:
         """Share the evidence if something is wrong, and report what all nodes' evidence shows."""
-        membership, limits = self._membership, self._limits
-        is_wrong = self._liveness.is_slow or self.collector.has_failed or self._link.bad_state is not None
+        membership = self._membership
+        is_wrong = self._liveness.is_slow or self.collector.has_failed or self._bad_state is not None
         membership.share(self.evidence() if is_wrong else None)
         if (incident := membership.incident) is None or not (is_wrong and incident.is_ongoing):
             return
         self._liveness.is_tolerated |= incident.is_tolerated
-        if (key := (incident.kind, incident.at, bool(incident.suspects))) not in self._reported:
+        key = (incident.kind, incident.signature, incident.at, bool(incident.suspects))
+        self._report_once(key, f"{incident.reason}. {self._outlook(incident)}".rstrip())
+
+    def _outlook(self, incident: Incident) -> str:
+        """Return a sentence on what this run does about an ongoing incident, or could do."""
+        limits = self._limits
+        if incident.signature == WORK:
+            return ""
+        if incident.kind == "hang" and (timeout := self._liveness.timeout) < inf:
+            is_learned = limits.is_learned(has_started=bool(self._liveness.start_seconds))
+            awaited = "progress" if is_learned else "a step"
+            return f"The attempt ends after {format_duration(round(timeout, 1))} without {awaited}."
+        has_hang_timeout = (limits.hang_timeout or inf) < inf
+        is_handled = limits.unattended or (incident.kind == "hang" and has_hang_timeout)
+        action = RULES[incident.kind].unattended if incident.kind in RULES and not is_handled else ""
+        return f"With --unattended, baftd {action}." if action else ""
+
+    def _report_once(self, key: tuple[object, ...], text: str) -> None:
+        if key not in self._reported:
             self._reported.add(key)
-            is_handled = limits.unattended or (incident.kind == "hang" and (limits.hang_timeout or inf) < inf)
-            action = RULES[incident.kind].unattended if incident.kind in RULES and not is_handled else ""
-            outlook = f" With --unattended, baftd {action}." * bool(action)
-            if incident.kind == "hang" and (timeout := self._liveness.timeout) < inf:
-                outlook = f" The attempt ends after {format_duration(round(timeout, 1))} without a step."
-            self._report(f"{incident.reason}.{outlook}")
+            self._report(text)

@@ -17,10 +17,14 @@ class ExpectedStep:
         fenced: Why they were fenced, unless a later session of the same command has done that.
         divergence: The last report that they have received of a state that is not finite.
         is_canceled: Whether an operator has canceled the job.
+        is_superseded: Whether the command has gone on to another job. A divergence then does not fail the run.
     """
 
-    def __init__(self, ranks: Iterable[RankState] = (), *, is_canceled: bool = False) -> None:
+    def __init__(
+        self, ranks: Iterable[RankState] = (), *, is_canceled: bool = False, is_superseded: bool = False
+    ) -> None:
         self.is_canceled = is_canceled
+        self.is_superseded = is_superseded
         resumed = [(rank, rank.epoch, _result_of(rank)) for rank in ranks if rank.epoch is not None]
         # A launcher may have restarted them, and a script may open its job again only to read it.
         newest = max((epoch for _, epoch, result in resumed if result.required), default=None)
@@ -33,8 +37,8 @@ class ExpectedStep:
         if is_canceled and any(len(results) < rank.world for rank, _, _ in resumed):  # so may those of other nodes
             self._required = min(self._required, max(1, self.step - 1))
         self._final_step = max((result.final_step for result in results), default=0)
-        is_superseded = newest is not None and any(epoch > newest for _, epoch, _ in resumed)
-        self.fenced = "" if is_superseded else _first(result.fenced for result in results)
+        is_reopened = newest is not None and any(epoch > newest for _, epoch, _ in resumed)
+        self.fenced = "" if is_reopened else _first(result.fenced for result in results)
         self.reason = _first(result.reason for result in sorted(results, key=lambda one: -one.required))
         self.divergence = _first(result.divergence for result in results)
 

@@ -56,6 +56,7 @@ class LauncherMembership(Membership):
         self._incident: Incident | None = None
         self._attempts = self._failures = self._status = 0
         self._began = self._compare_at = self._interval = 0.0
+        self._worked_at = 0.0
         self._heads: Mapping[str, HeadReply] = {}
         """How far each job had come in the cluster when that was last asked."""
         self._first_heads: Mapping[str, HeadReply] = {}
@@ -67,6 +68,10 @@ class LauncherMembership(Membership):
     @property
     def incident(self) -> Incident | None:
         return self._incident
+
+    @property
+    def worked_at(self) -> float:
+        return self._worked_at
 
     @property
     def own_account(self) -> Account:
@@ -134,6 +139,7 @@ class LauncherMembership(Membership):
             is_complete = sum(len(one.ranks) for one in nodes.values()) >= evidence.world
             at = self._incident.at if self._incident else time.time()
             self._incident = diagnose_ongoing(nodes, _node_ranks(nodes), self._history, at, is_complete=is_complete)
+            self._worked_at = max(report.worked_at for report in nodes.values())
             self._compare_at = time.monotonic() + self._interval
             self._interval = min(1.5 * self._interval, MAX_COMPARE_INTERVAL)
 

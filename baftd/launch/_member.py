@@ -109,6 +109,10 @@ class Member(Membership):
         return self.roster.incident if self.roster else None
 
     @property
+    def worked_at(self) -> float:
+        return self.roster.worked_at if self.roster else 0.0
+
+    @property
     def was_replaced(self) -> bool:
         return self.roster is None or not self._attempt_id or self.roster.attempt_id != self._attempt_id
 

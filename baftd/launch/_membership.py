@@ -50,6 +50,10 @@ class Membership(Protocol):
         """What is wrong with the newest attempt."""
 
     @property
+    def worked_at(self) -> float:
+        """The latest `Evidence.worked_at` that the nodes share, or 0."""
+
+    @property
     def was_replaced(self) -> bool:
         """Whether the job has had an attempt since this node's last."""
         return False

@@ -18,6 +18,7 @@ class RunRecord:
         finished: The last step of each job that it has trained to the end.
         attached: The jobs that the command has opened in any attempt.
         epochs: Those that it has resumed, with their newest epochs. A job that was refused is not included.
+        superseded: The jobs that the command has closed before it went on to another, as in a sweep.
         audited: The jobs whose ranks have all passed an audit in an earlier attempt, and have not failed one since.
     """
 
@@ -29,6 +30,9 @@ class RunRecord:
         self.attached: set[str] = set()
         self.epochs: dict[str, int] = {}
         self.audited: set[str] = set()
+        self.superseded: set[str] = set()
+        self._opened: set[str] = set()
+        """The jobs of the current attempt."""
         self._previous_step = 0
         self._earlier_jobs: set[str] = set()
 
@@ -38,10 +42,12 @@ class RunRecord:
         self.audited -= {rank.job for rank in self.ranks if rank.failed_audit}
         self.resumed, self.finished, self._previous_step = {}, {}, self.reached()
         self._earlier_jobs = set(self.epochs)
+        self._opened = set()
 
     def observe(self, ranks: Sequence[RankState]) -> None:
         """Record the state of all ranks of the current attempt."""
         self.ranks = ranks
+        self._note_new_jobs()
         for rank in ranks:
             self.attached.add(rank.job)
             if rank.phase is Phase.FINISHED:
@@ -49,6 +55,20 @@ class RunRecord:
             if rank.epoch is not None:
                 self.epochs[rank.job] = max(rank.epoch, self.epochs.get(rank.job, 0))
                 self.resumed.setdefault(rank.job, rank.resumed_step)
+
+    def _note_new_jobs(self) -> None:
+        new = {rank.job for rank in self.ranks} - self._opened
+        if not new:
+            return
+        still_open = {rank.job for rank in self.ranks if rank.is_attached}
+        # Of jobs that have come and gone between two observations, any may have been the last.
+        earlier = self.attached | new if new & still_open else self.attached - new
+        self.superseded = earlier - still_open
+        self._opened |= new
+
+    def has_finished_other_job(self, job: str) -> bool:
+        """Return whether the command is done with any job other than this one."""
+        return bool(self.superseded.union(self.finished) - {job})
 
     @property
     def expected(self) -> list[str]:

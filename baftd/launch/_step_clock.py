@@ -36,12 +36,17 @@ class StepClock:
         unexcused: The seconds that count toward the hang timeout or the start timeout.
         signaled: Seconds since it received SIGTERM.
         longest: Its longest step, or None until the second. The first includes compilation, so it is not typical.
+        last_gap: The duration of its last step, or 0 for the first. Of a step that was long because of other work, only
+            the longest time without visible progress counts.
     """
 
     def __init__(self, rank: RankState) -> None:
         self.rank = rank
         self.idle = self.active = self.unexcused = self.signaled = 0.0
         self.longest: float | None = None
+        self.last_gap = 0.0
+        self._worked_at = self._longest_silence = 0.0
+        """The value of `active` at the last visible progress in this step, and the most that it has grown before."""
         self._step: int | None = None
         self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
 
@@ -56,6 +61,7 @@ class StepClock:
         if rank.step in (previous, rank.resumed_step):
             return False
         duration = self.idle if rank.reports_saves else self.active  # training continues during a background save
+        gap = self._close_gap(duration)
         if self._recent:
             if self.longest is None:
                 self._recent.clear()
@@ -66,8 +72,28 @@ class StepClock:
             # With an older trainer, this may also be one long launch of several steps. `_recent` covers that.
             self.longest = min(duration, elapsed)
         self._recent.append(duration)
+        self.last_gap = min(gap, duration, self.longest or 0.0)
         self.idle = self.active = 0.0
         return True
+
+    def on_work(self) -> None:
+        """Record that a rank of the job has shown progress other than a step."""
+        self._longest_silence = max(self._longest_silence, self.active - self._worked_at)
+        self._worked_at = self.active
+
+    def _close_gap(self, duration: float) -> float:
+        """Return for how long the step that has just finished might have been taken for a hang."""
+        self.on_work()
+        silence = self._longest_silence
+        self._worked_at = self._longest_silence = 0.0
+        if self.rank.reports_saves:
+            return duration
+        # An ordinary step counts in full, because the next one may not be probed at the same points.
+        return max(silence, min(duration, self._usual_limit))
+
+    @property
+    def _usual_limit(self) -> float:
+        return STEP_FACTOR * statistics.median_high(self._recent or [0.0])
 
     @property
     def is_paused(self) -> bool:
@@ -77,12 +103,7 @@ class StepClock:
     @property
     def is_late(self) -> bool:
         """Whether the next step is overdue, judging by the recent ones."""
-        return self.idle >= max(MIN_IDLE, STEP_FACTOR * statistics.median_high(self._recent or [0.0]))
-
-    @property
-    def last_gap(self) -> float:
-        """The duration of the last step, or 0 for the first."""
-        return min(self._recent[-1], self.longest) if self.longest else 0.0
+        return self.idle >= max(MIN_IDLE, self._usual_limit)
 
     @property
     def tail(self) -> float:

@@ -146,7 +146,7 @@ def save_last_step(
 
     Returns:
         A description of the result, and False if the last step is unsaved, fenced or not finite, or may be missing
-        from a configured durable tier.
+        from a configured durable tier. A job that the command has dropped for another need not be finite.
     """
     deadline, announced = inf, False
 
@@ -196,6 +196,8 @@ def _judge(
     """Add to `text` what a job has lost if its newest step is `saved`, and return whether the run has succeeded."""
     if divergence := expected.divergence if divergence is None else divergence:
         text += f" A restart would skip it: {divergence.rstrip('.')}. `baftd list` shows the other checkpoints."
+        if expected.is_superseded:
+            return text, True
     elif not expected.is_known:
         status = try_request(settings, StatusRequest(job=job))
         unsaved = status.unsaved.get(job) if isinstance(status, StatusReply) else None

@@ -14,8 +14,9 @@ A lost node looks the same as a node whose daemon is down. The table applies if 
 stopped. In any other case or phase, its daemon first gets time to return, and the job gets time to make a step.
 
 The start timeout runs from the start of the command to a job's first step, and the hang timeout from step to step.
-Neither runs while a rank of the job is waiting, because the others then wait for it. A stopped process has no such
-excuse. A process with several jobs is alive as long as one of them advances.
+Neither runs while a rank of the job is waiting, because the others then wait for it, and a learned one starts over
+whenever a rank shows other progress. A stopped process has no such excuse. A process with several jobs is alive as long
+as one of them advances.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ from math import inf
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import join_limited
-from baftd.launch._limits import SAVE_FACTOR, Limits
-from baftd.launch._step_clock import STEP_FACTOR, RankGroup, RankKey, StepClock, rank_key
+from baftd.launch._limits import LONG_WORK, SAVE_FACTOR, Limits
+from baftd.launch._step_clock import MIN_SUSPECT_IDLE, STEP_FACTOR, RankGroup, RankKey, StepClock, rank_key
 from baftd.supervision.rank_state import Phase, RankState
 
 __all__ = [
@@ -63,6 +64,8 @@ MIN_SLOW = 10.0
 """Seconds without a step from which ranks are always probed, and before which no evidence is shared."""
 SLOW_START = 1.5
 """A start is late after this multiple of the slowest earlier one."""
+MAX_WORK_GAP = 60.0
+"""Seconds after its last visible progress from which a job no longer counts as working, however long it has worked."""
 
 
 @dataclass(frozen=True)
@@ -155,7 +158,7 @@ class LivenessMonitor:
 
     Attributes:
         start_seconds: The time that it took to finish the first step, without pauses, or 0.
-        longest_gap: The same between two steps. Tolerated stalls are left out, so that they loosen no other limit.
+        longest_gap: The most of `StepClock.last_gap`. Tolerated stalls are left out, so they loosen no other limit.
         is_tolerated: Set this if the current stall is at a place where long work is allowed. A step resets it.
         has_early_pause: Set this while a process evaluates before it has attached.
     """
@@ -171,6 +174,8 @@ class LivenessMonitor:
         """Seconds that have passed before the first rank attached."""
         self._idle = self._longest_idle = 0.0
         """Seconds since any rank's last step, and the most between two steps."""
+        self._since_work = inf
+        """Seconds since any rank has shown other progress, if it has since the last step."""
         self._lost_members: Mapping[str, float] = {}
         self._groups: dict[tuple[str, str], RankGroup] = {}
         """By job and attempt ID."""
@@ -203,21 +208,42 @@ class LivenessMonitor:
     @property
     def is_slow(self) -> bool:
         """Whether the next step takes unusually long, even if that is because of a pause."""
-        usual = 0.0 if self._has_started else SLOW_START * self._limits.history.slowest_start or inf
+        usual = 0.0 if self._has_started else self._usual_start
+        usual = min(usual, self.timeout / 2, LONG_WORK)  # the other nodes must hear of any progress in time
         return self._idle >= max(MIN_SLOW, usual) and all(clock.is_late for clock in self._clocks.values())
 
     @property
     def is_overdue(self) -> bool:
-        """Whether it takes much longer than any earlier one, without counting pauses."""
-        history = self._limits.history
-        start = (SLOW_START * history.slowest_start or inf) - self._unattached
-        return any(
-            clock.rank.is_stopped
-            or clock.active >= max(clock.limit, STEP_FACTOR * history.longest_gap, 0.0 if group.has_started else start)
-            for group in self._groups.values()
-            for clock in group.clocks
-            if self._gap or not clock.rank.reports_saves
-        )
+        """Whether it takes much longer than any earlier one, without counting pauses, and no work accounts for that."""
+        return any(self._is_overdue(group, clock) for group in self._groups.values() for clock in group.clocks)
+
+    def _is_overdue(self, group: RankGroup, clock: StepClock) -> bool:
+        if clock.rank.reports_saves and not self._gap:
+            return False
+        if clock.rank.is_stopped:
+            return True
+        limit = max(MIN_SUSPECT_IDLE, STEP_FACTOR * self._gap) if self.longest_gap else clock.limit
+        limit = max(limit, STEP_FACTOR * self._limits.history.longest_gap)
+        if not group.has_started:
+            limit = max(limit, self._usual_start - self._unattached)
+        return clock.active >= limit and not self.is_working
+
+    @property
+    def _usual_start(self) -> float:
+        """The seconds from which a start is late, or inf if no earlier one can be compared with it."""
+        slowest = self._limits.history.slowest_start
+        return SLOW_START * slowest if slowest and not self._limits.may_compile else inf
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a rank has recently shown progress other than a step. Long work may show it less often."""
+        return self._since_work <= min(max(MIN_SLOW, self._idle / 2), MAX_WORK_GAP)
+
+    @property
+    def is_overlong(self) -> bool:
+        """Whether no step has finished for an hour outside pauses, and that is unusual for this job."""
+        limit = max(LONG_WORK, STEP_FACTOR * self._gap)
+        return any(clock.active >= limit and not clock.rank.reports_saves for clock in self._clocks.values())
 
     @property
     def timeout(self) -> float:
@@ -228,6 +254,16 @@ class LivenessMonitor:
         """Record that a probe has found a rank in a new place."""
         if self._limits.is_first_start and not self._has_started:
             self._restart_timeouts({one.rank.pid for one in self._clocks.values() if not one.rank.is_stopped})
+
+    def on_work(self) -> None:
+        """Record that a rank on any node has shown progress other than a step."""
+        self._since_work = 0.0
+        for group in self._groups.values():
+            is_learned = self._limits.is_learned(has_started=group.has_started)
+            for clock in group.clocks:
+                clock.on_work()
+                if is_learned and not clock.rank.is_stopped:
+                    clock.unexcused = 0.0
 
     def on_lost_members(self, lost: Mapping[str, float]) -> None:
         """Record the attempt's nodes that the roster lists as lost, with their seconds of silence."""
@@ -295,7 +331,9 @@ class LivenessMonitor:
             self.is_tolerated = False
         self._restart_timeouts(advanced)
         self._idle += elapsed
+        self._since_work += elapsed
         if advanced:
+            self._since_work = inf
             self._idle, self._longest_idle = 0.0, max(self._longest_idle, self._idle)
 
     # ------------------------------------------------------------------ failures
@@ -404,7 +442,8 @@ class LivenessMonitor:
         gap = self._gap or max((clock.tail for clock in group.clocks), default=0.0)
         is_stopped = any(rank.is_stopped for rank in group.members)
         step = self._limits.step(gap, is_tolerated=self.is_tolerated and not is_stopped)
-        start = self._limits.start(is_attached=True, is_tolerated=self.is_tolerated)
+        is_later_job = self._has_started and not is_stopped  # it may compile what no start has so far
+        start = self._limits.start(is_attached=True, is_tolerated=self.is_tolerated or is_later_job)
         if not is_stopped and any(r.reports_saves and r.phase is not Phase.STARTING for r in group.members):
             next_save = SAVE_FACTOR * self._gap or inf
             step, start = max(step, next_save), start + next_save

@@ -1,7 +1,7 @@
 """The attempts of one `baftd run`, and the restart between two of them, in order.
 
 1. `Membership.next_attempt` lets the delay pass, and waits until the other nodes need this one.
-2. `_start` has the daemon prefetch the checkpoint, and starts the command.
+2. `_prepare` has the daemon prefetch the checkpoint, and `_start` starts the command.
 3. `AttemptWatch` collects evidence until the command exits, is broken, hangs, diverges or an operator ends it.
 4. `_end` terminates the remaining processes, which save their last step, and notifies the other nodes.
 5. `Membership.conclude` has all nodes' evidence turned into an incident (`diagnose`) and an action (`respond`).
@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 from msgspec import structs
 
@@ -86,6 +87,16 @@ class RunOptions:
     notify: Notify | None = None
     is_clustered: bool = False
     """Whether the daemon belongs to a cluster, so that the job may have other nodes."""
+
+
+class _Launch(NamedTuple):
+    """An attempt that is ready to start."""
+
+    command: Sequence[str]
+    environment: Mapping[str, str]
+    ignored_signals: Sequence[int]
+    ranks: RankDirectory
+    is_restart: bool
 
 
 class _HandedOver(Exception):
@@ -218,10 +229,13 @@ class Supervisor:
 
     def _run_attempt(self, start: Start) -> tuple[Outcome, Evidence]:
         options, membership = self._options, self._membership
-        limits = Limits(options.hang_timeout, options.start_timeout, self._settings.unattended, membership.history)
+        launch = self._prepare(start)
+        is_uncached = self._compile_cache is not None and not self._compile_cache.is_used
+        unattended = self._settings.unattended
+        limits = Limits(options.hang_timeout, options.start_timeout, unattended, membership.history, is_uncached)
         watch = AttemptWatch(self._settings, limits, self._grace, membership, self._link, self._record, self._report)
         try:
-            with self._start(start) as monitor:
+            with self._start(launch) as monitor:
                 outcome = watch.wait(monitor)
                 membership.on_outcome(outcome.status, watch.evidence())
                 self._end(monitor, outcome, watch)
@@ -238,8 +252,7 @@ class Supervisor:
 
     # ------------------------------------------------------------ 2. start the command
 
-    @contextlib.contextmanager
-    def _start(self, start: Start) -> Iterator[AttemptMonitor]:
+    def _prepare(self, start: Start) -> _Launch:
         restarts, assignment = start.restarts, start.assignment
         if assignment is not None:
             self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
@@ -247,13 +260,18 @@ class Supervisor:
             jobs.request_prefetch(self._settings, job)
         self._record.begin_attempt()
         self._saved = None
-        directory = self._directory.path()
         name = f"attempt-{restarts if assignment is None else assignment.attempt_id}"
         ranks = RankDirectory(self._directory.next_attempt(name), probes=True, audited=self._record.audited)
         command, environment, ignored = self._command(start)
         environment[DIRECTORY_VARIABLE] = str(ranks.path)
         if restarts and assignment is None and reopen_rendezvous(command, environment):
             self._report("reopened torchrun's rendezvous, which a failed attempt had closed.")
+        return _Launch(command, environment, ignored, ranks, is_restart=restarts > 0)
+
+    @contextlib.contextmanager
+    def _start(self, launch: _Launch) -> Iterator[AttemptMonitor]:
+        command, environment, ignored, ranks, is_restart = launch
+        directory = self._directory.path()
         self._signals.discard()
         spawn = Attempt if self._warm is None else self._warm.start
         attempt = spawn(command, environment, directory=directory, grace=self._grace, ignored_signals=ignored)
@@ -261,7 +279,7 @@ class Supervisor:
             yield AttemptMonitor(
                 attempt, ranks, self._signals, grace=self._grace, report=self._report, on_ranks=self._on_ranks,
                 release=partial(jobs.announce_restart, self._settings), is_replaceable=self._membership.is_replaceable,
-                is_restart=restarts > 0,
+                is_restart=is_restart,
             )  # fmt: skip
 
     def _command(self, start: Start) -> tuple[Sequence[str], dict[str, str], list[int]]:
@@ -391,7 +409,8 @@ class Supervisor:
         self._daemon.expedite()
         try:
             for job, epoch in sorted(self._jobs().items()):
-                expected = ExpectedStep([one for one in self._record.ranks if one.job == job], is_canceled=is_canceled)
+                ranks = [rank for rank in self._record.ranks if rank.job == job]
+                expected = ExpectedStep(ranks, is_canceled=is_canceled, is_superseded=job in self._record.superseded)
                 text, is_saved = jobs.save_last_step(
                     self._settings, job, epoch, expected=expected, report=self._report, check=check
                 )

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from baftd.checkpoint.model._incident import Action, Evidence, History, Incident, Progress
 from baftd.errors import Degraded, UsageError
 from baftd.supervision._diagnosis import find_bad_state, is_unattended
+from baftd.supervision._failures import failures_in_order
 from baftd.supervision._recurrence import open_incidents
 from baftd.supervision._trials import add_trial, forget_trials
 
@@ -71,17 +72,25 @@ def respond(
     rule = RULES[incident.kind]
     learn(evidence, history)
     forget_trials(incident, history)
-    action = Action(
-        readmit=incident.cleared,
-        keeps_trying=is_unattended(evidence) and history.has_trained,
-        status=rule.status,
-    )
-    action = _replace_nodes(action, incident, evidence, history, spares=spares, surplus=surplus)
+    action = Action(readmit=incident.cleared, status=rule.status)
+    if not _is_scripts_own_status(incident, evidence):
+        action = replace(action, keeps_trying=is_unattended(evidence) and history.has_trained)
+        action = _replace_nodes(action, incident, evidence, history, spares=spares, surplus=surplus)
     action = _stop_or_advise(action, incident, evidence, history)
     if action.evict or (rule.is_excused and not incident.is_recurring):
         action = replace(action, is_excused=True)
     _remember(incident, action, history)
     return action
+
+
+def _is_scripts_own_status(incident: Incident, evidence: Mapping[str, Evidence]) -> bool:
+    """Return whether the script has finished its training and chosen to fail. No outage or node is to blame then."""
+    if incident.kind not in ("error", "shared_error", "unknown"):
+        return False
+    has_finished = all(report.progress is not None and report.progress.is_finished for report in evidence.values())
+    failures = [failed for failed in failures_in_order(evidence) if failed.failure.source != "peer"]
+    has_crashed = any(failed.is_of_rank or failed.failure.source or failed.failure.signal for failed in failures)
+    return has_finished and bool(failures) and not has_crashed
 
 
 def _replace_nodes(
@@ -112,6 +121,7 @@ def _stop_or_advise(action: Action, incident: Incident, evidence: Mapping[str, E
     bad = find_bad_state(evidence)
     if bad is not None and RULES[incident.kind].if_recurring == "stop":
         history.bad_steps[bad.job] = bad.step
+        history.is_sweep |= any(report.is_sweep for report in evidence.values())
         if incident.is_recurring:
             return replace(action, stop=f"going back has not helped: {incident.reason}. {bad.advice}".rstrip(". "))
         return replace(action, advice=f"going back to step {bad.good_step}, the last good one.")
@@ -144,6 +154,12 @@ def learn(evidence: Mapping[str, Evidence], history: History) -> None:
     if has_trained and not any(node.not_resumed for node in nodes):
         history.interrupted = ""
     history.slowest_start = max([history.slowest_start, *(node.start_seconds for node in nodes)])
+    is_uncached = any(node.is_uncached for node in nodes)
+    if has_trained:
+        history.expects_compilation = False
+        history.has_uncached_start |= is_uncached
+    elif is_uncached and not history.has_uncached_start:  # the cache may have been discarded
+        history.expects_compilation = True
     # A node's gaps include the pauses of the other nodes.
     gap = min((node.longest_gap for node in nodes if node.longest_gap), default=0.0)
     history.longest_gap = max(history.longest_gap, gap)
@@ -158,6 +174,9 @@ def on_operator_restart(history: History, reached: Progress | None) -> None:
     history.incidents = []
     history.tried = {}
     history.bad_steps = {}
+    history.is_sweep = False
+    history.expects_compilation = True
+    history.has_uncached_start = False
     if history.has_trained and reached is not None and reached.step and not reached.is_finished:
         history.interrupted = reached.job
 

@@ -156,6 +156,8 @@ class Probe:
         may_launch: Whether the thread may be calling an accelerator, where any call can block behind a collective.
         queue: A `DeviceQueue`. It is read only once the rank is still, so it is left out of comparisons.
         completed: If `queue` is known, the number of operations that have completed in all process groups.
+        progress: A count that changes with each batch, model call or bulk write. Always 0 up to baftd 0.5.0.
+        is_compiling: Whether a thread is in a framework's compiler.
     """
 
     stack: Sequence[str] = ()
@@ -166,3 +168,5 @@ class Probe:
     may_launch: bool = field(default=False, kw_only=True)
     queue: str = field(default=DeviceQueue.UNKNOWN, kw_only=True, compare=False)
     completed: int = field(default=0, kw_only=True, compare=False)
+    progress: int = field(default=0, kw_only=True)
+    is_compiling: bool = field(default=False, kw_only=True)

@@ -20,6 +20,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from baft_client.process._progress import note_progress
+
 __all__ = ["BackwardEndHook", "ForwardBeginHook"]
 
 MAX_RETRY_STEPS = 64
@@ -107,7 +109,10 @@ class BackwardEndHook:
 
 
 class ForwardBeginHook:
-    """Calls `on_begin` before each module's forward pass, unless the module is compiled as a whole."""
+    """Calls `on_begin` before each module's forward pass, unless the module is compiled as a whole.
+
+    The call also counts as progress for `baftd run`.
+    """
 
     def __init__(self, modules: Iterable[nn.Module], on_begin: Callable[[], None]) -> None:
         self._modules = list(modules)
@@ -147,6 +152,7 @@ class _ForwardHook:
 
     def __call__(self, module: nn.Module, args: tuple[Any, ...]) -> None:
         if not torch.compiler.is_compiling():
+            note_progress()
             self._on_begin()
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:

@@ -122,6 +122,16 @@ class Evidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The operator's command that has ended the attempt, if it came through this node's daemon."""
     not_resumed: str = ""
     """What the command has done instead of resuming `History.interrupted`."""
+    is_working: bool = False
+    """Whether a rank of the job has recently shown progress other than a step, such as a batch or a model call."""
+    is_overlong: bool = False
+    """Whether no step has finished for an hour."""
+    worked_at: float = 0.0
+    """About when a rank of this node has last shown such progress during a slow step. Other nodes wait for it."""
+    is_uncached: bool = False
+    """Whether the attempt has run without the configured compile cache."""
+    is_sweep: bool = False
+    """Whether the command has finished another job than that of `bad_state`."""
 
 
 class Incident(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -195,3 +205,9 @@ class History(Struct, kw_only=True, omit_defaults=True):
     """The nodes that have been set aside since the first of `incidents`, with their node ranks."""
     interrupted: str = ""
     """The job that an operator has restarted, until the run makes a step again."""
+    expects_compilation: bool = False
+    """Whether the next start may have to compile what the earlier ones found in a cache."""
+    has_uncached_start: bool = False
+    """Whether `slowest_start` covers a start of the current code without the compile cache."""
+    is_sweep: bool = False
+    """Whether a job has diverged in a command that had finished another one."""

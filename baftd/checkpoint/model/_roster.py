@@ -207,6 +207,8 @@ class Roster(Struct, kw_only=True):
     """Whether the account has the end of this run. That is written as soon as all nodes are leaving."""
     cache: CachePlan = field(default_factory=CachePlan)
     """How the newest attempt uses the compile cache."""
+    worked_at: float = 0.0
+    """The latest `Evidence.worked_at` of its members."""
 
     @property
     def is_canceled(self) -> bool:

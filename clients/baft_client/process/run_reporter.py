@@ -17,6 +17,7 @@ from pathlib import Path
 from baft_client.process import _stack
 from baft_client.process._device_watch import DeviceWatch
 from baft_client.process._empty_loop import EmptyLoop
+from baft_client.process._progress import SAMPLE_INTERVAL, ProgressWatch
 from baft_client.process.exit_reason import current_error, describe_error
 from baftd.deadline import call_with_deadline
 from baftd.supervision._errors import without_stacks
@@ -61,6 +62,7 @@ class RunReporter:
         self._counts_at_boundary: Mapping[str, int] = {}
         self._lines_at_boundary: tuple[int, ...] = ()
         self._boundaries = 0
+        self._progress = ProgressWatch()
         self._file: RankFile | None = None
         self._set_flag: Callable[[RankFlag], None] = lambda flag: None
         self._error_file: RankFile | None = None
@@ -206,8 +208,12 @@ class RunReporter:
     def _serve(self, file: RankFile) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         has_warned = False
-        while not self._closed.wait(PROBE_INTERVAL):
+        probed_at_boundary = None
+        while not self._closed.wait(SAMPLE_INTERVAL if self._needs_sample(probed_at_boundary) else PROBE_INTERVAL):
+            if self._needs_sample(probed_at_boundary):
+                self._progress.sample(self._training_frames())
             if file.probe_requested:
+                probed_at_boundary = self._boundaries
                 try:
                     file.answer_probe(self._probe())
                 except OSError as error:
@@ -215,11 +221,18 @@ class RunReporter:
                         self._log.warning("run_unreachable", why=str(error), note="a hang probe was not answered")
                     has_warned = True
 
+    def _needs_sample(self, probed_at_boundary: int | None) -> bool:
+        return probed_at_boundary == self._boundaries and self._progress.needs_sample
+
+    def _training_frames(self) -> _stack.Frames:
+        return _stack.walk(sys._current_frames().get(self._training_thread))
+
     def _probe(self) -> Probe:
         counts = self.collective_counts()
-        frames = _stack.walk(sys._current_frames().get(self._training_thread))
+        frames = self._training_frames()
         stack, lines = _stack.describe(frames), _stack.line_numbers(frames)
         probe = Probe(stack, counts, self._counts_at_boundary, lines=lines, lines_at_boundary=self._lines_at_boundary)
+        probe = self._progress.complete(probe, frames, self._training_thread)
         return self.device.complete(probe, frames)
 
 
