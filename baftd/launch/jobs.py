@@ -31,11 +31,13 @@ from baftd.wire.messages.supervision import (
     HeadReply,
     HeadRequest,
     RestartNotice,
+    TerminationAhead,
 )
 
 __all__ = [
     "announce_end",
     "announce_restart",
+    "announce_termination",
     "committed_step",
     "has_finished",
     "query_failures",
@@ -106,6 +108,12 @@ def announce_end(settings: Settings, members: Sequence[RankState], rank: int) ->
 def announce_restart(settings: Settings, job: str, epoch: int) -> None:
     """Let the terminating trainers of an attempt exit early. Without this notice, they wait for their durable write."""
     try_request(settings, RestartNotice(job, epoch), 1.0)
+
+
+def announce_termination(settings: Settings, ranks: Sequence[RankState]) -> None:
+    """Tell the daemon that the running ones of `ranks` are terminated next. Otherwise it may report them as dead."""
+    for job, attempt_id in sorted({(rank.job, rank.attempt_id) for rank in ranks if rank.is_attached}):
+        try_request(settings, TerminationAhead(job, attempt_id), 1.0)
 
 
 def try_request(settings: Settings, message: Message, timeout: float = QUERY_TIMEOUT) -> Reply | None:

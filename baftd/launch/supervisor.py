@@ -324,6 +324,7 @@ class Supervisor:
     # ------------------------------------------------------------ 4. end the attempt
 
     def _end(self, monitor: AttemptMonitor, outcome: Outcome, watch: AttemptWatch) -> None:
+        jobs.announce_termination(self._settings, monitor.read_ranks())
         if watch.is_abandoned:
             self._announce_end()
         monitor.terminate()
