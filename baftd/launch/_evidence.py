@@ -121,25 +121,34 @@ class EvidenceCollector:
     def _record_failure(self, watch: _Watch, rank: RankState, last_alive: float, is_overdue: bool) -> None:
         who, error = f"rank {rank.rank} (pid {rank.pid})", rank.error
         has_waited, source, number = watch.answered_at >= watch.moved_at + MIN_WAIT, "", rank.signal
+        abort = rank.abort
+        is_broken = abort is not None and abort.source == "hardware"  # the termination is not the cause of that
         if error is not None:
             source, number = classify(error.summary, error.traceback), 0
             if source == "peer":
                 has_waited |= is_overdue or watch.is_silent(last_alive)
-            else:
+            elif error.traceback:
                 has_waited &= _was_raised_at(watch.probe, error.traceback)
-        elif self._has_ended:
+            else:  # a wrapper may have caught a timeout
+                has_waited &= is_waiting(self._describe(watch))
+        elif self._has_ended and not is_broken:
             return
-        elif rank.is_signaled:
+        elif rank.is_signaled and not is_broken:
             if not self.has_failed:  # otherwise its launcher has sent the signal
                 watch.failure = self._failure(last_alive, f"{who} received SIGTERM", "", signal.SIGTERM, False)
             return
         elif rank.has_died or rank.has_crashed or (number and rank.is_attached):
             error = RankError(last_alive, f"{who} {f'was killed by {signal_name(number)}' if number else 'died'}")
+            if abort is not None:
+                error = RankError(abort.at, f"{who} aborted: {abort.message[:400]}", abort.text)
+                source, number = abort.source, signal.SIGABRT
             has_waited &= is_waiting(self._describe(watch)) or watch.answered_at >= watch.moved_at + MIN_HIDDEN_WAIT
             has_waited |= is_overdue or watch.is_silent(last_alive)
         else:
             return
         watch.error, watch.failure = error, self._failure(error.at, error.summary, source, number, has_waited)
+        if abort is not None:
+            watch.failure = replace(watch.failure, is_timed=abort.is_timed)
 
     def _failure(self, at: float, summary: str, source: str, number: int, has_waited: bool) -> Failure:
         text, at = encodable(summary[:500].rstrip(".")), self._shared_time(at)

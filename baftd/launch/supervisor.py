@@ -39,6 +39,7 @@ from baftd.launch._launchers import Assignment, configure
 from baftd.launch._limits import Limits
 from baftd.launch._member import Member
 from baftd.launch._membership import Membership, Notify, Start
+from baftd.launch._relay import OutputRelay
 from baftd.launch._run_record import RunRecord
 from baftd.launch._torchrun_store import reopen_rendezvous
 from baftd.launch._tracebacks import keep_traceback
@@ -116,6 +117,7 @@ class Supervisor:
         report: Prints a message.
         warm: The pool of `--warm-restart`, or None. The caller closes it.
         member: This node's part in a run with `--nnodes`, or None. The caller closes it.
+        output: The relay of the output, or None. The caller starts and closes it.
     """
 
     def __init__(
@@ -129,7 +131,9 @@ class Supervisor:
         report: Callable[[str], None],
         warm: WarmPool | None = None,
         member: Member | None = None,
+        output: OutputRelay | None = None,
     ) -> None:
+        self._output = output
         self._warm = warm
         self._has_roster = member is not None
         self._recipes = RecipeExchange(warm, member, settings, options.job) if warm and member and options.job else None
@@ -279,7 +283,7 @@ class Supervisor:
             yield AttemptMonitor(
                 attempt, ranks, self._signals, grace=self._grace, report=self._report, on_ranks=self._on_ranks,
                 release=partial(jobs.announce_restart, self._settings), is_replaceable=self._membership.is_replaceable,
-                is_restart=is_restart,
+                is_restart=is_restart, output=self._output,
             )  # fmt: skip
 
     def _command(self, start: Start) -> tuple[Sequence[str], dict[str, str], list[int]]:

@@ -6,7 +6,17 @@ import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-__all__ = ["MAX_TRACEBACK", "WAIT_FRAME", "DeviceQueue", "Phase", "Probe", "RankError", "RankResult", "RankState"]
+__all__ = [
+    "MAX_TRACEBACK",
+    "WAIT_FRAME",
+    "DeviceQueue",
+    "Phase",
+    "Probe",
+    "RankAbort",
+    "RankError",
+    "RankResult",
+    "RankState",
+]
 
 MAX_TRACEBACK = 1 << 16
 WAIT_FRAME = "<wait>"
@@ -43,6 +53,25 @@ class RankError:
     at: float
     summary: str
     traceback: str = ""
+
+
+@dataclass(frozen=True)
+class RankAbort:
+    """What a rank has printed as native code aborted it.
+
+    Attributes:
+        at: The `time.monotonic()` of the first line, or a moment before it.
+        message: The line that names the error.
+        source: As `Failure.source`, but empty if the message is unknown.
+        text: All output from the first line on.
+        is_timed: Whether `at` is exact.
+    """
+
+    at: float
+    message: str
+    source: str
+    text: str
+    is_timed: bool = False
 
 
 @dataclass(frozen=True)
@@ -94,6 +123,7 @@ class RankState:
         chooses_saves: Whether the script decides when to save, so that it may leave out its last steps.
         reports_saves: Whether `step` advances only when the script saves, because baftd does not see its steps.
         signal: The signal that has killed the process, or 0 if there was none or it is not known.
+        abort: Why it has died without an `error`, if its output shows that.
     """
 
     job: str
@@ -119,6 +149,7 @@ class RankState:
     chooses_saves: bool = field(default=False, kw_only=True)
     reports_saves: bool = field(default=False, kw_only=True)
     signal: int = field(default=0, kw_only=True)
+    abort: RankAbort | None = field(default=None, kw_only=True)
 
     @property
     def has_died(self) -> bool:

@@ -42,6 +42,8 @@ class Failure(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The signal that has killed the process, if that is known."""
     has_waited: bool = False
     """Whether it failed at a place where it had been blocked, as it does when a collective times out."""
+    is_timed: bool = False
+    """Whether a death's `at` is when it printed its abort. Otherwise that is when it was last seen alive."""
 
 
 class RankEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
