@@ -17,6 +17,7 @@ from baft_client.loop import CaptureReason, StepUpdates
 from baft_client.process.group import GroupIdentity, agree_on_identity
 from baft_jax._extra import extra_state
 from baft_jax._leaves import ArraySpec
+from baft_jax._overflows import OverflowWatch
 from baft_jax._placement import can_describe
 from baft_jax._restore import Template, is_promoted, tree_record
 from baft_jax._state import StepState
@@ -95,6 +96,7 @@ class Checkpointer(LoopCheckpointer):
         session.fetch = self._fetch
         session._rank_info.peek = lambda sources, all_bytes: self._state.peek(sources, all_bytes)
         self._check_arrays(lambda: {spec.shape for spec in self._initial.values()}, jax.Array, sample_array)
+        self._overflow_watch = OverflowWatch(self._overflows)
         self._is_new_job = True
         self._template: Template | None = None
         self._restored: Any = None
@@ -171,6 +173,7 @@ class Checkpointer(LoopCheckpointer):
                 # Wait here, or the computation would count as a cost of the snapshot.
                 if self._begun or self._session.undeclared or self._session.due(step, ended=True):
                     self._state.wait()
+                    self._overflow_watch.read(step, state)
                 else:
                     self._state.wait_for_previous()
             finally:  # even if the step has failed, the leaves are no longer those of the last boundary

@@ -249,6 +249,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         now = int(params.cur_step_num)
         check_step_number(self._last_step_num, now)
         if self.ckpt is not None and now > self._last_step_num:
+            self.ckpt._overflow_watch.on_outputs(params.get("net_outputs"))
             self.ckpt.step(now - self._last_step_num)
         self._last_step_num = now
 

@@ -33,6 +33,7 @@ from baft_mindspore._state import seeds, sharing
 from baft_mindspore._state.callbacks import CallbackState
 from baft_mindspore._state.data import DataPosition
 from baft_mindspore._state.hyperparameters import Hyperparameters, parse_keep
+from baft_mindspore._state.overflows import OverflowWatch
 from baft_mindspore._state.parameters import Parameters
 from baft_mindspore._state.registry import StateRegistry
 from baft_mindspore._state.unsaved import MindSporeObjects, find_random_operators
@@ -109,6 +110,7 @@ class Checkpointer(LoopCheckpointer):
         session.run_specific.append("reader.*")
         self._registry = parameters
         self._optimizers = optimizers
+        self._overflow_watch = OverflowWatch(self._overflows, parameters.step_objects())
         self._hyperparameters = Hyperparameters((), ())
         self._requires_grad = RequiresGrad()
         self._is_eager = hooks
@@ -168,6 +170,11 @@ class Checkpointer(LoopCheckpointer):
     @property
     def _parameters(self) -> Parameters:
         return self._registry.parameters
+
+    @property
+    def _knows_updates(self) -> bool:
+        """True if the update count is right at the end of a step, without a wait for the device."""
+        return True
 
     @property
     def has_launch_gate(self) -> bool:
@@ -239,6 +246,7 @@ class Checkpointer(LoopCheckpointer):
         step = super().resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
+        self._overflow_watch.start(step, self._hooks.updates, is_eager=self._is_eager, sees_outputs=not self._launches)
         self.data.skip(step - (self.checkpoint_step or 0))
         for event, note in self._hyperparameters.reconcile():
             self._log.warning(event, note=note)
@@ -444,6 +452,9 @@ class Checkpointer(LoopCheckpointer):
         if problem is not None and self._session.strict:
             self._pending = problem
         self._hooks.end_step()
+        self._overflow_watch.end_step(self._count)
+        if self._knows_updates:
+            self._overflow_watch.read(step, self._hooks.updates)
         self._check_counter_order()
         if self._hooks.fired_twice:
             self._session.clock_windows.distrust("an optimizer started two updates in one step")
@@ -567,6 +578,7 @@ class Checkpointer(LoopCheckpointer):
         _ATTACHED.discard(self)
         self.data.release()
         self._hooks.remove()
+        self._overflow_watch.remove()
         if self._launch_gate is not None:
             self._launch_gate.close()
 

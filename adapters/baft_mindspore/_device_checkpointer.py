@@ -54,6 +54,10 @@ class DeviceCheckpointer(Checkpointer):
         return self._hooks.updates if self._hooks.is_exact or self._is_forked else self._hooks.read()
 
     @property
+    def _knows_updates(self) -> bool:
+        return self._hooks.is_exact
+
+    @property
     def _is_forked(self) -> bool:
         return os.getpid() != self._pid
 
@@ -104,6 +108,7 @@ class DeviceCheckpointer(Checkpointer):
         hooks = self._hooks
         if not hooks.is_exact:
             self._updates_at_boundary = hooks.read()
+            self._overflow_watch.read(self.steps, hooks.updates)
             if self._unguarded_since is not None and hooks.at_boundary(self._unguarded_since) != hooks.updates:
                 self._session.clock_windows.distrust("the start of the optimizer update has not been observed")
         return super()._collect()
@@ -128,7 +133,7 @@ class DeviceCheckpointer(Checkpointer):
         try:
             self._compute.synchronize()
             began = monotonic_ns()
-            self._hooks.read()
+            self._overflow_watch.read(self.steps, self._hooks.read())
             self._session.record_stall(began)
         except (Degraded, RuntimeError) as error:
             self._session.cancel(f"the optimizer's step counter cannot be read: {error}")

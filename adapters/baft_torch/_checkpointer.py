@@ -11,12 +11,14 @@ from typing import Any
 from weakref import WeakSet
 
 from torch import UntypedStorage, default_generator, nn
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason, LoopCheckpointer
+from baft_client.process._progress import count_batches
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState, parse_position
@@ -34,9 +36,11 @@ from baft_torch._device.tensors import FreedStorage, has_nonzero_gradients
 from baft_torch._dist.collective_counts import collective_counts
 from baft_torch._dist.collective_errors import CollectiveMonitor
 from baft_torch._dist.flag_reducer import FlagReducer
+from baft_torch._dist.flight_recorder import read_queue
 from baft_torch._observe.backward_updates import BackwardUpdates, find_unsavable_optimizer
 from baft_torch._observe.hooks import UpdateHooks
 from baft_torch._observe.observe import PipelineObserver
+from baft_torch._observe.scaler import ScalerWatch
 from baft_torch._observe.waits import WaitTracker, count_collectives
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.hyperparameters import Hyperparameters
@@ -179,6 +183,7 @@ class Checkpointer(LoopCheckpointer):
             raise
         self._data.watch(self.waits)
         self._resizes = ResizeHook(self._guard_resize)
+        self._scaler_watch = ScalerWatch(self._overflows, self._hooks, lambda: (self._step or 0) + 1)
         self._offloaded = 0
         for name, nbytes in state.large_buffers():
             self._log.warning(
@@ -467,6 +472,7 @@ class Checkpointer(LoopCheckpointer):
             self._observer.detach()
         self._inference_hooks.close()
         self._hooks.remove()
+        self._scaler_watch.remove()
         self._backward_updates.remove()
         self._resizes.remove()
         self.waits.close()
@@ -480,6 +486,7 @@ class Checkpointer(LoopCheckpointer):
         if not self._since_resume:
             self._data.check_extra(self._extra.objects)
         self._count_backward_updates()
+        self._scaler_watch.end_step()
         problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
         # If no attached optimizer has run, the snapshots are skipped, and that raises its own error.
         if problem is not None and self._session.strict and self._hooks.updates:
@@ -734,5 +741,7 @@ def _describe_rank(session: Session, state: TrainingState) -> None:
         )
     session.device = create_copier()
     session.run_reporter.collective_counts = collective_counts
+    session.run_reporter.device.read_queue = read_queue
+    count_batches(_BaseDataLoaderIter)
     monitor = CollectiveMonitor()
     session.collectives_ok = monitor.is_ok if monitor.is_ok() else None

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread, LinkState
@@ -65,6 +65,7 @@ class StepRunner:
     run_reporter: RunReporter
     problems: ProblemReporter
     clock: Callable[[], float]
+    _reported_overflows: tuple[bool, bool] = field(default=(False, False), init=False)
 
     # ------------------------------------------------------------ 1. the end of a step
 
@@ -128,6 +129,7 @@ class StepRunner:
             self.counters.held_seconds += waited
             began, began_ns = began + waited, began_ns + int(waited * 1e9)
         granted = snapshots.close_period(step)
+        self._report_overflows()
 
         state.steps.current = step
         self.counters.boundaries += 1
@@ -184,6 +186,15 @@ class StepRunner:
         standby.stage(capture, began)
         standby.budget.record_staging(stopwatch.elapsed())
         return True
+
+    def _report_overflows(self) -> None:
+        """Send a heartbeat early if overflows have begun or ended, or have turned out to be a divergence."""
+        if (report := self.state.overflows.report) is None:
+            return
+        current = (report.overflows > 0, report.is_divergence)
+        if current != self._reported_overflows:
+            self._reported_overflows = current
+            self.link.send_best_effort(self.state.make_ping, now=True)
 
     def report_problems(self) -> None:
         """Warn if the job is not protected. A strict session raises at its next call."""

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
 from baft_client._counts import to_count
-from baft_client.adapter._large_tensors import LargeTensors, LiveState
+from baft_client.adapter._large_tensors import LargeTensors, LiveState, with_items
 from baft_client.adapter._last_step import LastStep, SaveRequest, StateChanged
 from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter._saved_tensors import SavedTensors
@@ -53,6 +53,9 @@ __all__ = ["CaptureReason", "LoopCheckpointer", "StepUpdates", "Updates"]
 
 FENCE_CHECK_STEPS = 100
 """Number of steps at the start of a run that are checked for writes after a manual `fence()`."""
+
+_OVERFLOWS = "overflows"
+"""The item of the auxiliary state that continues a run of overflows. Other checkpoints do not have it."""
 
 CaptureReason = Literal["scheduled", "unscheduled", "pin"]
 _CHANGED = (
@@ -130,6 +133,9 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._session = session
         self._hooks = updates
         session.updates = lambda: updates.updates
+        self._overflows = session._state.overflows
+        """An adapter that sees a loss scaler tells it the outcome of each attempted update."""
+        session.run_specific.append(f"{_OVERFLOWS}*")  # a device reports outcomes with a varying delay
         self._step: int | None = None
         self._since_resume = 0
         self._begun = False
@@ -295,11 +301,13 @@ class LoopCheckpointer(LegacyHooks, ABC):
             follows_rollback=True,
         )
         step = self._session._state.steps.current
+        self._overflows.resume(step)
         if resumed.image is not None or resumed.shards is not None:
             try:
                 with self._saved_tensors.open(resumed, self.rank) as checkpoint:
                     if resumed.step == step:
                         self._load(checkpoint)
+                        self._overflows.resume(step, self._saved_overflows(resumed))
                     else:
                         self._load_superseded(checkpoint)
             except Exception as error:
@@ -313,6 +321,14 @@ class LoopCheckpointer(LegacyHooks, ABC):
         if resumed.image is not None:
             self._prepare_slots(resumed.image)
         return self._step
+
+    def _saved_overflows(self, resumed: Resumed) -> Any:
+        if resumed.image is not None:
+            aux_state = resumed.image.small
+        else:
+            assert resumed.shards is not None
+            aux_state = resumed.shards.small(self.rank % resumed.shards.world)
+        return aux_state.get(_OVERFLOWS) if isinstance(aux_state, dict) else None
 
     def _prepare_slots(self, image: ShardReader | DedupShardReader) -> None:
         """Start on the slots now if the tensors match the checkpoint's, so that the first step will add none."""
@@ -700,14 +716,20 @@ class LoopCheckpointer(LegacyHooks, ABC):
     def _update_snapshot(self) -> None:
         """Put the current auxiliary state and tensors of `extra` into this step's snapshot: both or neither."""
         large = self._large_tensors
-        small = large.describe_in(large.extract(self._capture_aux_state("pin")))
+        small = large.describe_in(large.extract(self._read_aux_state("pin")))
         self._session._update_snapshot(small, large.sources if large.can_update_snapshot() else None)
+
+    def _read_aux_state(self, reason: CaptureReason) -> object:
+        aux_state = self._capture_aux_state(reason)
+        if not self._overflows.is_overflowing:
+            return aux_state
+        return with_items(aux_state, {_OVERFLOWS: self._overflows.state_dict()})
 
     def _collect_state(self, *, scheduled: bool) -> tuple[Sequence[Source], object]:
         """Return the tensors and the auxiliary state, and tell the session if reading them ran a collective."""
         collectives = self._count_collectives()
         try:
-            sources, small = self._collect(), self._capture_aux_state("scheduled" if scheduled else "unscheduled")
+            sources, small = self._collect(), self._read_aux_state("scheduled" if scheduled else "unscheduled")
             state = sources, self._large_tensors.extract(small, sources)
         except Exception as error:
             self._check_device(error)

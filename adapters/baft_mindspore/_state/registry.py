@@ -84,6 +84,10 @@ class StateRegistry:
         leaves += [one for path, one in self.generators.items() if path in self.generator_paths]
         return [*walk.cells.values(), *walk.schedulers, *self._extra.values(), *walk.parameters.values(), *leaves]
 
+    def step_objects(self) -> list[Any]:
+        """Return the cells, and the other objects with parameters, that the training step is known to use."""
+        return [*self._walk.cells.values(), *self._roots.values()]
+
     def find_misuse(self) -> Iterator[tuple[str, str]]:
         """Yield a log event and a message for each thing that a restart would not restore."""
         dicts = {f"extra.{name}": value for name, value in self._by_value.items() if isinstance(value, dict)}

@@ -27,6 +27,8 @@ class UpdateHooks:
         """Install the hooks. Updates inside the hooked `step()` of one of `wrappers` count as one."""
         self.updates = 0
         """Number of updates started, summed over all attached optimizers."""
+        self.calls = 0
+        """Number of calls of an attached optimizer's `step()`, also within one update."""
         self.hooked = False
         """True if a hook has fired since the last step boundary."""
         self._wrappers = {id(wrapper) for wrapper in wrappers}
@@ -62,6 +64,10 @@ class UpdateHooks:
         """Return True if an update has started but not finished: the optimizer is running, or it raised."""
         return bool(self._open)
 
+    def watches(self, optimizer: object) -> bool:
+        """Return True for an attached optimizer, or a framework's proxy for one."""
+        return id(optimizer) in self._ids or id(getattr(optimizer, "optimizer", None)) in self._ids
+
     @contextmanager
     def update(self) -> Iterator[None]:
         """Count the block as one update, however often it steps the optimizers. If it raises, the update stays open."""
@@ -93,6 +99,7 @@ class UpdateHooks:
     def _before(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if id(optimizer) not in self._ids:
             return None
+        self.calls += 1
         if callable(kwargs.get("closure")):
             return args, {**kwargs, "closure": self._wrap_closure(id(optimizer), kwargs["closure"])}
         # args[0] is the optimizer itself

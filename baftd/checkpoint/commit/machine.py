@@ -266,6 +266,8 @@ class JobCoordinator:
         self._nodes[node] = incarnation
         if inventory is not None:
             records += self._learn(inventory, now)
+            if records and self._durable.start_if_diverged():
+                self._invalidate_view()
         publish = () if self._view is not None else (PublishView(self.view),)
         return Effects(records, (*events, NodeJoined(node, incarnation, True, self.view), *publish))
 
@@ -889,9 +891,10 @@ class JobCoordinator:
             self._durable.requested_step = None
         elif not is_pending:
             return Effects()
-        self._durable.latest, self._durable.pending = checkpoint, None
+        latest = max(checkpoint, self._durable.latest or checkpoint) if is_pending else checkpoint
+        self._durable.latest, self._durable.pending = latest, None
         self._invalidate_view()
-        records: list[Record] = [{"k": "durable", "checkpoint": checkpoint_record(checkpoint)}]
+        records: list[Record] = [{"k": "durable", "checkpoint": checkpoint_record(latest)}]
         events: list[CoordinatorEvent] = [CheckpointCommitted(checkpoint, "durable")]
         self._select_for_persist(now)
         end = self._finish_if_done(now)
@@ -929,9 +932,10 @@ class JobCoordinator:
 
         If True, the caller must publish the view.
         """
-        candidate = self._durable.candidate(self._committed, self._ranks_own_shards)
-        if candidate is None or not self._durable.start_if_due(candidate, now, early=early):
-            return False
+        if not self._durable.start_if_diverged():
+            candidate = self._durable.candidate(self._committed, self._ranks_own_shards)
+            if candidate is None or not self._durable.start_if_due(candidate, now, early=early):
+                return False
         self._invalidate_view()
         return True
 

@@ -1,4 +1,4 @@
-"""Ranges of steps whose checkpoints hold tensors that turned NaN or infinite, or may hold another rank's."""
+"""Ranges of steps whose checkpoints are bad: not finite, stuck in overflows, or possibly with another rank's data."""
 
 from __future__ import annotations
 
@@ -15,6 +15,10 @@ MAX_DIVERGENCES = 64
 """Ranges remembered per epoch."""
 _REPLICAS = "baft.replicas:"
 """Precedes the tensor in a mark about replicas. No tensor has such a name, and earlier releases honor the mark too."""
+_OVERFLOWS = "baft.overflows:"
+"""Stands for the tensor in a mark about a loss scaler."""
+_STATISTICS = "baft.statistics:"
+"""Precedes the tensor in a note about normalization statistics, which covers no step."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +30,7 @@ class Divergence:
     rank: int
     """The rank on which it was detected."""
     tensor: str
-    """The first non-finite tensor found. See also `of_replicas`."""
+    """The first non-finite tensor found. See also `of_replicas`, `of_overflows` and `of_statistics`."""
     last_finite: CheckpointId | None = None
     """The newest finite checkpoint in memory at that time. Nodes keep it while the newest commit is in the range."""
 
@@ -34,6 +38,26 @@ class Divergence:
     def of_replicas(start: int, stop: int, rank: int, tensor: str) -> Divergence:
         """Mark deduplicated steps that were only sampled before the replicas of `tensor` differed at step `stop`."""
         return Divergence(start, stop, rank, _REPLICAS + tensor)
+
+    @staticmethod
+    def of_overflows(start: int, rank: int, last_good: CheckpointId | None) -> Divergence:
+        """Mark the steps from a loss scaler's last applied update on. `start` can precede the epoch's own steps."""
+        return Divergence(start, None, rank, _OVERFLOWS, last_good)
+
+    @staticmethod
+    def of_statistics(step: int, rank: int, tensor: str, last_clean: CheckpointId | None = None) -> Divergence:
+        """Note that the statistics in `tensor` have turned NaN at `step`, or with "", that all are finite again."""
+        return Divergence(step, step, rank, _STATISTICS + tensor, last_clean)
+
+    @property
+    def is_about_overflows(self) -> bool:
+        """True for a mark from `of_overflows`."""
+        return self.tensor == _OVERFLOWS
+
+    @property
+    def statistics(self) -> str | None:
+        """The tensor that was passed to `of_statistics`, or None for any other mark."""
+        return self.tensor.removeprefix(_STATISTICS) if self.tensor.startswith(_STATISTICS) else None
 
     def covers(self, step: int) -> bool:
         """Return True if the checkpoint of `step` is marked."""
@@ -45,13 +69,20 @@ class Divergence:
                 f"{self.tensor.removeprefix(_REPLICAS)!r} was saved once for several ranks, and may already have "
                 "differed between them (`baftd restore --step` selects it anyway)"
             )
-        return f"{self.tensor!r} on rank {self.rank} is non-finite (NaN or infinity) from step {self.start}"
+        if self.is_about_overflows:
+            return (
+                f"the loss scaler on rank {self.rank} has skipped every update after step {self.start}, because the "
+                "gradients keep overflowing and no lower scale is left to try"
+            )
+        tensor = self.statistics or self.tensor
+        return f"{tensor!r} on rank {self.rank} is non-finite (NaN or infinity) from step {self.start}"
 
 
 def merge_divergences(divergences: Iterable[Divergence]) -> tuple[Divergence, ...]:
-    """Combine reports. Of those with the same start the first wins, unless a later one closes the range."""
-    merged: dict[int, Divergence] = {}
+    """Combine reports. Of those with the same start and kind the first wins, unless a later one closes the range."""
+    merged: dict[tuple[int, bool, bool], Divergence] = {}
     for divergence in divergences:
-        if merged.setdefault(divergence.start, divergence).stop is None and divergence.stop is not None:
-            merged[divergence.start] = divergence
-    return tuple(merged[start] for start in sorted(merged)[-MAX_DIVERGENCES:])
+        key = (divergence.start, divergence.is_about_overflows, divergence.statistics is not None)
+        if merged.setdefault(key, divergence).stop is None and divergence.stop is not None:
+            merged[key] = divergence
+    return tuple(merged[key] for key in sorted(merged)[-MAX_DIVERGENCES:])

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
+from math import inf
 
 from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence
+from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import EpochMetadata
 
@@ -85,6 +87,22 @@ class JobView:
             return self.restored
         mark = self.lineage[0].divergence(self.committed.step)
         return self.committed if mark is None else mark.last_finite
+
+    @cached_property
+    def bad_statistics(self) -> Divergence | None:
+        """The note about normalization statistics that have turned NaN in the lineage and have not recovered."""
+        last_step = inf
+        for epoch in self.lineage:
+            for mark in reversed(epoch.divergences):
+                if mark.statistics is not None and mark.start <= last_step:
+                    return mark if mark.statistics else None
+            last_step = 0 if epoch.parent is None else epoch.parent.step
+        return None
+
+    @cached_property
+    def last_clean(self) -> CheckpointId | None:
+        """The checkpoint from before `bad_statistics`, as long as only memory can keep it."""
+        return None if self.bad_statistics is None or self.durable is not None else self.bad_statistics.last_finite
 
     @cached_property
     def has_own_commit(self) -> bool:

@@ -171,6 +171,7 @@ class SlotAllocator:
                 trainer.missed_slot = True
                 self._evict_duplicates(rank, out)
                 self._evict_last_finite(rank, out)
+                self._evict_last_clean(rank, out)
                 self._evict_replicated(rank, out)
         for pool in self._shrinkable_pools(idle):
             pool.tick(out)
@@ -238,6 +239,46 @@ class SlotAllocator:
             return set()
         return {slot.index for slot in table if self._reason(table, slot) is DispositionReason.UNDO}
 
+    # ------------------------------------------------------------ the checkpoint before a doubtful update
+
+    def keep_before(self, rank: int, step: int) -> Effects[NodeCommand] | None:
+        """Keep the rank's newest checkpoint before `step` when it is superseded, or with 0, release it.
+
+        Return None if no slot is affected yet.
+        """
+        self._state.table(rank).keep_before = step
+        if step or self.fallback(rank) is None:
+            return None
+        out = EffectsBuilder()
+        self._set_fallback(rank, None, out)
+        return self.reconcile(out, rank)
+
+    def fallback(self, rank: int) -> CheckpointId | None:
+        """Return the superseded checkpoint that the rank holds for `keep_before`."""
+        return next(
+            (slot.shard.checkpoint for slot in self._state.table(rank) if slot.is_fallback and slot.shard), None
+        )
+
+    def can_spare_slot(self, rank: int) -> bool:
+        """Return False if it is known that the rank could take no snapshots while it holds a superseded one."""
+        if rank not in self._state.trainers:
+            return True
+        pool = self._pools[rank]
+        return pool.attainable > MIN_SLOTS and not pool.denial
+
+    def _is_better_fallback(self, table: SlotTable, slot: Slot) -> bool:
+        assert slot.shard is not None
+        if slot.shard.step >= table.keep_before or self._is_aborted(slot):
+            return False
+        current = self.fallback(table.rank)
+        return current is None or current < slot.shard.checkpoint
+
+    def _set_fallback(self, rank: int, chosen: Slot | None, out: EffectsBuilder) -> None:
+        for slot in self._state.table(rank).verified_slots():
+            if slot.is_fallback != (slot is chosen):
+                slot.is_fallback = slot is chosen
+                out.records.append(slot_record("verified", rank, slot))
+
     # ------------------------------------------------------------ calls from the state machine
 
     def add_trainer(
@@ -304,19 +345,16 @@ class SlotAllocator:
 
     def reconcile(self, out: EffectsBuilder, only: int | None = None) -> Effects[NodeCommand]:
         """Free the slots that are no longer needed and grant the next ones, for all ranks or `only` one."""
-        history, view, verified, empty = self._state.history, self._state.view, SlotState.VERIFIED, SlotState.FREE
+        view, verified, empty = self._state.view, SlotState.VERIFIED, SlotState.FREE
         for rank, table in self._state.tables.items():
             if only not in (None, rank):
                 continue
             rank_is_gone = self._is_outside_world(rank) or self._has_moved(rank)
+            if view is not None:
+                self._mark_obsolete(table, view, out)
             for slot in list(table.slots.values()):
                 slot.retired = slot.retired or rank_is_gone
                 if slot.state is verified and slot.shard is not None and view is not None:
-                    if (
-                        not slot.obsolete
-                        and table.reason_from_view(slot.shard, slot, history, view).fate is Disposition.FREE
-                    ):
-                        slot.obsolete = True
                     if not self.restore_holds and self._can_free(table, slot, view):
                         self._state.clear(rank, slot, out)
                 elif slot.state is SlotState.SEALED and not slot.obsolete and self._is_aborted(slot):
@@ -337,6 +375,15 @@ class SlotAllocator:
         return out.build()
 
     # ------------------------------------------------------------ freeing
+
+    def _mark_obsolete(self, table: SlotTable, view: JobView, out: EffectsBuilder) -> None:
+        for slot in table.slots.values():
+            if slot.obsolete or slot.state is not SlotState.VERIFIED or slot.shard is None:
+                continue
+            reason = table.reason_from_view(slot.shard, slot, self._state.history, view)
+            slot.obsolete = reason.fate is Disposition.FREE
+            if reason is DispositionReason.SUPERSEDED and self._is_better_fallback(table, slot):
+                self._set_fallback(table.rank, slot, out)
 
     def _is_aborted(self, slot: Slot) -> bool:
         shard, view = slot.shard, self._state.view
@@ -398,6 +445,14 @@ class SlotAllocator:
             return
         if slot.shard.checkpoint == view.durable != view.peer and view.replicating is None and not slot.in_doubt:
             self._state.clear(rank, slot, out)
+
+    def _evict_last_clean(self, rank: int, out: EffectsBuilder) -> None:
+        """Free the checkpoint from before bad statistics, which must not keep a rank from taking snapshots."""
+        table = self._state.table(rank)
+        for slot in table:
+            is_last_clean = self._reason(table, slot) is DispositionReason.LAST_CLEAN
+            if is_last_clean and not slot.sending and not self.can_spare_slot(rank):
+                self._state.clear(rank, slot, out)
 
     def _evict_replicated(self, rank: int, out: EffectsBuilder) -> None:
         """Free the replicated step of a rank with two slots, if a newer step is durable or none is going to be.

@@ -94,6 +94,8 @@ class DispositionReason(Enum):
     RESTORE = Disposition.KEEP, "pinned (restore)"
     COMMITTED = Disposition.KEEP, "newest committed"
     LAST_FINITE = Disposition.KEEP, "the last finite checkpoint"
+    FALLBACK = Disposition.KEEP, "from before the loss scaler's last applied update"
+    LAST_CLEAN = Disposition.KEEP, "the last checkpoint with finite normalization statistics"
     COPYING = Disposition.KEEP, "being replicated"
     COPIED = Disposition.KEEP, "newest replicated"
     UNHEARD = Disposition.KEEP, "waiting for the coordinator"
@@ -148,6 +150,8 @@ class Slot:
     """How many of those transfers may be interrupted when training needs the slot."""
     undo: bool = False
     """The slot holds the checkpoint that was the newest when a rollback abandoned it."""
+    is_fallback: bool = False
+    """The slot is superseded, but holds the newest checkpoint before `SlotTable.keep_before`."""
     in_doubt: bool = False
     """The step was being replicated when the coordinator was lost, so other nodes may consider it the newest
     replicated.
@@ -187,6 +191,7 @@ class Slot:
         ) = False
         self.sending = self.preemptible = 0
         self.suspect, self.unreadable = False, ""
+        self.is_fallback = False
 
 
 @dataclass
@@ -195,6 +200,8 @@ class SlotTable:
 
     rank: int
     slots: dict[int, Slot] = field(default_factory=dict)
+    keep_before: int = field(default=0, kw_only=True)
+    """See `SlotAllocator.keep_before`."""
     removed: dict[int, int] = field(default_factory=dict)
     """The generations of removed slots. A recreated slot continues from there, so that late messages cannot match
     it.
@@ -314,6 +321,10 @@ class SlotTable:
                 return DispositionReason.COPIED
             if slot.in_doubt or shard.checkpoint == view.replicating:
                 return DispositionReason.COPYING
+            if slot.is_fallback and not slot.retired:
+                return DispositionReason.FALLBACK
+            if shard.checkpoint == view.last_clean and not slot.retired:
+                return DispositionReason.LAST_CLEAN
             if slot.sending:
                 return DispositionReason.PREEMPTIBLE
             if slot.backs_aux_replicas and not slot.retired and reason is DispositionReason.SUPERSEDED:
@@ -404,6 +415,8 @@ def slot_record(kind: str, rank: int, slot: Slot) -> Record:
         record["shard"] = slot.shard.to_record()
         if slot.undo:
             record["undo"] = True
+        if slot.is_fallback:
+            record["fallback"] = True
     return record
 
 
@@ -479,6 +492,7 @@ def _replay(table: SlotTable, record: Record) -> int:
             slot.shard = ShardMetadata.from_record(record["shard"])
             slot.state, slot.step = SlotState.VERIFIED, slot.shard.step
             slot.undo = bool(record.get("undo"))
+            slot.is_fallback = bool(record.get("fallback"))
         return index
     except (KeyError, TypeError, ValueError) as error:
         raise FormatError(f"malformed slot record: {error!r}") from error

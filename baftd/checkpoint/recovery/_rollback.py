@@ -42,7 +42,7 @@ def _skips_divergence(history: History, parent: CheckpointId | None) -> bool:
     resumed_step = 0 if parent is None else parent.step
     for epoch in history.lineage:
         for mark in epoch.divergences:
-            if mark.start > resumed_step and history.in_lineage(epoch.token, mark.start):
+            if mark.start > resumed_step and mark.covers(mark.start) and history.in_lineage(epoch.token, mark.start):
                 return True
     return False
 

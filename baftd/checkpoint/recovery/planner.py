@@ -320,6 +320,17 @@ def _collect(history: History, inventories: Sequence[ShardInventory]) -> dict[Ch
     return candidates
 
 
+def _was_chosen(history: History, diverged: CheckpointId) -> bool:
+    """Return True if an operator has made an epoch resume from a diverged checkpoint.
+
+    A guessed parent was not chosen. Nor was one that the epoch itself has marked since, because of overflows.
+    """
+    return any(
+        epoch.parent == diverged and epoch.revision >= 0 and epoch.divergence(diverged.step) is None
+        for epoch in history.lineage
+    )
+
+
 def _select_sources(
     history: History,
     checkpoint: CheckpointId,
@@ -335,8 +346,7 @@ def _select_sources(
     if history.is_abandoned(checkpoint) and not explicit:
         return "abandoned: training resumed from an earlier step"
     divergence = history.divergence(checkpoint)
-    # A diverged checkpoint becomes an epoch's parent only by an operator's choice. A guessed parent is not one.
-    if divergence and not explicit and not any(e.parent == checkpoint and e.revision >= 0 for e in history.lineage):
+    if divergence and not explicit and not _was_chosen(history, checkpoint):
         return f"diverged: {divergence}"
     epoch = history.find(checkpoint.epoch)
     if epoch is None:

@@ -359,6 +359,8 @@ class SnapshotHandler:
             shard, digested = job.files.read_sealed_shard(rank, slot, generation, message.digests)
             if (shard.token, shard.step, shard.updates) != (token, message.step, message.updates):
                 raise FormatError(f"slot {slot} of rank {rank} holds step {shard.step}, not {message.step}.")
+            if token == job.token:
+                job.divergence.overflows.on_seal(rank, message.overflows)
             # A shard that fails either check is left to the digest task, which drops or screens it.
             digested = not job.equality.refusal(slot, shard) and digested and job.divergence.passes(slot, shard)
             shard = job.equality.keyed(shard) if digested else shard
@@ -483,6 +485,7 @@ class SnapshotHandler:
         await job.flush()
         token = self.authorize(job, client, message.token, message.rank)
         client.state = ClientState.FINISHED
+        job.divergence.overflows.on_finish(client.rank)
         job.apply(job.machine.finish(client.rank, client.writer))
         outcome = await job.durable.wait(Request(Reason.FINISH, token, message.step, client.rank))
         if isinstance(reply := job.durable.reply(outcome, message.id), Saved):

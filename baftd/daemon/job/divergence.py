@@ -5,6 +5,9 @@ displace the last finite checkpoint. Every shard that becomes durable is scanned
 in a tensor's first checkpoint of the attempt (its baseline) are masks or placeholders, unless `NanSpread` finds them in
 most of the trained state. An attempt that continues one without divergence keeps its baseline, because a new one would
 read the whole shard in the first steps.
+
+Normalization statistics are a divergence only in an unattended run. Otherwise the history gets a note, which marks
+no step and keeps the last clean checkpoint. `OverflowMonitor` handles weights that a loss scaler keeps finite.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from baftd.checkpoint.model.divergence import Divergence
@@ -21,8 +24,10 @@ from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.daemon.job._overflows import OverflowMonitor
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots._nan_spread import NanSpread
+from baftd.daemon.slots._statistics import find_bad_statistics, statistics_regions
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.nonfinite import (
     Findings,
@@ -35,7 +40,7 @@ from baftd.daemon.slots.nonfinite import (
 )
 from baftd.errors import BaftError, Degraded
 from baftd.memory.slot_file import SlotFile
-from baftd.storage.base.interface import HasherFactory, plain_hasher
+from baftd.storage.base.interface import DurableCheckpoint, HasherFactory, plain_hasher
 
 __all__ = ["DivergenceMonitor"]
 
@@ -57,6 +62,8 @@ class _Baseline:
     """The newest step known to be finite from a full scan."""
     spread: NanSpread | None
     """None if an operator has chosen to resume from a marked step."""
+    statistics: list[Region]
+    """The normalization statistics, other than those that were already NaN in the baseline."""
     expected: set[tuple[str, str]] = field(default_factory=set)
     scans: list[asyncio.Task[None]] = field(default_factory=list)
     """Full scans that are still adding to `expected`."""
@@ -100,6 +107,7 @@ class DivergenceMonitor:
         self._log = context.log.bind(job=machine.job)
         self._baselines: dict[int, _Baseline] = {}
         self._transition = asyncio.Lock()
+        self.overflows = OverflowMonitor(context, machine, apply, annotate)
 
     @property
     def problem(self) -> str:
@@ -117,10 +125,40 @@ class DivergenceMonitor:
             "are intended, restart the daemon with divergence_check = false."
         )
 
+    @property
+    def warning(self) -> str:
+        """Describe normalization statistics that are NaN in a job that is not unattended; empty if there are none."""
+        view = self._machine.last_view
+        if view is None or (note := view.bad_statistics) is None:
+            return ""
+        message = f"{note}, so the model's predictions will not be finite."
+        if note.last_finite is None:
+            return message
+        step = note.last_finite.step
+        return (
+            f"{message} Checkpoints continue, and the last clean one is kept. To go back to it, use "
+            f"`baftd restore --job {self._machine.job} --step {step}`."
+        )
+
+    def checkpoints_to_keep(self, found: Sequence[DurableCheckpoint]) -> list[CheckpointId]:
+        """Return the durable checkpoints to go back to if newer ones, which are not marked, are bad."""
+        history, view = self._machine.history, self._machine.last_view
+        doubtful_steps = [self.overflows.first_unproven_step]
+        if view is not None and view.bad_statistics is not None:
+            doubtful_steps.append(view.bad_statistics.start)
+        complete = sorted(stored.checkpoint for stored in found if stored.state == "complete")
+        good = [checkpoint for checkpoint in complete if history.valid(checkpoint) and not self._mark(checkpoint)]
+        kept: list[CheckpointId] = []
+        for step in doubtful_steps:
+            kept += [checkpoint for checkpoint in good if checkpoint.step < step][-1:]
+        return kept
+
     def passes(self, slot: int, shard: ShardMetadata) -> bool:
         """Sample a sealed slot. Return False if it must go through `screen` before it is reported."""
         if shard.token != self._machine.token:
             return True
+        if not self.overflows.is_marked_correctly(shard.rank):
+            return False
         mark = self._open_mark(shard)
         if not self._context.settings.divergence_check:
             return mark is None
@@ -129,13 +167,17 @@ class DivergenceMonitor:
         baseline, file = self._baseline(slot, shard), self._files.get(shard.rank, slot)
         if mark is not None:
             return bool(scan(file, baseline.evidence))
-        return not self._transition.locked() and not baseline.sample(file)
+        if self._transition.locked() or self._sample(baseline, file):
+            return False
+        return self._missing_note(shard, baseline, file) is None
 
     async def screen(self, slot: int, shard: ShardMetadata) -> None:
         """Open or close a divergence if the sealed slot calls for it.
 
         Raises `BaftError` or `OSError` if that failed; the shard must not be reported then.
         """
+        if shard.token == self._machine.token:
+            await self.overflows.mark(shard.rank)
         if self.passes(slot, shard):
             return
         async with self._transition:
@@ -150,17 +192,41 @@ class DivergenceMonitor:
                 return
             baseline, file = self._baseline(slot, shard), self._files.get(shard.rank, slot)
             await asyncio.gather(*map(asyncio.shield, baseline.scans))
-            found = baseline.sample(file)
+            found = self._sample(baseline, file)
             if mark is not None and not found:
                 findings = await self._context.workers.urgent(self._scan, shard.rank, slot, baseline.regions)
                 found = baseline.unexpected(findings)
             baseline.evidence = found[:1]
             if found and mark is None:
-                last_finite = await self._secure_last_finite(shard)
-                await self._publish(shard, Divergence(shard.step, None, shard.rank, found[0].tensor, last_finite))
+                await self._publish(shard, await self._new_mark(shard, found[0].tensor))
             elif mark is not None and not found:
                 baseline.clean_step = shard.step
                 await self._publish(shard, replace(mark, stop=shard.step))
+            elif not found and (note := self._missing_note(shard, baseline, file)) is not None:
+                if note.statistics:
+                    note = replace(note, last_finite=await self._secure_last_finite(shard))
+                await self._publish(shard, note)
+
+    @property
+    def _is_unattended(self) -> bool:
+        return self._context.incidents.is_unattended(self._machine.job, self._machine.history.epoch)
+
+    def _sample(self, baseline: _Baseline, file: SlotFile) -> list[Region]:
+        """Return elements that show a divergence."""
+        return baseline.sample(file) or (find_bad_statistics(file, baseline.statistics) if self._is_unattended else [])
+
+    def _missing_note(self, shard: ShardMetadata, baseline: _Baseline, file: SlotFile) -> Divergence | None:
+        """Return the note to add if the shard's statistics have turned NaN or have recovered."""
+        view = self._machine.last_view
+        note = None if view is None else view.bad_statistics
+        if note is None and self._is_unattended:
+            return None
+        if note is not None and (note.rank % shard.world != shard.rank or note.start >= shard.step):
+            return None
+        found = find_bad_statistics(file, baseline.statistics)
+        if bool(found) == (note is not None):
+            return None
+        return Divergence.of_statistics(shard.step, shard.rank, found[0].tensor if found else "")
 
     @contextlib.asynccontextmanager
     async def scanning(self, slot: int, shard: ShardMetadata) -> AsyncIterator[HasherFactory]:
@@ -197,9 +263,10 @@ class DivergenceMonitor:
         return self._machine.history.divergence(checkpoint)
 
     def _open_mark(self, shard: ShardMetadata) -> Divergence | None:
-        """Return an ongoing divergence that covers the shard, preferring one that its rank must close."""
+        """Return an ongoing mark about the shard's tensors, preferring one that its rank must close."""
         epoch = self._machine.history.find(shard.token.epoch)
-        marks = [mark for mark in epoch.divergences if mark.stop is None and mark.covers(shard.step)] if epoch else []
+        ongoing = [mark for mark in epoch.divergences if mark.stop is None] if epoch else []
+        marks = [mark for mark in ongoing if mark.covers(shard.step) and not mark.is_about_overflows]
         return min(marks, key=lambda mark: mark.rank != shard.rank, default=None)
 
     async def _publish(self, shard: ShardMetadata, mark: Divergence) -> None:
@@ -208,8 +275,18 @@ class DivergenceMonitor:
         await self._annotate(replace(epoch, divergences=(mark,)))
         if mark.stop is None:
             self._log.warning("diverged", step=mark.start, rank=mark.rank, tensor=mark.tensor)
+        elif mark.statistics:
+            self._log.warning("bad_statistics", step=mark.start, rank=mark.rank, why=self.warning)
         else:
             self._log.info("divergence_ended", step=mark.stop, rank=mark.rank)
+
+    async def _new_mark(self, shard: ShardMetadata, tensor: str) -> Divergence:
+        """Return the mark for a shard. It begins earlier if `baftd run` was late to say that it is unattended."""
+        head, view = self._machine.history.head, self._machine.last_view
+        note = None if view is None else view.bad_statistics
+        if self._is_unattended and note is not None and head is not None and note in head.divergences:
+            return Divergence(note.start, None, shard.rank, tensor, note.last_finite)
+        return Divergence(shard.step, None, shard.rank, tensor, await self._secure_last_finite(shard))
 
     def _last_finite(self) -> CheckpointId | None:
         view = self._machine.last_view
@@ -241,7 +318,23 @@ class DivergenceMonitor:
     # ------------------------------------------------------------------ baselines
 
     def _regions(self, slot: int, shard: ShardMetadata) -> list[Region]:
-        return float_regions(self._files.layout_of(shard.rank, slot, shard.tree_digest))
+        layout = self._files.layout_of(shard.rank, slot, shard.tree_digest)
+        statistics = set(statistics_regions(layout))
+        return [region for region in float_regions(layout) if region not in statistics]
+
+    def _statistics(self, slot: int, shard: ShardMetadata, references: list[tuple[int, ShardMetadata]]) -> list[Region]:
+        """Return the shard's statistics, without placeholders. After a note about them, a NaN is no placeholder."""
+
+        def regions_of(index: int, held: ShardMetadata) -> list[Region]:
+            return statistics_regions(self._files.layout_of(held.rank, index, held.tree_digest))
+
+        view = self._machine.last_view
+        placeholders: set[str] = set()
+        if view is None or view.bad_statistics is None:
+            for index, held in references or [(slot, shard)]:
+                found = find_bad_statistics(self._files.get(held.rank, index), regions_of(index, held))
+                placeholders.update(element.tensor for element in found)
+        return [region for region in regions_of(slot, shard) if region.tensor not in placeholders]
 
     def _baseline(self, slot: int, shard: ShardMetadata) -> _Baseline:
         """Return the rank's baseline. Build it from the last finite checkpoint, and from `shard` for new tensors."""
@@ -254,7 +347,8 @@ class DivergenceMonitor:
         samples, head = sample_regions(regions), self._machine.history.head
         is_chosen = head is not None and head.parent is not None and self._mark(head.parent) is not None
         spread = None if is_chosen else NanSpread(self._files.layout_of(shard.rank, slot, shard.tree_digest), samples)
-        baseline = _Baseline(key, regions, samples, references[0][1].step if references else shard.step, spread)
+        clean_step = references[0][1].step if references else shard.step
+        baseline = _Baseline(key, regions, samples, clean_step, spread, self._statistics(slot, shard, references))
         names = {region.tensor for region in regions}
         mark = self._mark(shard.checkpoint)
         covered = {mark.tensor} if mark is not None else set()

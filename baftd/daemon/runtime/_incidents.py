@@ -75,6 +75,10 @@ class IncidentBoard:
         until, evidence = self._evidence.get((job, epoch), (0.0, None))
         return evidence if self._clock() < until else None
 
+    def is_unattended(self, job: str, epoch: int) -> bool:
+        """Return whether an unattended `baftd run` is known to supervise an attempt."""
+        return job in self._reports and self.epoch(job) == epoch and self._reports[job][1].unattended
+
     def has_rolled_back(self, job: str) -> bool:
         """Return whether the job's latest `baftd run` has ended an attempt because of a bad state."""
         return "diverged" in self.read(job)[1]

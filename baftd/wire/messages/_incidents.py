@@ -28,6 +28,8 @@ class IncidentSync(Message, tag="incident_sync"):
     """The last request that it has carried out."""
     has_exited: bool = False
     """Whether the command has just exited, so that `bad_state` should cover its last snapshot."""
+    unattended: bool = False
+    """The run's setting. It makes normalization statistics that turn NaN a divergence."""
 
 
 class IncidentSyncReply(Message, tag="incident_sync_reply"):

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from baftd.checkpoint.model._overflows import OverflowReport
 from baftd.checkpoint.model._rollback import Choice
 from baftd.wire.messages._equality import DeclaredFingerprints
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
@@ -211,6 +212,8 @@ class Seal(Message, tag="seal"):
     """A stalled device copy of the same bytes is still queued. Once the slot is free again, no other process may fill
     it while this one is alive.
     """
+    overflows: OverflowReport | None = None
+    """As of now, so it can cover the step after this one. None without a loss scaler."""
 
 
 class Skip(Message, tag="skip"):
@@ -329,6 +332,10 @@ class Ping(Message, tag="ping"):
     """The slots that the trainer has yet to pin. It would skip snapshots if one of them were granted."""
     data_seconds: float = 0.0
     """The time that the trainer has spent on returning to its data position since it loaded the checkpoint."""
+    overflows: OverflowReport | None = None
+    """None without a loss scaler."""
+    needs_slot: bool = False
+    """The trainer is waiting for a slot, to save a step on request."""
 
 
 class Pong(Message, tag="pong"):

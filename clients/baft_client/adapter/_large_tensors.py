@@ -30,6 +30,7 @@ __all__ = [
     "LiveState",
     "LiveTensor",
     "as_live_tensor",
+    "with_items",
 ]
 
 MIN_TENSOR_BYTES = 16 << 10
@@ -131,7 +132,7 @@ class LargeTensors:
 
         stored = {name: map_leaves(extra[name], "", partial(store, name)) for name in extra.sizes}
         self.sources = sources
-        return _with_items(aux_state, {"extra": {**extra, **stored}})
+        return with_items(aux_state, {"extra": {**extra, **stored}})
 
     def _choose(self, extra: LiveState) -> list[TensorEntry]:
         """Return an entry for each large tensor, in order, and decide which of them are sources."""
@@ -201,10 +202,11 @@ class LargeTensors:
         tree: Any = aux_state.tree if isinstance(aux_state, DeferredAuxState) else aux_state
         names = [each.entry.name for each in self.sources]
         version = str(tree["format"]).removesuffix(FORMAT_SUFFIX)  # the record of a standby snapshot already has it
-        return _with_items(aux_state, {"format": version + FORMAT_SUFFIX, NAMES_KEY: names})
+        return with_items(aux_state, {"format": version + FORMAT_SUFFIX, NAMES_KEY: names})
 
 
-def _with_items(aux_state: Any, items: Mapping[str, object]) -> object:
+def with_items(aux_state: Any, items: Mapping[str, object]) -> object:
+    """Return a copy of an auxiliary state, which may be deferred, with further top-level items."""
     if isinstance(aux_state, DeferredAuxState):
-        return aux_state._replace(tree=_with_items(aux_state.tree, items))
+        return aux_state._replace(tree=with_items(aux_state.tree, items))
     return {**aux_state, **items}

@@ -24,6 +24,7 @@ from baft_client.connection.outbox import Outbox
 from baft_client.connection.shared_memory import SharedMemoryMount
 from baftd import __version__
 from baftd.checkpoint.model import cadence as model
+from baftd.checkpoint.model._overflows import OverflowTracker
 from baftd.errors import BaftError, Fenced
 from baftd.memory.processes import RecordLock
 from baftd.system.procfs import pid_namespace
@@ -133,6 +134,9 @@ class SessionState(ConnectionHandler):
         """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
         self.committed: dict[str, int] = {}
         self.data_seconds = 0.0
+        self.overflows = OverflowTracker()
+        self.needs_slot = False
+        """See `Ping.needs_slot`."""
         self.pause_depth = 0
         """The number of open `paused()` blocks."""
         self.is_waiting: Callable[[], bool] = bool
@@ -419,6 +423,8 @@ class SessionState(ConnectionHandler):
             cpu_seconds=time.process_time(),
             unpinned=self.unpinned_slots(),
             data_seconds=self.data_seconds,
+            overflows=self.overflows.report,
+            needs_slot=self.needs_slot,
         )
 
     def on_pong(self, pong: Pong) -> None:

@@ -231,7 +231,10 @@ class SnapshotController:
         grant, waits = self._state.next_grant, force or self._identity.strict
         if grant is not None and not (waits or self._is_ready(writer, grant, step)):
             return self._skip_unprepared(step, "pinning", "memory for the snapshot is being pinned for the device")
-        if grant is not None or force:  # a grant that has arrived since may not be ready
+        may_be_held = self._state.overflows.report is not None and not self._state.allocating
+        if grant is None and (force or (waits and may_be_held)):
+            grant = self._grant = self._wait_for_grant()
+        elif grant is not None:  # a grant that has arrived since may not be ready
             grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
         if grant is None and self._state.allocating and not force:
             return self._skip_unprepared(step, "no_slot", self._state.no_grant_reason)
@@ -314,6 +317,17 @@ class SnapshotController:
             token=token, rank=rank, step=step, slot=snapshot.slot, generation=snapshot.generation,
             max_stride=self._state.boundaries.max_stride,
         )  # fmt: skip
+
+    def _wait_for_grant(self) -> Grant | None:
+        """Wait for a slot. If need be, the daemon frees one that it holds because of a loss scaler."""
+        state = self._state
+        if state.overflows.report is not None:
+            state.needs_slot = True
+            self._link.send_best_effort(state.make_ping, now=True)
+        try:
+            return state.take_grant(FORCE_WAIT)
+        finally:
+            state.needs_slot = False
 
     def _is_ready(self, writer: ShardWriter, grant: Grant, step: int) -> bool:
         """Return whether a scheduled snapshot should use the grant, or be skipped because of pinning."""

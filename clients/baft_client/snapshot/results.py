@@ -91,6 +91,7 @@ class ResultReporter:
                 held_ms=stall * 1e3,
                 copy_ms=(self._clock() - snapshot.began) * 1e3,
                 busy=result.busy,
+                overflows=self._state.overflows.report,
             )
         )
         snapshot.outcome = Outcome(OutcomeKind.SEALED, snapshot.step)

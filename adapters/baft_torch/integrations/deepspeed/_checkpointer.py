@@ -28,6 +28,7 @@ from baft_torch.integrations.deepspeed._engine import (
     engine_state,
     is_instance,
     load_engine_state,
+    loss_scale,
     stream_timer,
     unwrap_engine,
 )
@@ -230,8 +231,12 @@ class DeepSpeedCheckpointer(Checkpointer):
     # ------------------------------------------------------------ engine methods
 
     def _update(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        engine, skipped_steps = self._engine, self._engine.skipped_steps
         with self._hooks.update():
             result = original(*args, **kwargs)
+        overflowed = engine.skipped_steps != skipped_steps
+        if overflowed or engine.fp16_enabled():
+            self._scaler_watch.record(overflowed=overflowed, read_scale=lambda: loss_scale(engine))
         self._updated, self._has_gradients, self._boundary_state = True, False, None
         self._micro_steps = self._engine.micro_steps + 1  # engine.step() increments it next
         return result

@@ -14,6 +14,7 @@ __all__ = [
     "engine_state",
     "is_instance",
     "load_engine_state",
+    "loss_scale",
     "require",
     "stream_timer",
     "unwrap_engine",
@@ -148,6 +149,12 @@ def load_engine_state(engine: Any, state: Mapping[str, Any]) -> None:
     scheduler = engine.lr_scheduler
     if hasattr(scheduler, "last_batch_iteration"):  # DeepSpeed's schedulers do not restore get_last_lr()
         scheduler._last_lr = [group["lr"] for group in scheduler.optimizer.param_groups]
+
+
+def loss_scale(engine: Any) -> float:
+    """Return the engine's dynamic loss scale, or 1 if the scale is constant."""
+    scaler = _dynamic_loss_scaler(engine)
+    return 1.0 if scaler is None else float(scaler.cur_scale)
 
 
 def _dynamic_loss_scaler(engine: Any) -> Any:

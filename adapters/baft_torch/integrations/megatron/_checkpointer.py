@@ -185,7 +185,12 @@ class MegatronCheckpointer(Checkpointer):
         self._optimizer_called = True
         if not self._closed:
             self.waits.on_schedule_end()
-        return self._prepare_grads()
+        overflowed = self._prepare_grads()
+        if scalers := self._parts.scalers:
+            self._scaler_watch.record(
+                overflowed=bool(overflowed), read_scale=lambda: sum(float(scaler.scale) for scaler in scalers)
+            )
+        return overflowed
 
     def _end_step(self, step: int) -> None:
         self._step_is_complete, self._optimizer_called = self._optimizer_called, False

@@ -90,6 +90,8 @@ class ScheduleObserver:
 
     def _wrap_forward(self, original: Callable[..., Any]) -> Callable[..., Any]:
         def forward_step(*args: Any, **kwargs: Any) -> Any:
+            if not self._forwards:
+                self._waits.on_schedule_begin()
             began = monotonic_ns()
             result = original(*args, **kwargs)
             chunk = kwargs.get("vp_stage", parallel_state.get_virtual_pipeline_model_parallel_rank()) or 0

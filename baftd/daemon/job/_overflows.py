@@ -1,0 +1,151 @@
+"""Act on the trainers' reports about their loss scalers. `OverflowTracker` decides what is a divergence.
+
+Healthy jobs overflow now and then, so each node keeps the checkpoint from before the last applied update on its own,
+without a message. Only a divergence is marked in the job's history.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from baftd.checkpoint.model._overflows import OverflowReport
+from baftd.checkpoint.model.divergence import Divergence
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.records import Effects
+from baftd.checkpoint.node.commands import NodeCommand
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.errors import BaftError
+
+
+class OverflowMonitor:
+    """Follows the ranks of one job on this node. Use only on the event loop."""
+
+    def __init__(
+        self,
+        context: DaemonContext,
+        machine: NodeStateMachine,
+        apply: Callable[[Effects[NodeCommand]], None],
+        annotate: Callable[[EpochMetadata], Awaitable[None]],
+    ) -> None:
+        self._context = context
+        self._machine = machine
+        self._apply = apply
+        self._annotate = annotate
+        self._log = context.log.bind(job=machine.job)
+        self._token: FencingToken | None = None
+        self._reports: dict[int, OverflowReport] = {}
+        """Each rank's newest report in the attempt `_token`."""
+        self._has_lacked_memory = False
+        self._marking = asyncio.Lock()
+
+    @property
+    def first_unproven_step(self) -> int:
+        """The first step whose checkpoint may yet turn out to have diverged, or 0 for a job without a scaler."""
+        return min((report.last_update for report in self._reports.values()), default=0)
+
+    def on_seal(self, rank: int, report: OverflowReport | None) -> None:
+        """Handle the report that comes with a snapshot of the current attempt, before that can displace another."""
+        self._record(rank, report)
+        self._keep_fallback(rank)
+
+    def on_heartbeat(self, rank: int, report: OverflowReport | None, *, needs_slot: bool) -> None:
+        """Handle a heartbeat of the current attempt. A trainer that `needs_slot` is waiting for one to save a step."""
+        if report is None:
+            return
+        self._record(rank, report)
+        self._keep_fallback(rank, needs_slot=needs_slot)
+        if not self.is_marked_correctly(rank) and not self._marking.locked():
+            self._context.tasks.start(self._try_to_mark(rank), f"overflow mark of {self._machine.job}")
+
+    def on_finish(self, rank: int) -> None:
+        """Trust a finished rank's last update, unless overflows have followed it."""
+        if rank in self._reports and not self._reports[rank].overflows:
+            del self._reports[rank]
+
+    def _record(self, rank: int, report: OverflowReport | None) -> None:
+        if self._token != self._machine.token:
+            self._token, self._reports = self._machine.token, {}
+        if report is None or not self._context.settings.divergence_check:
+            return
+        if rank not in self._reports or report.version > self._reports[rank].version:
+            self._reports[rank] = report
+
+    # ------------------------------------------------------------------ the checkpoint to go back to
+
+    def _keep_fallback(self, rank: int, *, needs_slot: bool = False) -> None:
+        report, allocator = self._reports.get(rank), self._machine.allocator
+        if report is None:
+            is_needed = False
+        elif not allocator.can_spare_slot(rank):
+            self._has_lacked_memory = True
+            is_needed = report.overflows > 0 and not (needs_slot and allocator.lacks_slot(rank))
+        else:
+            # The first overflow can be reported after the snapshot before it has displaced the good one.
+            is_needed = report.overflows > 0 or not (self._has_lacked_memory or self._has_other_tier())
+        step = report.last_update if report is not None and is_needed else 0
+        if (effects := allocator.keep_before(rank, step)) is not None:
+            self._apply(effects)
+
+    def _has_other_tier(self) -> bool:
+        """Return whether a checkpoint is durable or replicated, or about to be."""
+        view = self._machine.last_view
+        return view is not None and any((view.durable, view.persist, view.peer, view.replicating))
+
+    def _newest_before(self, rank: int, step: int) -> CheckpointId | None:
+        view, history = self._machine.last_view, self._machine.history
+        known = () if view is None else (view.last_finite, view.peer)
+        good = [
+            checkpoint
+            for checkpoint in filter(None, (self._machine.allocator.fallback(rank), *known))
+            if checkpoint.step < step and history.valid(checkpoint) and not history.divergence(checkpoint)
+        ]
+        return max(good, key=history.order, default=None)
+
+    # ------------------------------------------------------------------ marks
+
+    def is_marked_correctly(self, rank: int) -> bool:
+        """Return False if `mark` has something to do for the rank."""
+        return self._missing_mark(rank) is None
+
+    async def mark(self, rank: int) -> None:
+        """Open or withdraw a mark, as the rank's report calls for. Raises `BaftError`."""
+        async with self._marking:
+            if (mark := self._missing_mark(rank)) is None:
+                return
+            for epoch in self._machine.history.lineage:  # The overflows may have begun before a restart.
+                await self._annotate(replace(epoch, divergences=(mark,)))
+                if epoch.parent is None or epoch.parent.step < mark.start:
+                    break
+            if mark.stop is None:
+                self._log.warning("diverged", step=mark.start, rank=rank, why=str(mark))
+            else:
+                self._log.info("divergence_ended", step=mark.start, rank=rank)
+
+    async def _try_to_mark(self, rank: int) -> None:
+        try:
+            await self.mark(rank)
+        except BaftError as error:  # The next heartbeat tries again.
+            self._log.debug("coordinator_unclear", why=str(error))
+
+    def _missing_mark(self, rank: int) -> Divergence | None:
+        head, report = self._machine.history.head, self._reports.get(rank)
+        if head is None or head.token != self._token:
+            return None
+        marks = [mark for mark in head.divergences if mark.is_about_overflows]
+        ongoing = next((mark for mark in marks if mark.stop is None), None)
+        if ongoing is not None:
+            has_recovered = report is not None and not report.is_divergence and ongoing.rank == rank
+            is_disabled = not self._context.settings.divergence_check
+            return replace(ongoing, stop=ongoing.start) if has_recovered or is_disabled else None
+        if report is None or not report.is_divergence:
+            return None
+        start = max(1, report.last_update)
+        if head.parent is not None and self._machine.history.divergence(head.parent):  # An operator has chosen it.
+            start = max(start, head.parent.step + 1)
+        if any(mark.start == start for mark in marks):  # Another rank has already seen an update succeed.
+            return None
+        return Divergence.of_overflows(start, rank, self._newest_before(rank, start))
