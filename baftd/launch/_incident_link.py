@@ -58,7 +58,7 @@ class IncidentLink:
         for job, epoch in (awaited | self._record.current_epochs()).items():
             request = IncidentSync(
                 job, epoch, incident, history.counts, self.evidence, ask_nodes and epoch > 0, membership.own_account,
-                self._instance, self._handled, has_exited,
+                self._instance, self._handled, has_exited, self._settings.unattended,
             )  # fmt: skip
             reply = jobs.try_request(self._settings, request, jobs.QUERY_TIMEOUT if ask_nodes else 1.0)
             if not isinstance(reply, IncidentSyncReply):
