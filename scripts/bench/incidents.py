@@ -24,10 +24,14 @@ COSTS = {
     "broken": (25, "a device has an uncorrectable ECC error in every step"),
     "hang": (180, "a rank blocks once, before its collective"),
     "nan": (120, "the weights turn NaN once"),
+    "link": (25, "a node's link gives all ranks a hardware error in every step, and that node's first"),
+    "device_hang": (180, "a device hangs once, after its host has enqueued the step"),
+    "overflow": (300, "the gradients overflow for good behind a loss scaler that starts at 65,536"),
 }
 COUNTS = {
     "needed_a_person": (0, "how often a baftd run exited, or the job did not recover within an hour"),
     "healthy_nodes_left_evicted": (0, "nodes that were evicted after a recovery, and were neither broken nor flaky"),
+    "long_work_interrupted": (0, "restarts during 130 to 300 s of healthy work between two steps"),
     "healthy_nodes_left_set_aside": (None, "likewise for nodes that a trial left as last-choice spares"),
     "flaky_nodes_evicted": (None, "nodes on which transient faults happened to end two attempts in a row"),
     "incidents": (None, "injected incidents"),

@@ -2,6 +2,7 @@
 
 import json
 import signal
+from dataclasses import replace
 
 from tests.site.kernel import kernel
 from tests.site.spec import REFERENCE, TYPICAL, UNATTENDED, Spec
@@ -17,7 +18,15 @@ FAULTS = {
     "broken": lambda site: site.inject("ecc", site.members[1], local_rank=1),
     "hang": lambda site: site.inject("hang", rank=9, once=True),
     "nan": lambda site: site.inject("nan", once=True),
+    "link": lambda site: site.inject("broken_link", site.members[1], local_rank=1),
+    "device_hang": lambda site: site.inject("device_hang", rank=9, once=True),
+    "overflow": lambda site: site.inject("overflow", once=True),
 }
+TRAITS = {"device_hang": {"enqueues": True, "recorder": "started"}, "overflow": {"loss_scale": 65536.0}}
+
+
+def spec(name, random):
+    return replace(SPEC, **TRAITS.get(name, {}))
 
 
 def run(name, site):

@@ -6,10 +6,12 @@ readmitted only once it has been without a node rank for one to three minutes. N
 
 import json
 import signal
+from dataclasses import replace
 from functools import partial
 from random import Random
 
 from tests.site.kernel import Thread, kernel
+from tests.site.places import EARLY_WAITS
 from tests.site.spec import UNATTENDED, Spec
 
 INCIDENTS, SPARES = 10, 2
@@ -19,17 +21,23 @@ DEADLINE = 3600
 """Seconds without a recovery after which a person is needed. One is also needed if any `baftd run` exits."""
 COUNTS = (
     "incidents", "overlapping_incidents", "needed_a_person", "healthy_nodes_left_evicted",
-    "healthy_nodes_left_set_aside", "flaky_nodes_evicted",
+    "healthy_nodes_left_set_aside", "flaky_nodes_evicted", "long_work_interrupted",
 )  # fmt: skip
+DIVERGENCES = ("nan", "differ", "overflow")
 
 
 def random_spec(random):
     nodes = random.choice([2, 2, 3])
-    return Spec(
+    spec = Spec(
         nodes=nodes, nnodes=(nodes, nodes), shard_gb=1, compile_seconds=5, floats=True,
         data_parallel=random.random() < 0.5, library=random.choice(["nccl", "nccl", "nccl_sockets"]),
         counts_collectives=random.random() < 0.7, health_check=random.random() < 0.5, settings=UNATTENDED,
+        loss_scale=1.0,
     )  # fmt: skip
+    if not spec.counts_collectives or random.random() < 0.25:
+        return spec
+    early_waits = {random.randrange(spec.world): random.choice([*EARLY_WAITS])} if random.random() < 0.7 else {}
+    return replace(spec, enqueues=True, recorder=random.choice(["", "completed", "started"]), early_waits=early_waits)
 
 
 def run(site):
@@ -68,17 +76,19 @@ class _Series:
     # ------------------------------------------------------------------ incidents
 
     def _kinds(self):
-        """Return each kind's weight, how many nodes it breaks, and its start. About one in six is a hang."""
+        """Return each kind's weight, how many nodes it breaks, and its start. About one in five is a hang."""
         site, pick = self._site, self._random.choice
         once, always, start_up = self._once, self._break, (pick(["import", "warm_up"]),)
         # A second divergence at the same step is meant to stop the run.
-        may_diverge = not any(fault.effect in ("nan", "differ") for fault in site.faults)
+        may_diverge = not any(fault.effect in DIVERGENCES for fault in site.faults)
         return {
             "crash": (14, 0, lambda: once(pick(["segfault", "illegal_access", "out_of_memory"]))),
             "lost node": (12, 1, self._lose),
             "hardware error": (12, 1, lambda: always("ecc")),
             "other error": (8, 1, lambda: always(pick(["segfault", "illegal_access"]), after=pick([0, 4]))),
             "error in start-up": (5, 1, lambda: (once("segfault"), always("missing_library", phases=start_up))),
+            "shared hardware error": (5, 1, lambda: always("broken_link")),
+            "hardware error of a kernel": (2, 0, lambda: self._outage("ecc")),
             "failed health check": (5 * site.spec.health_check, 1, self._fail_health_check),
             "bad spare": (5, 2, self._break_member_and_spare),
             "outage": (7, 0, lambda: self._outage("no_data", phases=("step", *start_up))),
@@ -86,9 +96,17 @@ class _Series:
             "error of a rank": (3, 1, lambda: self._outage("bug", rank=pick(range(site.spec.world)))),
             "nan": (7 * may_diverge, 0, lambda: site.inject("nan", once=True)),
             "differ": (6 * may_diverge * site.spec.data_parallel, 0, lambda: site.inject("differ", rank=1, once=True)),
-            "hang": (7, 0, lambda: once(pick(["hang", "freeze", "stop", "dead_link"]))),
+            "overflow": (5 * may_diverge, 0, lambda: site.inject("overflow", once=True)),
+            "long work": (4, 0, self._work),
+            "hang": (
+                8,
+                0,
+                lambda: once(pick(["hang", "hang_in_forward", "device_hang", "freeze", "stop", "dead_link"])),
+            ),
             "hang in start-up": (3, 0, lambda: (once("segfault"), once("hang", phases=start_up))),
             "hanging node": (4, 1, lambda: always("hang", phases=("step", *pick([(), start_up])))),
+            "stall below forward": (3, 1, lambda: always("hang_in_forward")),
+            "stalled device": (3, 1, lambda: always("device_hang")),
             "stall of a rank": (1, 1, lambda: self._outage("hang", rank=pick(range(site.spec.world)))),
             "no evidence": (2, 1, lambda: always("dead_link")),
         }
@@ -124,6 +142,19 @@ class _Series:
         )
         self._break("missing_library", spare, phases=(self._random.choice(["import", "warm_up"]),))
         self._break(self._random.choice(["ecc", "illegal_access"]))
+
+    def _work(self):
+        """Let one rank of a healthy job work for longer than a hang may last, while the others wait for it."""
+        site = self._site
+        self._wait_for_recovery()
+        attempt, rank, seconds = site.attempt, self._random.randrange(site.spec.world), self._random.uniform(130, 300)
+        fault = site.inject("visible_evaluation", rank=rank, seconds=seconds)
+        site.wait_until(lambda: fault.attempts, "the work")
+        site.repair(fault)
+        step = site.step
+        site.wait_until(lambda: site.step > step, "the end of the work")
+        if site.attempt != attempt:
+            self._count("long_work_interrupted")
 
     def _outage(self, effect, **conditions):
         """Inject what is no node's fault. It reaches at least two nodes, since nothing could show that otherwise."""

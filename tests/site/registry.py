@@ -18,7 +18,7 @@ class Scenario(NamedTuple):
 MEASURED = {
     "random_incidents": Scenario(random_incidents.random_spec, random_incidents.run, True),
     **{
-        f"cost_of_{name}": Scenario(lambda random: incident_costs.SPEC, partial(incident_costs.run, name), True)
+        f"cost_of_{name}": Scenario(partial(incident_costs.spec, name), partial(incident_costs.run, name), True)
         for name in incident_costs.FAULTS
     },
 }

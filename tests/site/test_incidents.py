@@ -12,9 +12,22 @@ pytestmark = [pytest.mark.full, pytest.mark.timeout(TIMEOUT + 10)]
 def test_random_incidents_need_no_person(seed, redis_server):
     found = figures(run("random_incidents", seed, redis_server), "an invariant is violated:")
     assert (found["incidents"], found["needed_a_person"], found["healthy_nodes_left_evicted"]) == (10, 0, 0)
+    assert found["long_work_interrupted"] == 0
 
 
-@pytest.mark.parametrize(("name", "goal"), [("crash", 15), ("lost", 25), ("broken", 25), ("hang", 180), ("nan", 120)])
+GOALS = {
+    "crash": 15,
+    "lost": 25,
+    "broken": 25,
+    "link": 25,
+    "hang": 180,
+    "device_hang": 180,
+    "nan": 120,
+    "overflow": 300,
+}
+
+
+@pytest.mark.parametrize(("name", "goal"), GOALS.items())
 def test_cost_of_an_incident(name, goal, redis_server):
     cost = figures(run(f"cost_of_{name}", 0, redis_server), "an invariant is violated:")[f"{name}_extra_s"]
     if name == "lost" and goal < cost <= 29:
