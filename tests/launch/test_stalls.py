@@ -23,6 +23,8 @@ LOADS = {"stack": ("load (train.py:2)",)}
 NATIVE = {"stack": ("main (train.py:4)",)}
 """A wait that the stack does not show."""
 MOVING, SILENT = {"is_still": False}, {"state": "silent"}
+IDLE, PENDING = {"queue": "empty"}, {"queue": "pending"}
+ON_CPU = {"stack": (WAIT_FRAME, "barrier (distributed_c10d.py:9)")}
 
 
 def counts(before: int | None = 5, **now: int) -> dict[str, Any]:
@@ -58,6 +60,8 @@ CERTAIN = {
     "stall in the boundary": ([WAITS | line(12), LOADS | line(20)], [1], "other ranks wait"),
     "earlier line": ([NATIVE | line(15), LOADS | line(12)], [1], "has come less far"),
     "line after the boundary": ([NATIVE | line(15), LOADS | line(22)], [1], "has come less far"),
+    "idle device": ([LOADS | IDLE | counts(dp=5), WAITS | PENDING | counts(dp=6)], [0], "did not enter"),
+    "polls on a device": ([WAITS, LOADS | MOVING | {"may_launch": True}], [1], "other ranks wait"),
     "earlier step": ([LOADS | {"step": 6}, NATIVE], [0], "still at step 6"),
 }  # fmt: skip
 PROBABLE = {
@@ -74,6 +78,9 @@ PROBABLE = {
     "next stage may wait": (
         [LOADS | counts(a=5), WAITS | counts(a=6), NATIVE | counts(b=5), WAITS | counts(b=6)], [0, 2], "did not enter"
     ),
+    "may launch": ([NATIVE | {"may_launch": True} | counts(dp=5), WAITS | counts(dp=6)], [0], "did not enter"),
+    "own collective pending": ([LOADS | PENDING | counts(dp=5), WAITS | PENDING | counts(dp=6)], [0], "did not enter"),
+    "only its device is idle": ([NATIVE | PENDING, WAITS | IDLE], [1], "its device has no collective"),
     "odd one": ([NATIVE, LOADS, NATIVE], [1], "all other ranks are at one line"),
 }  # fmt: skip
 UNKNOWN = {
@@ -83,6 +90,10 @@ UNKNOWN = {
     "all silent": [SILENT, SILENT],
     "all move": [LOADS | MOVING | counts(dp=5), WAITS | MOVING | counts(dp=6)],
     "Gloo pipeline": [NATIVE | counts(pp=5), NATIVE | counts(9, pp=9)],
+    "collective on the CPU": [ON_CPU | IDLE, WAITS | PENDING],
+    "collectives in graphs": [WAITS | IDLE, WAITS | IDLE, WAITS | PENDING],
+    "all devices compute": [WAITS | {"queue": "not_started"}] * 2,
+    "stages complete different numbers": [WAITS | PENDING | counts(pp=5) | {"completed": n} for n in (9, 9, 4, 6)],
     "no lines": [NATIVE, LOADS],
     "paused": [LOADS | {"state": "paused"} | counts(dp=5), NATIVE | counts(dp=6)],
     "aborted waiter": [{"state": "left", "failure": Failure(at=0, summary="died")}, WAITS],
@@ -113,6 +124,7 @@ def test_any_rank_may_be_waiting_for_a_missing_one() -> None:
         ("__main__", "main", "time.sleep(9)", False, False),
         ("__main__", "main", "log(loss.item())", True, True),
         ("__main__", "main", "log(float(loss))", False, True),
+        ("megatron.core.pipeline_parallel.schedules", "custom_backward", "engine.run_backward(x)", True, True),
         ("model", "forward", "x @ w", False, True),
         ("torch.distributed.distributed_c10d", "recv", "work.wait()", True, True),
         ("torch.utils.data.dataloader", "fetch", "queue.get()", False, False),
