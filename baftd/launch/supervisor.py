@@ -190,8 +190,8 @@ class Supervisor:
         end = Exit(status=status, reason=_for_report(reason).rstrip(".") or "the command has succeeded")
         if is_canceled:
             end = Exit(status=status, reason="the job was canceled", outcome="canceled")
-        else:
-            end = self._signals.describe_exit() or end
+        elif (terminated := self._signals.describe_exit()) is not None:
+            end = structs.replace(terminated, status=status)  # torchrun exits with 1 after SIGTERM
         self._membership.on_exit(structs.replace(end, saved=saved, is_safe=is_safe))
         return status
 

@@ -76,6 +76,8 @@ def add_end(account: Account, now: float, attempt: int, end: Exit) -> Entry:
 def describe_save(entry: Entry, end: Exit) -> None:
     """Add what a node has saved to the end of a run. A loss takes precedence."""
     if (text := _cut(end.saved.rstrip("."), MAX_TEXT)) and not entry.evidence:
+        if entry.outcome == end.outcome == "terminated" and not (entry.action and end.is_safe):
+            entry.status = end.status  # the entry is made at the signal, before the command has exited
         entry.action, entry.evidence = (entry.action or text, ()) if end.is_safe else ("", (text,))
 
 
