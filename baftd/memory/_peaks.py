@@ -38,10 +38,12 @@ class Trainer:
 class PeakTracker:
     """Remembers the peaks of each job's latest attempts. Thread-safe."""
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, upload_usage: Callable[[], int] = lambda: 0) -> None:
+        """`upload_usage` returns the bytes in the daemon's upload buffers, which are no part of any peak."""
         self.trainers: Callable[[], Collection[Trainer]] = tuple
         """Returns the ranks that are training. It is called in any thread."""
         self._kernel = kernel
+        self._upload_usage = upload_usage
         self._lock = threading.Lock()
         self._peaks: dict[str, dict[str, _Usage]] = {}
         """By job and attempt ID, oldest attempt first."""
@@ -62,10 +64,12 @@ class PeakTracker:
 
     def _sample(self, trainers: Collection[Trainer]) -> Counter[str]:
         kernel = self._kernel
+        uploading = self._upload_usage()  # first, so that buffers that are freed meanwhile do not look like a peak
         groups = kernel.cgroups()
         usage = {group.path: group.anonymous for group in groups}
         usage[HOST] = kernel.host()["AnonPages"]
         usage[NUMA] = kernel.node_usage(kernel.bound_nodes())["AnonPages"]
+        usage = {scope: max(0, used - uploading) for scope, used in usage.items()}
 
         scope_margins: Counter[str] = Counter()
         rank_margins: Counter[str] = Counter()

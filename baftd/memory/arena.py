@@ -39,6 +39,7 @@ _REPLICA_FILE = re.compile(r"rank-([0-9]{5,7})\.copy-([0-9])(\.facts(\.new)?)?")
 _PARITY_FILE = re.compile(r"parity-([0-9])(\.facts(\.new)?)?")
 _PARTIAL_FILE = re.compile(r"rank-([0-9]{5,7})\.partial")
 _SPARE_FILE = re.compile(r"spare-[0-9]+-[0-9]+")
+_METADATA_FILE = re.compile(r"journal.*|.*\.(control|facts|facts\.new)")
 _REMOVE_ATTEMPTS = 10
 _JOURNAL_FILES = frozenset({"journal", "journal.new", "journal.damaged"})
 _INSTANCE_ID_FILE = "incarnation"
@@ -274,6 +275,11 @@ class JobArena:
     def usage(self) -> int:
         """Return the bytes of memory used by the job's files."""
         return sum(_allocated_bytes(entry) for entry in _entries(self.path))
+
+    def metadata_usage(self) -> int:
+        """Return the part of `usage` that holds no checkpoint data: the journal, control pages and chunk lists."""
+        entries = (entry for entry in _entries(self.path) if _METADATA_FILE.fullmatch(entry.name))
+        return sum(map(_allocated_bytes, entries))
 
     def last_change(self) -> float:
         """Return the latest modification time of the job's files as local Unix time, or 0 if there are none.

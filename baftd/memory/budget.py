@@ -58,13 +58,23 @@ def _occupied(path: str) -> int:
 class MemoryBudget:
     """Admits the allocations of all jobs on a node. Thread-safe. Checks and reservations can block briefly."""
 
-    def __init__(self, root: ArenaRoot, *, limit: int = 0, reserve: int = 0, upload_buffers: int = 0) -> None:
+    def __init__(
+        self,
+        root: ArenaRoot,
+        *,
+        limit: int = 0,
+        reserve: int = 0,
+        upload_buffers: int = 0,
+        upload_usage: Callable[[], int] = lambda: 0,
+    ) -> None:
         """Create the budget. `limit` is `memory_limit`, or 0 for none, and `reserve` is `memory_reserve`.
 
-        `upload_buffers` is the most private memory that writes to the durable tier take.
+        `upload_buffers` is the most private memory that writes to the durable tier take, and `upload_usage` returns
+        how much of it they hold now.
         """
         self._upload_buffers = upload_buffers
-        self.peaks = PeakTracker(Kernel())
+        self._upload_usage = upload_usage
+        self.peaks = PeakTracker(Kernel(), upload_usage)
         self._root = root
         self._limit = limit
         self._reserve = reserve
@@ -127,7 +137,6 @@ class MemoryBudget:
         If it does not cover the growth, `margin` bytes must stay available in addition, and if the file is `optional`,
         so must the memory for the trainers' peaks.
         """
-        self.peaks.sample()  # The new pages would mask a peak since the last sample.
         growth = _Reservation(job, (path,), nbytes)
         with self._lock:
             reservations = self._reservations.copy()
@@ -141,6 +150,8 @@ class MemoryBudget:
                 self._check(reservations.values(), own=growth.unused(), others=margin, optional=optional)
                 self._reservations[job, growth] = growth
         try:
+            if covered or not optional:  # Otherwise the check has taken a sample.
+                self.peaks.sample()  # The new pages would mask a peak since the last one.
             yield
         finally:
             self.cancel(job, growth)
@@ -193,9 +204,19 @@ class MemoryBudget:
 
     def available(self, job: str | None = None, *, optional: bool = False) -> int:
         """Return the bytes that can still be allocated, plus those that `job` already holds or has reserved."""
+        readings, held = self._read_for(job, optional=optional)
+        return max(0, preflight.available(readings, self._reserve) + held)
+
+    def peak_margin(self, job: str, nbytes: int) -> int:
+        """Return what the trainers' peaks add to `nbytes` for `job`, under the limits that are too low for the sum."""
+        readings, held = self._read_for(job, optional=True)
+        return preflight.unmet_margin(readings, nbytes - held + self._reserve)
+
+    def _read_for(self, job: str | None, *, optional: bool) -> tuple[preflight.MemoryLimits, int]:
+        """Return the readings without the job's reservations, and the bytes that it holds."""
         rest = [other for other in self._reservations.copy().values() if other.job != job]
         held = 0 if job is None else self._root.job(job).usage()
-        return max(0, preflight.available(self._read(rest, optional=optional), self._reserve) + held)
+        return self._read(rest, optional=optional), held
 
     def _check(
         self, reservations: Iterable[_Reservation], *, optional: bool = False, **sizes: int
@@ -204,12 +225,13 @@ class MemoryBudget:
         return preflight.check(self._root.shm_dir, reserve=self._reserve, readings=readings, **sizes)
 
     def _peak_margins(self, readings: preflight.MemoryLimits) -> Counter[str]:
-        """Add the upload buffers to the observed peaks. Only the final save may be fast enough to fill them."""
+        """Add the unallocated upload buffers to the peaks. Only the final save may be fast enough to fill them."""
         margins = self.peaks.sample()
         if self._upload_buffers:
             buffers = min(self._upload_buffers, self._root.usage())  # they hold copies of slots
+            unallocated = max(0, buffers - self._upload_usage())
             for scope in (HOST, NUMA, *(group.path for group in readings.cgroups)):
-                margins[scope] += buffers
+                margins[scope] += unallocated
         return margins
 
     def _read(self, reservations: Iterable[_Reservation], *, optional: bool = False) -> preflight.MemoryLimits:

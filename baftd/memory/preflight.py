@@ -33,6 +33,7 @@ __all__ = [
     "check",
     "read",
     "tightest",
+    "unmet_margin",
 ]
 
 DOCKER_SHM = 64 << 20
@@ -176,6 +177,16 @@ def available(readings: MemoryLimits, reserve: int = 0) -> int:
 def tightest(readings: MemoryLimits, reserve: int = 0) -> Limit:
     """Return the limit that determines `available`."""
     return min(_limits(readings, MemoryRequest(0, reserve=reserve)), key=lambda limit: limit.available)
+
+
+def unmet_margin(readings: MemoryLimits, nbytes: int) -> int:
+    """Return the largest of `peak_margins` that does not fit under its limit beside `nbytes` more, or 0."""
+    unmet = 0
+    for scope, limit in _kernel_limits(readings, 0).items():
+        margin = readings.peak_margins.get(scope, 0)
+        if limit.available - readings.reserved < nbytes + margin:
+            unmet = max(unmet, margin)
+    return unmet
 
 
 def available_private(readings: MemoryLimits, *, host: bool = True) -> int:

@@ -1,9 +1,11 @@
 """Real daemons whose replicas do not fit. tests/site/scenarios/fallback.py has the further cases."""
 
 import re
+from pathlib import Path
 
 import pytest
 
+from baftd.memory.arena import ArenaRoot
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from tests.compat.release import V050, start_release
@@ -68,6 +70,19 @@ def test_the_memory_that_the_warning_names_is_enough(node_zygote, redundancy):
         with running(node_zygote, nodes, SIZES) as ranks:
             ranks.train_until(lambda: warnings(nodes) or nodes[0].daemon.status().jobs[0].counters["copied"] >= 4)
             assert not warnings(nodes)
+
+
+@pytest.mark.full
+def test_a_third_slot_is_given_up_if_the_journal_takes_the_memory_of_the_replicas(node_zygote):
+    """Three slots of 13 MiB and two replicas of 12 MiB would fit."""
+    with Cluster(2, zygote=node_zygote, memory_limit="66 MiB", **SETTINGS) as cluster:
+        nodes = list(cluster.nodes.values())
+        with running(node_zygote, nodes, SIZES) as ranks:
+            for node in nodes:
+                arena = ArenaRoot(node.dirs.settings().shm_dir).job(JOB)
+                Path(f"{arena.journal_path}.damaged").write_bytes(bytes(4 << 20))
+            ranks.train_until(lambda: nodes[0].daemon.status().jobs[0].counters["copied"] >= 4)
+            assert (node_loss(nodes[0]).tier, node_loss(nodes[0]).why) == ("peer", "")
 
 
 @pytest.mark.full

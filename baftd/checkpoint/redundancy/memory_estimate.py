@@ -24,11 +24,17 @@ if TYPE_CHECKING:  # These import NumPy, which would lengthen the daemon's start
     from baftd.checkpoint.planning.assignment import Assignment
     from baftd.checkpoint.redundancy.replica_plan import ReplicaPlan
 
-__all__ = ["NodeMemory", "describe_shortfall", "memory_per_node", "slot_overhead"]
+__all__ = ["NodeMemory", "describe_shortfall", "memory_per_node", "slot_overhead", "with_metadata"]
 
 _HEADER_BASE = 2048
 _HEADER_ENTRY = 256
 """An upper bound on the JSON header bytes for one range and its preceding pad, excluding its name."""
+_METADATA_SHARE = 0.005
+"""For chunk lists and page tables."""
+_METADATA_BYTES_PER_RANK = 4 << 20
+"""For auxiliary state that grows."""
+_JOURNAL_BYTES = 4 << 20
+"""The size at which a job's journal is compacted."""
 
 
 @dataclass(frozen=True)
@@ -86,6 +92,15 @@ class NodeMemory:
 def slot_overhead(entries: int, name_bytes: int) -> int:
     """Return the bytes of a slot besides its `entries` tensors and its auxiliary state, including the rounding."""
     return 2 * PAGE + _round_to_pages(_HEADER_BASE + _HEADER_ENTRY * entries + name_bytes)
+
+
+def with_metadata(nbytes: int, ranks: int) -> int:
+    """Return the memory to recommend for a node whose `ranks` have `nbytes` of slots and buffers.
+
+    This allows for all that the metadata may grow to, which is more than the state of a small job. Nothing is therefore
+    refused for lack of the difference: the daemon counts the metadata that exists.
+    """
+    return nbytes + int(_METADATA_SHARE * nbytes) + ranks * _METADATA_BYTES_PER_RANK + _JOURNAL_BYTES
 
 
 def _header_bytes(assignment: Assignment, rank: int) -> int:

@@ -21,10 +21,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 
+from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_per_node, assign_to_all_holders
 from baftd.checkpoint.redundancy._refusals import place_within
 from baftd.checkpoint.redundancy.fault_tolerance import FaultTolerance, fault_tolerance
-from baftd.checkpoint.redundancy.memory_estimate import NodeMemory, describe_shortfall, memory_per_node
+from baftd.checkpoint.redundancy.memory_estimate import NodeMemory, describe_shortfall, memory_per_node, with_metadata
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, SlotCounts, SlotRule, slot_counts
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Redundancy, ReplicaPlan
 from baftd.checkpoint.sharding.layout import Layout
@@ -48,7 +49,7 @@ class ModeEstimate:
         deduplicating: The nodes that save replicated ranges only once.
         slots: The number of slots per rank if memory is plentiful.
         spread_memory: If replicas stay in their domain for lack of memory, the bytes per node with which they leave it.
-        replica_memory: If some replicas or the parity do not fit, the bytes per node with which all do.
+        replica_memory: If some replicas or the parity do not fit, the bytes per node to recommend for all of them.
         falls_back: No step is replicated for that reason.
     """
 
@@ -182,7 +183,7 @@ def compare_modes(
         if rule is SlotRule.USUAL or memory is None:
             return need
         has_third = rule is SlotRule.CAPPED and policy.slots.steady * need.slot_bytes <= memory
-        return need.with_slots(policy.slots.steady if has_third else 2)
+        return need.with_slots(policy.slots.steady if has_third else MIN_SLOTS)
 
     estimates = []
     for mode in MODES:
@@ -213,7 +214,7 @@ def compare_modes(
             fitting = place_within(replica_plan, ranges, {node: need[node].slot_bytes for node in need}, free)
             falls_back = fitting is None
             if fitting is None or _count_replicas(fitting) < _count_replicas(replica_plan):
-                replica_memory = fullest
+                replica_memory = with_metadata(fullest, max(ranks_on.values()))
             replica_plan = fitting or ReplicaPlan(mode)
             need = estimate_memory(replica_plan)
         need = {node: apply_slot_rule(node, need[node], policy) for node in need}

@@ -10,13 +10,13 @@ from functools import partial
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.node.pool import MIN_SLOTS
+from baftd.checkpoint.redundancy.memory_estimate import with_metadata
 from baftd.checkpoint.redundancy.memory_policy import slot_counts
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.slots.fetch import ShardTransfer, run_transfers, run_until_stopped
 from baftd.display import format_bytes
-from baftd.errors import NoRoom
-from baftd.memory import journal
+from baftd.errors import FormatError, NoRoom
 from baftd.memory.copy_files import ChunkKey, list_chunks
 from baftd.memory.slot_file import file_size
 from baftd.wire.messages.nodes import ReplicateRequest
@@ -25,9 +25,6 @@ REFUSAL_DELAY = 1.0
 """Seconds by which a refusal is delayed if fewer slots would make it unnecessary. It aborts the round, and the other
 nodes in that position must get their requests first, or only a few of them would give up slots in each round.
 """
-METADATA_SHARE = 0.005
-METADATA_BYTES_PER_RANK = 4 << 20
-"""The size that a refusal recommends includes these, for chunk lists, page tables and auxiliary state that grows."""
 
 
 async def measure_capacity(job: LocalJob, checkpoint: CheckpointId) -> tuple[int, int]:
@@ -39,7 +36,7 @@ async def measure_capacity(job: LocalJob, checkpoint: CheckpointId) -> tuple[int
     if context.settings.redundancy != "parity" and not all(job.is_registered(shard.rank) for shard in shards):
         buffers = 1  # A rank may yet get a slot less. The second buffer is not needed before that is known.
     try:
-        available = await context.workers.urgent(context.available_memory, job.name)
+        available = await context.workers.urgent(partial(_read_available, job, optional=False))
     except OSError as error:
         job.log.debug("memory", why=str(error))
         available = 0
@@ -144,11 +141,13 @@ async def _unknown_bytes(job: LocalJob, node: str, shards: Sequence[ShardMetadat
 
 
 async def _available(job: LocalJob) -> int:
-    """Return the bytes that the job may hold. Replication must not resume in the memory of the trainers' peaks."""
-    context = job.context
-    if job.copy_watch.lacks_memory:
-        return await context.workers.urgent(partial(context.memory.available, job.name, optional=True))
-    return await context.workers.urgent(context.available_memory, job.name)
+    """Return the bytes for slots and buffers. Replication must not resume in the memory of the trainers' peaks."""
+    return await job.context.workers.urgent(partial(_read_available, job, optional=job.copy_watch.lacks_memory))
+
+
+def _read_available(job: LocalJob, *, optional: bool) -> int:
+    """Return the bytes that the job may hold besides its metadata. Blocks briefly."""
+    return max(0, job.context.memory.available(job.name, optional=optional) - job.arena.metadata_usage())
 
 
 async def _make_available(job: LocalJob, needed: int) -> int:
@@ -196,8 +195,12 @@ def _kept_bytes(job: LocalJob, shard: ShardMetadata, *, unregistered: int) -> in
 
 
 def _slot_size(job: LocalJob, rank: int) -> int:
+    """Return the size of a registered rank's slots. A reused file can be larger than its layout needs."""
     layout = job.layouts[rank]
-    return file_size(job.files.find(rank).get(layout["slots"][0], int(layout["capacity"])))
+    try:
+        return job.files.get(rank, layout["slots"][0]).size  # It stays open, so this does no I/O.
+    except (FormatError, OSError):  # The slot has been removed or damaged.
+        return file_size(int(layout["capacity"]))
 
 
 async def _refuse(job: LocalJob, checkpoint: CheckpointId, available: int, buffers: int, contents: str) -> str:
@@ -214,9 +217,17 @@ async def _refuse(job: LocalJob, checkpoint: CheckpointId, available: int, buffe
                 await asyncio.sleep(REFUSAL_DELAY)
         else:
             slots = fewest
-    metadata = int(METADATA_SHARE * (slots + buffers)) + len(ranks) * METADATA_BYTES_PER_RANK + journal.REWRITE_BYTES
+    return await job.context.workers.urgent(_describe_need, job, len(ranks), slots, buffers, contents) + remedy
+
+
+def _describe_need(job: LocalJob, ranks: int, slots: int, buffers: int, contents: str) -> str:
+    """Name the memory with which replication resumes. That includes the peaks even before the fallback has begun."""
+    memory = job.context.memory
+    needed = with_metadata(slots + buffers, ranks)
+    margin = memory.peak_margin(job.name, needed)
     size = partial(format_bytes, rounding="up")
+    peaks = f" + the trainers' peaks {size(margin)}" if margin else ""
     return (
-        f"own slots {size(slots)} + {contents} {size(buffers)} + metadata need {size(slots + buffers + metadata)} "
-        f"of shared memory, but the job can have {format_bytes(available, rounding='down')}.{remedy}"
+        f"own slots {size(slots)} + {contents} {size(buffers)} + metadata{peaks} need {size(needed + margin)} "
+        f"of shared memory, but the job can have {format_bytes(memory.available(job.name), rounding='down')}."
     )

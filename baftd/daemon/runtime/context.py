@@ -26,7 +26,7 @@ from baftd.peers.server import BulkServer
 from baftd.settings import Settings
 from baftd.storage.base.interface import Tier
 from baftd.storage.base.limiter import TokenBucket
-from baftd.storage.objectstore._parts import BUFFER_BYTES
+from baftd.storage.objectstore._parts import BUFFER_BYTES, buffer_budget
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters
 from baftd.telemetry.log import Logger
@@ -174,6 +174,7 @@ class DaemonContext:
             limit=self.settings.memory_limit,
             reserve=self.settings.memory_reserve,
             upload_buffers=BUFFER_BYTES if self.settings.durable_url else 0,
+            upload_usage=buffer_budget.allocated,
         )
         self.streams = StreamBudget(encrypted=self.settings.bulk_tls)
         self.fetch_limit = asyncio.Semaphore(self.streams.concurrency())

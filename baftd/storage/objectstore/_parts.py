@@ -46,24 +46,76 @@ def plan_parts(length: int, world: int) -> PartPlan:
     return PartPlan(size, concurrency, (concurrency + _SPARE_BUFFERS) * size)
 
 
+class BufferPool:
+    """Reuses part buffers once obstore releases them, because faulting in new pages costs more than the copy."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._count = 0
+        self._in_use: list[tuple[bytearray, memoryview]] = []
+
+    @property
+    def nbytes(self) -> int:
+        """The memory that the buffers occupy."""
+        return self._count * self._size
+
+    def take(self, size: int) -> memoryview:
+        """Return an unused buffer of `size` bytes, at most one part."""
+        for number, (_, view) in enumerate(self._in_use):
+            try:
+                view.release()
+            except BufferError:  # still in flight
+                continue
+            buffer, _ = self._in_use.pop(number)
+            break
+        else:
+            self._count += 1
+            buffer = bytearray(self._size)
+        part = memoryview(buffer)[:size]
+        self._in_use.append((buffer, part))
+        return part
+
+    def clear(self) -> None:
+        """Free the buffers now. A traceback may keep the upload alive for much longer."""
+        self._in_use.clear()
+        self._count = 0
+
+
 class BufferBudget:
     """Admits uploads while their buffers fit in `BUFFER_BYTES`. One that needs more runs alone. Thread-safe."""
 
     def __init__(self) -> None:
         self._reserved = 0
+        self._pools: list[BufferPool] = []
         self._released = threading.Condition()
 
+    def allocated(self) -> int:
+        """Return the memory that the buffers of all uploads occupy now."""
+        with self._released:
+            return sum(pool.nbytes for pool in self._pools)
+
     @contextmanager
-    def reserve(self, nbytes: int, check: Callable[[], None]) -> Iterator[None]:
-        """Wait for the running uploads, which have their own timeouts. `check` may raise to end the wait."""
+    def reserve(self, nbytes: int, part_bytes: int, check: Callable[[], None]) -> Iterator[BufferPool]:
+        """Yield a pool for `nbytes` of buffers of `part_bytes` each, and free them afterwards.
+
+        First wait for the running uploads, which have their own timeouts. `check` may raise to end the wait.
+        """
+        pool = BufferPool(part_bytes)
         with self._released:
             while self._reserved and self._reserved + nbytes > BUFFER_BYTES:
                 check()
                 self._released.wait(_POLL_INTERVAL)
             self._reserved += nbytes
+            self._pools.append(pool)
         try:
-            yield
+            yield pool
         finally:
+            pool.clear()
             with self._released:
+                self._pools.remove(pool)
                 self._reserved -= nbytes
                 self._released.notify_all()
+
+
+buffer_budget = BufferBudget()
+"""That of this process."""

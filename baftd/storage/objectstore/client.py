@@ -199,10 +199,10 @@ class ObjectStoreClient:
             self._connection.warned_at = now
             get_logger("daemon").warning("durable_throttled", path=self.url, operation=self.operation)
 
-    def _request(
-        self, request: Callable[[], Awaitable[T]], name: str, *, is_change: bool = False, is_compound: bool = False
+    def request(
+        self, work: Callable[[], Awaitable[T]], name: str, *, is_change: bool = False, is_compound: bool = False
     ) -> T:
-        """Send one small request.
+        """Send the small request `work()` on the object or prefix `name`, repeating it if necessary.
 
         Args:
             is_change: Whether it writes or deletes.
@@ -212,7 +212,7 @@ class ObjectStoreClient:
         async def try_once(retrier: Retrier) -> T:
             if is_change and retrier.was_throttled and self._check_fence is not None:
                 await retrier.watch(asyncio.to_thread(self._check_fence))
-            return await (request() if is_compound else self._with_try_timeout(request()))
+            return await (work() if is_compound else self._with_try_timeout(work()))
 
         return self._run(lambda retrier: retrier.send(partial(try_once, retrier)), name)
 
@@ -279,7 +279,7 @@ class ObjectStoreClient:
                 [one["path"].rpartition("/")[2] for one in found["objects"]],
             )
 
-        return self._request(work, prefix)
+        return self.request(work, prefix)
 
     def list_objects(self, prefix: str) -> dict[str, ObjectInfo]:
         """Return all objects under `prefix`, which ends with "/", by relative name."""
@@ -319,7 +319,7 @@ class ObjectStoreClient:
             one = await obstore.head_async(self._store, name)
             return ObjectInfo(one["size"], one["e_tag"] or "")
 
-        return self._request(work, name)
+        return self.request(work, name)
 
     def read(self, name: str, limit: int) -> bytes:
         """Read a small object. Raise `FormatError` if it exceeds `limit` bytes."""
@@ -366,7 +366,7 @@ class ObjectStoreClient:
         async def work() -> bytes:
             return bytes(await obstore.get_range_async(self._store, name, start=start, length=length))
 
-        return self._request(work, name)
+        return self.request(work, name)
 
     # ------------------------------------------------------------------------------------------ writing
 
@@ -377,7 +377,7 @@ class ObjectStoreClient:
         async def work() -> None:
             await obstore.put_async(self._store, name, data, use_multipart=False)
 
-        self._request(work, name, is_change=True)
+        self.request(work, name, is_change=True)
 
     def create(self, name: str, data: bytes) -> bool:
         """Create a small object, or return False if it exists.
@@ -395,7 +395,7 @@ class ObjectStoreClient:
                 return False
             return True
 
-        return self._request(work, name, is_change=True)
+        return self.request(work, name, is_change=True)
 
     def remove(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones."""
@@ -423,7 +423,7 @@ class ObjectStoreClient:
 
         for at in range(0, len(wanted), 1000):
             batch = wanted[at : at + 1000]
-            self._request(partial(work, batch), batch[0], is_change=True, is_compound=len(wanted) > 1)
+            self.request(partial(work, batch), batch[0], is_change=True, is_compound=len(wanted) > 1)
 
 
 @cache

@@ -23,7 +23,7 @@ _RANGE_BYTES = 4 << 20
 def download(store: ObjectStoreClient, name: str, read: ShardRead, stall_timeout: float) -> None:
     """Carry out `read` on the object `name`. Raise `Degraded` if the store fails. Errors from `read` propagate."""
     retrier = store.retrier(name)
-    watchdog = TransferWatchdog(f"reading {read.label}", read.bounds, retrier, stall_timeout)
+    watchdog = TransferWatchdog(f"reading {read.label}", read.bounds, stall_timeout, retrier=retrier)
     runs = iter(read.runs)
 
     async def worker() -> None:
@@ -45,7 +45,7 @@ def download_range(
 ) -> None:
     """Fill `buffer` from `offset` of the object `name`, without verifying it."""
     retrier = store.retrier(name)
-    watchdog = TransferWatchdog(f"reading {label}", bounds, retrier, stall_timeout)
+    watchdog = TransferWatchdog(f"reading {label}", bounds, stall_timeout, retrier=retrier)
     starts = iter(range(0, len(buffer), _RANGE_BYTES))
 
     async def worker() -> None:

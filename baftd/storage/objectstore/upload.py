@@ -17,35 +17,51 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 from baftd.errors import BaftError, Degraded
 from baftd.storage.base.interface import ShardWrite
 from baftd.storage.io.writer import SequentialReader, TransferControl
-from baftd.storage.objectstore._parts import BufferBudget, plan_parts
+from baftd.storage.objectstore._parts import MAX_CONCURRENT_PARTS, PART_BYTES, buffer_budget, plan_parts
 from baftd.storage.objectstore._retry import Retrier
 from baftd.storage.objectstore.client import ObjectStoreClient, Retries, run_abortable
 from baftd.storage.objectstore.errors import translate_store_error
 
-__all__ = ["STALL_TIMEOUT", "TransferWatchdog", "Upload"]
+__all__ = ["MAX_CONCURRENT_PARTS", "PART_BYTES", "STALL_TIMEOUT", "TransferWatchdog", "Upload", "part_size"]
 
-_buffer_budget = BufferBudget()
 STALL_TIMEOUT = 60.0
 """Seconds without a completed part after which a transfer is aborted, unless it is throttled."""
 _CANCEL_GRACE = 5.0
 """Seconds that a canceled upload gets to delete its parts."""
 
 
+def part_size(length: int) -> int:
+    """Return the part size for an object of `length` bytes in a small job. Larger jobs use larger parts."""
+    return plan_parts(length, world=1).size
+
+
 class TransferWatchdog:
     """Decides when to abort a transfer: on cancellation, at its deadline, or after a stall."""
 
-    def __init__(self, operation: str, bounds: TransferControl, retrier: Retrier, stall_timeout: float) -> None:
+    def __init__(
+        self,
+        operation: str,
+        bounds: TransferControl,
+        stall_timeout: float = STALL_TIMEOUT,
+        *,
+        retrier: Retrier | None = None,
+    ) -> None:
         self._retrier = retrier
         self._operation = operation
         self._bounds = bounds
         self._stall_timeout = stall_timeout
         self._last_progress = bounds.clock()
         self._cancelled: float | None = None
+
+    def record_progress(self) -> None:
+        """Record that the transfer made progress. Requests that `retrier` sends count by themselves."""
+        self._last_progress = self._bounds.clock()
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -54,7 +70,7 @@ class TransferWatchdog:
         try:
             yield
         finally:
-            self._last_progress = self._bounds.clock()
+            self.record_progress()
 
     def abort_reason(self) -> BaftError | None:
         """Return the error to abort the transfer with, or None to continue."""
@@ -68,39 +84,13 @@ class TransferWatchdog:
                 f"{self._operation} did not finish before its deadline.",
                 hint="The store is too slow: raise durable_timeout, durable_every or durable_rate.",
             )
-        if now - max(self._last_progress, self._retrier.responsive_at) > self._stall_timeout:
+        responsive_at = -inf if self._retrier is None else self._retrier.responsive_at
+        if now - max(self._last_progress, responsive_at) > self._stall_timeout:
             return Degraded(
                 f"{self._operation} was aborted: no part was transferred for {self._stall_timeout:g} s.",
                 hint="Run `baftd doctor` to test the store.",
             )
         return None
-
-
-class _BufferPool:
-    """Reuses part buffers once obstore releases them, because faulting in new pages costs more than the copy."""
-
-    def __init__(self, size: int) -> None:
-        self._size = size
-        self._in_use: list[tuple[bytearray, memoryview]] = []
-
-    def take(self, size: int) -> memoryview:
-        """Return an unused buffer of `size` bytes, at most one part."""
-        for number, (_, view) in enumerate(self._in_use):
-            try:
-                view.release()
-            except BufferError:  # still in flight
-                continue
-            buffer, _ = self._in_use.pop(number)
-            break
-        else:
-            buffer = bytearray(self._size)
-        part = memoryview(buffer)[:size]
-        self._in_use.append((buffer, part))
-        return part
-
-    def clear(self) -> None:
-        """Free the buffers now. A traceback may keep the upload alive for much longer."""
-        self._in_use.clear()
 
 
 @dataclass
@@ -130,19 +120,18 @@ class Upload:
         """
         self._operation = f"writing {self.label}"
         self._plan = plan_parts(self.shard.length, self.shard.world)
-        self._buffers = _BufferPool(min(self._plan.size, self.shard.length))
+        part_bytes = min(self._plan.size, self.shard.length)
+        check = partial(self.bounds.check, self._operation)
         upload = self._upload_parts if self.shard.length > self._plan.size else self._upload_whole
-        with _buffer_budget.reserve(self._plan.buffer_bytes, lambda: self.bounds.check(self._operation)):
+        with buffer_budget.reserve(self._plan.buffer_bytes, part_bytes, check) as self._buffers:
             self._retrier = self.store.retrier(name)
-            self._watchdog = TransferWatchdog(self._operation, self.bounds, self._retrier, self.stall_timeout)
+            self._watchdog = TransferWatchdog(self._operation, self.bounds, self.stall_timeout, retrier=self._retrier)
             try:
                 tag = run_abortable(lambda: upload(name), self._abort_reason)
             except BaftError:
                 raise
             except Exception as error:  # obstore's exceptions have no common base class
                 raise translate_store_error(error, self.store.operation, f"{self.store.url}/{name}") from error
-            finally:
-                self._buffers.clear()
         self._report_progress(self.shard.length)
         return tag
 

@@ -4,6 +4,7 @@ import pytest
 
 from baftd.checkpoint.redundancy.modes import compare_modes
 from baftd.checkpoint.sharding.layout import LayoutBuilder
+from baftd.memory import journal
 
 JOB = ("--rank-bytes=10GB", "--world=4", "--ranks-per-node=1", "--step-ms=6000", "--accelerator", "--durable")
 
@@ -29,10 +30,17 @@ def test_the_plan_gives_up_the_replicas_that_do_not_fit(cli, flags, slots, falls
     assert (found["forecast"]["replication_cores"] == 0) == falls_back
 
 
+def test_the_memory_named_for_replicas_includes_the_journal(cli):
+    job = ("plan", "--rank-bytes=12MiB", "--world=2", "--ranks-per-node=1")
+    needed = cli.json(*job, "--node-memory=34MiB")[1]["memory"]["needed_for_replicas"]
+    files = cli.json(*job, f"--node-memory={needed}B")[1]["memory"]["nodes"]["node-0"]["total"]
+    assert needed > files + journal.REWRITE_BYTES
+
+
 def test_a_job_needs_two_slots(cli):
     code, found = cli.json("plan", *JOB, "--node-memory=19GB")
     assert (code, "forecast" in found) == (5, False)
-    assert found["memory"]["missing"] == pytest.approx(21e9, rel=0.01)
+    assert found["memory"]["missing"] == pytest.approx(40.2e9 - 19e9, rel=0.01)  # with 0.5% for metadata
 
 
 def test_a_node_with_a_small_stage_stands_in_for_a_full_one():

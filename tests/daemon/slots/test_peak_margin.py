@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import pickle
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,8 +14,10 @@ from baft_client import attach_arrays
 from baftd.cli.main import main
 from baftd.daemon.service import ServiceHooks
 from baftd.memory._kernel import CgroupLimit, Kernel
+from baftd.memory._peaks import Trainer
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
+from baftd.storage.objectstore._parts import BufferBudget
 from scripts.harness.daemon import RunDirs, wait_until
 from tests.support.idle_job import MIB, slot_files
 from tests.support.own_daemon import own_daemon
@@ -68,3 +72,37 @@ def test_optional_slots_leave_the_buffers_of_an_upload(
     monkeypatch.setattr(ArenaRoot, "usage", lambda root: slots * MIB)
     budget = MemoryBudget(ArenaRoot(run_dirs.settings().shm_dir), upload_buffers=4 * MIB)
     assert (budget.available(), budget.available(optional=True)) == (20 * MIB, (20 - margin) * MIB)
+
+
+def test_the_buffers_of_an_upload_count_once(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The trainer has 5 MiB and peaks at 8. So 8 of 20 MiB are left for optional slots, whatever the upload holds."""
+    uploads, trainer_bytes = BufferBudget(), 8 * MIB
+
+    def cgroups(kernel: Kernel) -> tuple[CgroupLimit]:
+        used = trainer_bytes + uploads.allocated()
+        return (CgroupLimit("/job", limit=20 * MIB, used=used, anonymous=used),)
+
+    monkeypatch.setattr(Kernel, "cgroups", cgroups)
+    monkeypatch.setattr(ArenaRoot, "usage", lambda root: 100 * MIB)
+    root = ArenaRoot(run_dirs.settings().shm_dir)
+    budget = MemoryBudget(root, upload_buffers=4 * MIB, upload_usage=uploads.allocated)
+    budget.peaks.trainers = lambda: [Trainer("job", "first", 0, None)]
+    available = [budget.available(optional=True)]
+    with uploads.reserve(4 * MIB, MIB, lambda: None) as pool:
+        in_flight = [pickle.PickleBuffer(pool.take(MIB)) for _ in range(3)]
+        assert uploads.allocated() == len(in_flight) * MIB
+        available.append(budget.available(optional=True))
+    trainer_bytes = 5 * MIB
+    available.append(budget.available(optional=True))
+    assert available == [8 * MIB] * 3
+
+
+@pytest.mark.parametrize(("optional", "reserved"), [(False, False), (True, False), (True, True)])
+def test_growth_samples_the_peaks_once(run_dirs: RunDirs, optional: bool, reserved: bool) -> None:
+    shm_dir = run_dirs.settings().shm_dir
+    budget, path = MemoryBudget(ArenaRoot(shm_dir)), str(shm_dir / "slot")
+    budget.peaks.trainers = Mock(return_value=[])
+    if reserved:
+        budget.reserve("job", 0, [path], MIB)
+    with budget.growing("job", 0, path, MIB, optional=optional):
+        assert budget.peaks.trainers.call_count == 1

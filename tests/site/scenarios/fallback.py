@@ -1,7 +1,9 @@
 """Jobs whose replicas may not fit into memory. Limits are multiples of a node's state."""
 
+import re
 import signal
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 from tests.site.measurement import FILE_OVERHEAD
@@ -182,6 +184,31 @@ def replication_does_not_resume_in_the_memory_of_a_peak(site):
     site.wait_until(lambda: placement.failed_rounds >= rounds or site.committed["peer"], "two more rounds", 300)
     assert not site.committed["peer"]
     margins.clear()
+    expect_replicas(site)
+
+
+@limited(0, 0)
+def named_memory_includes_the_peaks(site):
+    """The host is the limit here, because `memory_limit` does not apply to the trainers."""
+    from baftd.memory import preflight
+    from baftd.memory._peaks import HOST
+    from baftd.settings.units import parse_size
+
+    host_bytes, read = int(2.6 * SLOT), preflight.read
+    nodes = {str(node.settings.shm_dir): node for node in site.nodes}
+
+    def read_small_host(path):
+        node = nodes[str(path)]
+        free = host_bytes + node.settings.memory_reserve - node.service.context.root.usage()
+        return replace(read(path), memory_available=free)
+
+    site.wait_until(lambda: all(node.service for node in site.nodes), "the daemons")
+    preflight.read = read_small_host
+    for node in site.nodes:
+        node.service.context.memory.peaks.sample = Counter({HOST: 1 << 30}).copy
+    expect_fallback(site)
+    (warning,) = site.log.find("unprotected")
+    host_bytes = parse_size(re.search("need (.*?) of shared memory", warning.fields["why"])[1])
     expect_replicas(site)
 
 

@@ -24,8 +24,8 @@ def test_an_upload_waits_until_its_buffers_fit():
         raise Degraded("canceled")
 
     budget, half = BufferBudget(), BUFFER_BYTES // 2
-    with budget.reserve(half, refuse_to_wait), budget.reserve(half, refuse_to_wait):  # noqa: SIM117
-        with pytest.raises(Degraded), budget.reserve(1, refuse_to_wait):
+    with budget.reserve(half, MIB, refuse_to_wait), budget.reserve(half, MIB, refuse_to_wait):  # noqa: SIM117
+        with pytest.raises(Degraded), budget.reserve(1, 1, refuse_to_wait):
             pytest.fail("the budget was exceeded")
-    with budget.reserve(2 * BUFFER_BYTES, refuse_to_wait):  # alone
+    with budget.reserve(2 * BUFFER_BYTES, MIB, refuse_to_wait):  # alone
         pass
