@@ -19,11 +19,14 @@ from baftd.memory import preflight
 from baftd.settings import Settings
 from baftd.storage.base._throttling import StoreThrottled
 
-__all__ = ["MISSING", "THROTTLED_ADVICE", "check_durable_tier", "check_incremental", "store_advice"]
+__all__ = ["MISSING", "ThrottledFinding", "check_durable_tier", "check_incremental", "store_advice"]
 
 MISSING = "does not exist"
 """The text of the finding for a missing durable directory."""
-THROTTLED_ADVICE = "Saves and restores wait for it. If this lasts, check the store's health and its request limits."
+
+
+class ThrottledFinding(Finding):
+    """The finding for an object store that could not be checked, because it throttles requests."""
 
 
 def check_durable_tier(settings: Settings) -> Finding:
@@ -83,7 +86,8 @@ def check_store(settings: Settings) -> Finding:
         created_twice = store.create(probe, b"baftd doctor")
         store.remove([probe])
     except BaftError as error:
-        return Finding(name, "fail", error.message, store_advice(error, settings.durable_url))
+        finding_type = ThrottledFinding if isinstance(error, StoreThrottled) else Finding
+        return finding_type(name, "fail", error.message, store_advice(error, settings.durable_url))
     seconds = (time.monotonic() - begin) / 4
     if created_twice:
         text = "the store does not enforce conditional writes, so two runs of a job could claim the same fencing epoch"
@@ -104,7 +108,7 @@ def store_advice(error: BaftError, url: str) -> str:
     from baftd.storage.objectstore.errors import translate_store_error
 
     if isinstance(error, StoreThrottled):
-        return THROTTLED_ADVICE
+        return "Saves and restores wait for it. If this lasts, check the store's health and its request limits."
     cause = error.__cause__
     if cause is None:  # no error from the client library: the request ran into our own timeout
         is_generic = isinstance(error, Degraded) and not (url.startswith("s3://") and find_keys() is None)

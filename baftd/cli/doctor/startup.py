@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from baftd.cli.common.render import print_stderr
-from baftd.cli.doctor.durable_tier import THROTTLED_ADVICE, check_durable_tier
+from baftd.cli.doctor.durable_tier import ThrottledFinding, check_durable_tier
 from baftd.cli.doctor.host import check_login
 from baftd.settings import Settings
 from baftd.wire.messages import StatusReply
@@ -21,7 +21,7 @@ def warn_about_new_daemon(settings: Settings, status: StatusReply) -> None:
 def _warn_if_durable_unusable(settings: Settings) -> None:
     """Warn if the durable tier is unusable. The daemon still runs, but the user should know before the first crash."""
     finding = check_durable_tier(settings)
-    if finding.advice == THROTTLED_ADVICE:
+    if isinstance(finding, ThrottledFinding):
         print_stderr(f"the durable tier in {settings.durable_place} is throttling requests. {finding.advice}")
     elif finding.state == "fail":
         location = settings.durable_place
