@@ -18,7 +18,8 @@ def final_save_line(save: FinalSaveStatus) -> str:
     """Describe the estimate and its source."""
     source = "measured" if save.measured else "assumed"
     duration = f"about {format_age(save.seconds)}" if save.seconds >= 1 else "under 1 s"
-    return f"{duration} after SIGTERM ({format_bytes(save.bytes)} at {format_bytes(int(save.rate))}/s, {source})"
+    line = f"{duration} after SIGTERM ({format_bytes(save.bytes)} at {format_bytes(int(save.rate))}/s, {source})"
+    return f"{line}, or minutes if the store throttles it like the latest write" if save.is_throttled else line
 
 
 def final_save_warning(save: FinalSaveStatus) -> str:

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from baftd.display import format_age, join_limited, pluralize
 from baftd.inspection._final_save import final_save_warning
 from baftd.inspection._node_loss import node_loss_line, survival_line
+from baftd.inspection._stragglers import straggler_warning, unwatched_lines
 
 if TYPE_CHECKING:
-    from baftd.wire.messages import HostFault, JobStatus, StatusReply
+    from baftd.wire.messages import ClientStatus, HostFault, JobStatus, StatusReply
     from baftd.wire.messages.progress import JobProgress
 
 __all__ = [
@@ -24,6 +25,7 @@ __all__ = [
     "node_issues",
     "node_loss_issue",
     "peer_faults",
+    "rank_state",
 ]
 
 RUNNING_STATES = ("waiting", "starting", "restarting", "stopping", "training", "paused", "stalled")
@@ -75,13 +77,9 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
         yield from _run_issues(progress)
         if (survival := progress.survival) is not None:
             yield Issue("warning" if survival.problem else "note", survival_line(survival))
-        if slow := [
-            f"rank {one.rank} on {one.node} computes for {one.seconds:.3g} s per step "
-            f"instead of {one.expected_seconds:.3g} s"
-            for one in progress.stragglers
-        ]:
-            advice = "Check the node." if progress.run is None else "Check the node, or `baftd drain` it."
-            yield Issue("warning", f"{join_limited(slow, 3, '; ')}. {advice}", "straggler")
+        if warning := straggler_warning(progress):
+            yield Issue("warning", warning, "straggler")
+        yield from (Issue("note", text) for text in unwatched_lines(progress))
     job = next((job for job in status.jobs if job.job == name), None)
     if (unsaved := status.unsaved.get(name)) and (job is None or unsaved not in job.problems):
         yield Issue("warning", unsaved)
@@ -90,8 +88,7 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
     if loss := node_loss_issue(status, job):
         yield loss._replace(severity="note") if progress and progress.state == "canceled" else loss
     yield from (Issue("degraded", text, "unprotected") for text in job.problems)
-    # SIGTERM also kills a rank, but only after it has saved.
-    if dead := [str(client.rank) for client in job.clients if client.state == "dead" and job.outcome != "stopped"]:
+    if dead := [str(client.rank) for client in job.clients if rank_state(job, client) == "dead"]:
         yield Issue("warning", f"died on {status.node}: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
     if (stall := job.incomplete) is not None:
         yield Issue(
@@ -105,6 +102,12 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
         yield Issue("warning", job.durable_failure, "not durable")
     if job.final_save is not None and (warning := final_save_warning(job.final_save)):
         yield Issue("warning", warning)
+
+
+def rank_state(job: JobStatus, client: ClientStatus) -> str:
+    """Return a rank's state as it is shown to people, for whom one that was terminated has not died."""
+    was_terminated = client.was_terminated or job.outcome == "stopped"  # Releases up to 0.5.0 report only the latter.
+    return "terminated" if client.state == "dead" and was_terminated else client.state
 
 
 def _run_issues(progress: JobProgress) -> Iterator[Issue]:
@@ -136,18 +139,25 @@ def daemon_issues(status: StatusReply) -> Iterator[Issue]:
         fault = next((fault for fault in status.faults if fault.dependency == "redis"), None)
         cause = f": {fault.message}" if fault is not None else f" ({status.coordinator_why})."
         hint = fault.hint if fault is not None and fault.hint else "Run `baftd doctor` to diagnose it."
-        yield Issue(
-            "degraded",
-            f"the coordinator has been unavailable for {format_age(status.coordinator_away)}{cause} Running "
-            "jobs train on and take snapshots while slots are free, but none is committed until the coordinator is "
-            f"back ({pluralize(status.waiting, 'report')} queued). {hint}",
-        )
+        outage = f"the coordinator has been unavailable for {format_age(status.coordinator_away)}{cause}"
+        yield Issue("degraded", " ".join([outage, *_outage_effects(status), hint]))
     yield from (Issue("degraded", text, "incompatible") for text in status.incompatible)
     if status.disagreement:
         yield Issue("warning", f"settings differ, but must match on all nodes: {status.disagreement}")
     if status.ending:
         text = f"the daemon exits when {status.ending} is durable; `baftd stop --force` stops it without waiting"
         yield Issue("warning", text, "stopping")
+
+
+def _outage_effects(status: StatusReply) -> Iterator[str]:
+    """Yield what an outage of Redis means for each running job, and then for new ones."""
+    for name, progress in status.progress.items():
+        if not progress.has_coordinator:
+            queued = pluralize(status.waiting, "report")
+            yield f"Job {name} commits nothing until a daemon stands in as its interim coordinator ({queued} queued)."
+        elif progress.interim_coordinator:
+            yield f"Job {name} keeps committing through its interim coordinator on {progress.interim_coordinator}."
+    yield "No job can start or resume until the outage ends."
 
 
 def node_issues(status: StatusReply) -> Iterator[Issue]:

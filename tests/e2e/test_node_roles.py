@@ -24,7 +24,7 @@ with baft_client.attach_arrays("j", {"w": np.full(8, rank)}) as ckpt:
     for step in itertools.count(ckpt.resume()):
         if os.path.exists("error"):
             raise RuntimeError(pathlib.Path("error").read_text())
-        time.sleep(0.5 if os.path.exists("slow") else 0.05)
+        time.sleep(0.3 if os.path.exists("slow") else 0.05)
         marks = [pathlib.Path(sys.argv[1], f"{os.environ['BAFT_ATTEMPT_ID']}-{step}-{one}") for one in (0, 1)]
         marks[rank].touch()
         with ckpt.window():
@@ -61,11 +61,13 @@ def test_a_straggler_is_named_everywhere_and_keeps_its_rank(job):
     (slow.dirs.base / "slow").touch()
     wait_for("straggler: rank 1 on node-b", lambda: spare.baftd("status", "--job=j").output)
     wait_for('baftd_job_straggler_seconds{node_name="node-b"', lambda: metrics(first))
+    assert 'baftd_job_unwatched_nodes{cause="measuring",training_job="j"} 0' in metrics(first)
     assert 'baftd_job_node_role{role="spare",training_job="j"} 1' in metrics(spare)
     with open_browser() as browser:
         browser.driver.get(spare.daemon.status().http_url)
         browser.wait_for_text("#roles-note", "1 spare, 2 members")
         browser.wait_for_text("#job-issues", "Straggler: rank 1 on node-b")
+        assert "baftd drain node-b" in browser.text("#job-issues")
         assert browser.errors() == []
     assert json.loads(first.baftd("nodes", "--json").output)["jobs"]["j"]["attempt"] == 1
 

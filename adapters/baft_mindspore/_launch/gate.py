@@ -126,6 +126,7 @@ class LaunchGate:
         try:
             if report == Report.WAIT_BEGIN:
                 session.windows.register(WINDOW_SOURCE)
+                session.windows.hides_waits = True  # Only receives are reported, and no collectives.
                 self._wait_began = session.windows.enter(EventKind.WAIT_RECV)
             elif report == Report.WAIT_END:
                 session.windows.waited(EventKind.WAIT_RECV, self._wait_began)

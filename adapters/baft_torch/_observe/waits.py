@@ -9,6 +9,7 @@ which is also wrapped; compiled code calls the original.
 With NCCL and HCCL, `Work.wait` blocks only the current stream, and a window is the resulting gap in that stream. Waits
 on any other stream than the compute stream open no window, and neither do waits for data, which block only the host.
 Two kinds of waits are not seen at all: blocking collectives may return no `Work`, and FSDP2 waits for events.
+`_hidden_waits.py` detects such jobs.
 
 The *tail* is the window from the end of the last backward pass, or of `schedule.step()`, to the update. It covers
 gradient norms, DDP's reductions and inf checks, however they wait. `_tail.py` detects its start.
@@ -30,6 +31,7 @@ from torch import nn
 
 from baft_client.windows.tracker import is_native_thread
 from baft_torch._device.devices import open_device
+from baft_torch._observe._hidden_waits import HiddenWaits
 from baft_torch._observe.synchronize import wrap_synchronize
 from baft_torch._observe.tail import BackwardEndHook, ForwardBeginHook
 from baft_torch._util.patching import patch_attribute
@@ -86,20 +88,25 @@ class WaitTracker:
         self._windows = windows
         self._recorder = recorder
         self._unwrap_synchronize: ExitStack | None = None
+        self._modules = list(modules)
+        self._is_pipeline = pipeline
+        self._hidden: HiddenWaits | None = None
         self._follow(device)
         self._past_barrier = self._closed = False
         self._tail_start = 0
         """Start time of the open tail in nanoseconds, or 0 if none is open."""
-        self._forward = ForwardBeginHook(() if pipeline else modules, self._on_model_call)
-        self._backward = BackwardEndHook(() if pipeline else params, self.on_forward_begin, self._on_backward_end)
+        self._forward = ForwardBeginHook(() if pipeline else self._modules, self._on_model_call)
+        self._backward = BackwardEndHook(() if pipeline else params, self._on_backward_begin, self._on_backward_end)
         _attach(self)
 
     def _follow(self, device: torch.device | None) -> None:
         """Take the calling thread's current stream on `device` as the compute stream."""
         self._device = device
         self._compute_stream = None if device is None or open_device(device) is None else _current_stream(device)
-        if self._unwrap_synchronize is None and self._compute_stream is not None:
+        if self._unwrap_synchronize is None and device is not None and self._compute_stream is not None:
             self._unwrap_synchronize = wrap_synchronize(self._synchronizing)
+            self._hidden = HiddenWaits(self._modules, device, pipeline=self._is_pipeline)
+            self._windows.hides_waits = self._hidden.exist
 
     def _synchronizing(self, device: str, describe: Callable[[], str]) -> AbstractContextManager[None]:
         measure = self._windows.synchronizing
@@ -126,6 +133,8 @@ class WaitTracker:
 
     def begin(self, kind: EventKind) -> int:
         """Mark the start of a wait. Return the timestamp to pass to `end`."""
+        if self._hidden is not None and kind == _COLLECTIVE:
+            self._hidden.seen += 1
         return monotonic_ns() if self._past_barrier else self._windows.enter(kind)
 
     def begin_if_training(self, kind: EventKind) -> int:
@@ -158,9 +167,11 @@ class WaitTracker:
     def on_schedule_begin(self) -> None:
         """Close the previous call's tail when `schedule.step()` is called."""
         self.on_forward_begin()
+        self._begin_counting()
 
     def on_schedule_end(self) -> None:
         """Open the tail when `schedule.step()` returns with gradients."""
+        self._end_counting()
         self._open_tail()
 
     def on_forward_begin(self) -> None:
@@ -172,6 +183,20 @@ class WaitTracker:
         if self.is_training_thread():
             self.on_forward_begin()
             self._backward.abandon()
+            self._begin_counting()
+
+    def _on_backward_begin(self) -> None:
+        self.on_forward_begin()
+        self._end_counting()
+
+    def _begin_counting(self) -> None:
+        if self._hidden is not None:
+            self._hidden.begin()
+
+    def _end_counting(self) -> None:
+        if self._hidden is not None:
+            self._hidden.end()
+            self._windows.hides_waits = self._hidden.exist
 
     def _on_backward_end(self) -> None:
         if self.is_training_thread():
@@ -202,6 +227,8 @@ class WaitTracker:
         self._past_barrier = False
         self.thread = get_ident()
         self._follow(device)
+        if self._hidden is not None:
+            self._hidden.abandon()
 
     def close(self) -> None:
         """Remove all wrappers and hooks. This is idempotent."""

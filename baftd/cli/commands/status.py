@@ -40,7 +40,7 @@ from baftd.text import shorten
 
 if TYPE_CHECKING:
     from baftd.checkpoint.model._account import Account
-    from baftd.wire.messages import ClientStatus, JobStatus, NodeStatus, StatusReply
+    from baftd.wire.messages import JobStatus, NodeStatus, StatusReply
     from baftd.wire.messages.progress import NodeRole
 
 _TIERS = ("memory", "peer", "durable")
@@ -289,7 +289,7 @@ def _print_job(job: JobStatus, reply: StatusReply, where: str, *, verbose: bool)
     for line in lines:
         print_wrapped(line, indent=2)
     if verbose and job.clients:
-        _print_ranks(job.clients)
+        _print_ranks(job)
     if state not in health.RUNNING_STATES and job.clients and all(client.state in _EXITED for client in job.clients):
         print_wrapped(
             f"no rank is running on {where}; `baftd restore --job {job.job} --dry-run` shows where a restart resumes",
@@ -391,10 +391,12 @@ def _job_details(job: JobStatus, where: str) -> Iterator[str]:
         yield f"last skip: {job.last_skip}"
 
 
-def _print_ranks(clients: Sequence[ClientStatus]) -> None:
+def _print_ranks(job: JobStatus) -> None:
     """Print a table of ranks. Slots that do not fit into a row continue below it, in their column."""
     rows = [("rank", "pid", "state", "step", "slots")]
-    rows += [(str(one.rank), str(one.pid), one.state, str(one.step), "; ".join(one.slots)) for one in clients]
+    for client in job.clients:
+        state = health.rank_state(job, client)
+        rows.append((str(client.rank), str(client.pid), state, str(client.step), "; ".join(client.slots)))
     widths = [max(len(row[column]) for row in rows) for column in range(4)]
     for rank, pid, state, step, slots in rows:
         cells = f"{rank:<{widths[0]}}  {pid:>{widths[1]}}  {state:<{widths[2]}}  {step:>{widths[3]}}  "

@@ -30,6 +30,7 @@ from baftd.wire.messages.supervision import (
     HeadReply,
     HeadRequest,
     RestartNotice,
+    TerminationAhead,
 )
 from baftd.wire.server import Peer
 
@@ -68,6 +69,10 @@ class SupervisorHandler:
         elif isinstance(message, HangReport):
             if job is not None:
                 job.recorder.on_hang(message.epoch, message.idle_seconds)
+        elif isinstance(message, TerminationAhead):
+            if job is not None:
+                for client in job.clients.of_attempt(job.name, message.attempt_id):
+                    client.is_ended_by_run = job.clients.check_alive(client)  # A death may not have been noticed yet.
         elif job is None or job.token is None or job.token.epoch != message.epoch:
             reply = _superseded(job, message.epoch) if isinstance(message, FailuresRequest) else reply
         elif isinstance(message, AttemptEnded):

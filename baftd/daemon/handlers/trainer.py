@@ -134,7 +134,7 @@ class TrainerHandler:
 
     def on_death(self, job: LocalJob, client: Client) -> None:
         """Handle a trainer that has exited without finishing or leaving."""
-        if job.record_exit(client):
+        if job.record_exit(client) or client.is_ended_by_run:
             job.log.info("rank_terminated", rank=client.rank, pid=client.pid, step=client.step)
         else:
             job.counters.add("lost_ranks")

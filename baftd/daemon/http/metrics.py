@@ -28,7 +28,7 @@ from baftd.daemon.status.summary import private_rss_bytes
 from baftd.daemon.status.tracker import MAX_JOBS, PROBLEM_KINDS
 from baftd.inspection._incidents import incident_status, select_incident
 from baftd.inspection._roles import ROLES, RUN_STATES, describe_run
-from baftd.wire.messages.progress import REDO_PARTS, RESTART_PHASES, RunStatus
+from baftd.wire.messages.progress import REDO_PARTS, RESTART_PHASES, UNWATCHED_REASONS, RunStatus
 
 __all__ = ["METRICS", "MetricSpec", "MetricsExporter"]
 
@@ -76,6 +76,8 @@ METRICS = (
     MetricSpec("baftd_job_incident_suspect", "gauge", "1 for each suspect of that incident", ("node_name",)),
     MetricSpec("baftd_job_incidents_total", "counter", "Attempts of this run that an incident has ended", ("kind",)),
     MetricSpec("baftd_job_straggler_seconds", "gauge", "Extra compute time per step of a slow node", ("node_name",)),
+    MetricSpec("baftd_job_unwatched_nodes", "gauge", "Nodes that would not be named if they were slow", ("cause",)),
+    MetricSpec("baftd_job_interim_coordinator", "gauge", "1 while a daemon commits the job's steps in place of Redis"),
     MetricSpec("baftd_job_problem", "gauge", "1 while the job has a problem of this kind", ("kind",)),
     MetricSpec("baftd_job_step", "gauge", "Newest step that the last attempt has trained or resumed from"),
     MetricSpec("baftd_job_step_duration_seconds", "gauge", "Mean duration of recent steps"),
@@ -97,7 +99,7 @@ METRICS = (
     MetricSpec("baftd_job_resumes_total", "counter", "Attempts by the tier that they resumed from", ("tier",)),
     MetricSpec("baftd_job_restore_duration_seconds", "gauge", "Duration of the last resume, with the rendezvous"),
     MetricSpec("baftd_job_failures_total", "counter", "Attempts that failed, however many ranks were affected"),
-    MetricSpec("baftd_job_rank_deaths_total", "counter", "Ranks that crashed or were killed before they could save"),
+    MetricSpec("baftd_job_rank_deaths_total", "counter", "Ranks that crashed or were killed, other than by baftd"),
     MetricSpec("baftd_job_goodput_ratio", "gauge", "Share of the job's time that was not lost to restarts"),
     MetricSpec("baftd_job_lost_seconds_total", "counter", "Time lost to restarts", ("phase",)),
     MetricSpec("baftd_job_redo_part_seconds_total", "counter", "Parts of the redo phase of restarts", ("part",)),
@@ -252,8 +254,13 @@ class MetricsExporter(Collector):
         settings = self._context.settings
         for kind in PROBLEM_KINDS:
             samples.add("baftd_job_problem", kind in record.problems, kind)
-        for one in self._activity.stragglers.get(record.name, [])[:MAX_STRAGGLERS]:
-            samples.add("baftd_job_straggler_seconds", one.seconds - one.expected_seconds, one.node)
+        if (progress := self._activity.progress.get(record.name)) is not None:
+            for slow in progress.stragglers[:MAX_STRAGGLERS]:
+                samples.add("baftd_job_straggler_seconds", slow.seconds - slow.expected_seconds, slow.node)
+            for cause in UNWATCHED_REASONS:
+                samples.add("baftd_job_unwatched_nodes", len(progress.unwatched.get(cause, ())), cause)
+        if self._context.coordinator.is_multi_node:
+            samples.add("baftd_job_interim_coordinator", record.name in self._context.coordinator.health().interim)
         samples.add("baftd_job_step", record.step)
         samples.add("baftd_job_step_duration_seconds", record.step_seconds)
         samples.add("baftd_job_stride_steps", record.stride)

@@ -14,7 +14,16 @@ from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.runtime.activity import JobActivity
 from baftd.inspection._account import describe_entry, format_totals
 from baftd.inspection._incidents import incident_title
-from baftd.inspection.health import RUNNING_STATES, Issue, daemon_issues, job_health, job_issues, node_issues
+from baftd.inspection._stragglers import unwatched_lines
+from baftd.inspection.health import (
+    RUNNING_STATES,
+    Issue,
+    daemon_issues,
+    job_health,
+    job_issues,
+    node_issues,
+    rank_state,
+)
 from baftd.wire.messages import JobStatus, ListReply, NodeStatus, StatusReply
 
 __all__ = ["checkpoints_view", "daemon_view", "jobs_view", "nodes_view"]
@@ -126,6 +135,7 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "step_age": progress.step_age,
         "nodes": progress.nodes[:MAX_NODES],
         "issues": _issues_view(job_issues(status, record.name), redact),
+        "notes": list(unwatched_lines(progress)),
         "step": max([progress.step, *(one.step for one in record.checkpoints.values())]),
         "world": job.world if job is not None else progress.world,
         "memory_bytes": job.slot_bytes if job is not None else 0,
@@ -138,7 +148,7 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "goodput": progress.goodput,
         "lost_seconds": record.ledger.lost_seconds,
         "events": _events_view(record, redact),
-        "ranks": _ranks_view(job, record) if job is not None else [],
+        "ranks": _ranks_view(job) if job is not None else [],
     }
 
 
@@ -176,12 +186,11 @@ def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:
     return merged[::-1]
 
 
-def _ranks_view(job: JobStatus, record: JobActivity) -> list[Json]:
+def _ranks_view(job: JobStatus) -> list[Json]:
     pacing = {one.rank: one for one in job.pacing.ranks} if job.pacing is not None else {}
     rows = []
     for client in job.clients:
-        state = "left" if client.state == "dead" and record.state == "stopped" else client.state
-        row: Json = {"rank": client.rank, "pid": client.pid, "state": state}
+        row: Json = {"rank": client.rank, "pid": client.pid, "state": rank_state(job, client)}
         if (measured := pacing.get(client.rank)) is not None:
             copied = measured.in_windows + measured.outside + measured.at_fence
             row["snapshot_bytes"] = measured.bytes

@@ -462,6 +462,7 @@ class DurableWriter:
         context, now = self._context, self._context.clock()
         written, _ = context.workers.write_progress.totals(self._job.name)
         self._store_wait.on_throttled(now, waited, written)
+        self.meter.on_refused()
         is_periodic = not (self._is_awaited or self.requests.is_requested(checkpoint.step))
         if self._store_wait.should_give_up(now, is_periodic=is_periodic, blocks_snapshots=self._blocks_snapshots()):
             give_up.set()
@@ -660,6 +661,7 @@ class DurableWriter:
                 await run(partial(tier.sweep, job.name, writing=writing))
             found = await run(lambda: list(tier.list(job.name)))
             in_use = [*pinned, *(checkpoint for checkpoint, _ in self.writes)]
+            in_use += job.divergence.checkpoints_to_keep(found)
             for checkpoint in await expired_checkpoints(
                 context, tier, job.name, job.machine.history, found, in_use=in_use, writing=writing, full=full
             ):

@@ -117,6 +117,7 @@ class ActivityRecorder:
         record.enter_epoch(self._machine.history.epoch)
         record.outcome, record.step, record.step_wait = None, step, 0.0
         record.stepped_at, record.failure, record.unsaved = None, None, ""
+        record.terminated_ranks.clear()
         farthest = next((tier for tier in reversed(TIERS) if tier in tiers), None)
         event = ResumeEvent(time.time(), step, farthest or "none", seconds)
         if farthest is None:  # a removed job's name may be reused, and with it the IDs of its checkpoints
@@ -248,6 +249,12 @@ class ActivityRecorder:
             node_lost: Whether the attempt has lost another node, which cannot report its own failure.
             error: The reason that it gave, which is usually an exception.
         """
+        is_planned = self._is_ending_as_planned
+        was_killed_by_run = client.is_ended_by_run and client.state is ClientState.DEAD
+        if was_terminated := orderly or is_planned or was_killed_by_run:
+            self.record.terminated_ranks.add(client.rank)
+        elif client.state is ClientState.DEAD:
+            self.record.terminated_ranks.discard(client.rank)
         if client.token is None:
             running = (ClientState.TRAINING, ClientState.FINISHED) if self.outcome is None else (ClientState.TRAINING,)
             if any(one.alive and one.state in running for one in self._clients.of_job(client.job)):
@@ -261,14 +268,13 @@ class ActivityRecorder:
         else:
             return
         record.paused_ranks.discard(client.rank)
-        orderly = orderly or self._is_ending_as_planned
-        if not orderly:
+        if not was_terminated:
             self._counts.rank_deaths += client.state is ClientState.DEAD
             death = RankDeath(time.time(), client.rank, client.step or record.step, error)
             if record.failure is None or self._failed_attempt not in ("", client.attempt_id):
                 record.failure = death
             record.deaths = [*record.deaths, death][-MAX_EVENTS:]
-        if node_lost or not orderly:
+        if node_lost or not (orderly or is_planned):
             self._fail(client.attempt_id)
         else:
             record.outcome = record.outcome or "stopped"

@@ -131,6 +131,8 @@ class JobActivity(Struct, kw_only=True):
     """Times of recent snapshots whose slots may be reused before they appear in `checkpoints`."""
     resumes: list[ResumeEvent] = []
     deaths: list[RankDeath] = []
+    terminated_ranks: set[int] = set()
+    """The ranks that have exited since the last resume only because they were made to."""
     ledger: GoodputLedger = msgspec.field(default_factory=GoodputLedger)
     account: Account | None = None
     """That of the job's last `baftd run`, if there is no Redis to keep it."""
@@ -184,7 +186,7 @@ class JobCounts:
     failures: int = 0
     """Attempts that failed."""
     rank_deaths: int = 0
-    """Ranks that died without a report. Ranks that then fail in a collective do report."""
+    """Ranks that died without a report, unless baftd ended them. Ranks that then fail in a collective do report."""
     lost_seconds: dict[str, float] = field(default_factory=dict)
     """The cost of restarts, by phase and by part of the redo phase."""
     steps_redone: int = 0

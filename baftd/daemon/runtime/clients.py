@@ -111,6 +111,8 @@ class Client:
     """Whether the trainer received a termination notice and its state is not safe yet."""
     exit_wait: float = 0.0
     """Seconds for which it waits after that notice."""
+    is_ended_by_run: bool = False
+    """Whether it was still alive when `baftd run` began to terminate its attempt."""
     stale_schedule: tuple[SnapshotCadence, float] | None = None
     """If the trainer follows an outdated snapshot schedule: the current one, and when this was noticed or the trainer
     was last notified. None if it is up to date.

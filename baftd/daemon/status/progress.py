@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.daemon.job._liveness import RUNNING, STALL_TIMEOUT, judge_attempt
-from baftd.daemon.status._stragglers import find_stragglers
+from baftd.daemon.status._stragglers import compare_nodes
 from baftd.daemon.status._survival import find_survival
 from baftd.inspection._incidents import select_incident
 from baftd.inspection._runs import with_roster
@@ -58,6 +58,8 @@ def summarize_job(
         failures = causes or [replace(one, has_followed=has_followed) for one in failures]
         if incident.is_ongoing and incident.kind == "hang":
             stall, warning = stall and _HUNG, ""
+    comparison = compare_nodes(attempt if state == "training" else {})
+    running = attempt.values() if state in RUNNING else ()
     return JobProgress(
         state="stalled" if stall else state,
         nodes=sorted(attempt),
@@ -69,7 +71,10 @@ def summarize_job(
         warnings=[text[:4000] for text in (warning, *problems[: 0 if has_own_problem else 1]) if text],
         failure=max(failures, key=lambda failure: failure.age, default=None),
         survival=find_survival(attempt) if state in RUNNING else None,
-        stragglers=find_stragglers(attempt) if state == "training" else [],
+        stragglers=comparison.stragglers,
+        unwatched=comparison.unwatched,
+        has_coordinator=all(report.has_coordinator for report in running),
+        interim_coordinator=max((report.interim_coordinator for report in running), default=""),
         epoch=max(report.epoch for report in attempt.values()),
         alive=alive,
         incident=incident,

@@ -78,7 +78,10 @@ class QueryHandler:
         try:
             if (effects := job.machine.allocator.set_unpinned(client.rank, ping.unpinned)) is not None:
                 job.apply(effects)
+            job.divergence.overflows.on_heartbeat(client.rank, ping.overflows, needs_slot=ping.needs_slot)
             pong.problems += job_problems(job)
+            if warning := job.divergence.warning:  # only for the trainer's log: the job counts as healthy
+                pong.problems.append(Problem("statistics", warning[:4000], fatal=False))
         except Exception:  # an error here would end the daemon's receive loop
             self._context.counters.add("internal_errors")
             job.log.exception("health_check_failed")

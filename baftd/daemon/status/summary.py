@@ -147,6 +147,8 @@ class StatusReporter:
         # built last: the queries above may be the first to find the coordinator unreachable
         reply = self._build_status(shown(), nodes, probes, dict(recoverable))
         reply.elsewhere = elsewhere or {}
+        if wants_survey:
+            self._drop_erased_steps(reply.jobs)
         self._add_progress(reply, message.job)
         reply.id = message.id
         reply.finished = {
@@ -169,6 +171,15 @@ class StatusReporter:
     def node_report(self) -> CapacityReply:
         """Return what other nodes show of this one."""
         return CapacityReply(free=0, faults=self._context.faults.current(), jobs=self._activity.reports())
+
+    def _drop_erased_steps(self, jobs: Sequence[JobStatus]) -> None:
+        """Remove the steps that the coordinator remembers, if all nodes report that they have nothing in memory."""
+        if not self._activity.nodes or not self._activity.peers.is_complete:
+            return
+        reports = self._activity.cluster_reports()
+        for job in jobs:
+            if not any(report.has_memory for report in reports.get(job.job, {}).values()):
+                job.committed = {tier: step for tier, step in job.committed.items() if tier == "durable"}
 
     def _summarize(self, reports: Mapping[str, Mapping[str, JobReport]], only: str | None) -> dict[str, JobProgress]:
         """Combine the nodes' reports with what `baftd run` has recorded. An old run is included only by its name."""
@@ -333,11 +344,13 @@ class StatusReporter:
                 layout = job.layouts.get(rank)  # there is none if its shard was only fetched to this node
                 removed |= layout is None or _is_superseded(job, token_from_record(layout["token"]))
                 state = "joining" if holder is not None else "left" if removed else "dead"
-                statuses.append(ClientStatus(rank=rank, pid=holder or 0, state=state, slots=slots))
+                status = ClientStatus(rank=rank, pid=holder or 0, state=state, slots=slots)
             else:
                 has_moved = client.state is ClientState.DEAD and _is_superseded(job, client.token)
                 state = "left" if has_moved else client.state.value
-                statuses.append(ClientStatus(rank, client.pid, state, client.step, slots, client.version))
+                status = ClientStatus(rank, client.pid, state, client.step, slots, client.version)
+            status.was_terminated = state == "dead" and rank in job.recorder.record.terminated_ranks
+            statuses.append(status)
         replicator = self._replicators.get(job.name)
         lost = {lease.info.name for lease in nodes if not lease.alive}
         holders = [node for node in replicator.holders if node not in lost] if replicator is not None else []

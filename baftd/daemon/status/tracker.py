@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import msgspec
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import TierName
+from baftd.daemon.job._compute_meter import ComputeMeter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.activity import JobActivity, JobState, SavedCheckpoint
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.status._stragglers import slowest_of_each_stage
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.node_loss import node_loss_status, placement_report
@@ -29,7 +31,7 @@ from baftd.errors import BaftError
 from baftd.inspection._account import final_entry, has_moved_on
 from baftd.inspection._incidents import incident_status
 from baftd.wire.messages._roster import RosterReply
-from baftd.wire.messages.progress import AttemptFailure, ComputeTime, JobReport, Straggler
+from baftd.wire.messages.progress import AttemptFailure, ComputeTime, JobProgress, JobReport
 
 __all__ = ["MAX_JOBS", "PROBLEM_KINDS", "ActivityTracker"]
 
@@ -69,8 +71,8 @@ class ActivityTracker:
         """The rosters as last polled, without those of runs that ended before the `RETENTION`."""
         self._last_read, self._read_at = RosterReply(), context.clock()
         self._is_stale = False
-        self.stragglers: dict[str, list[Straggler]] = {}
-        """Those of the jobs whose rank 0 is here, for the metrics. If all nodes polled, the load would be quadratic."""
+        self.progress: dict[str, JobProgress] = {}
+        """That of the jobs whose rank 0 is here, for the metrics. If all nodes polled, the load would be quadratic."""
         self.omitted = 0
         """The number of jobs beyond `MAX_JOBS`."""
         self.memory = SharedMemoryReader(context)
@@ -102,7 +104,9 @@ class ActivityTracker:
         reported = {record.name for record in self.refresh()} | self._jobs.keys()
         reports = [self._report(one) for one in list(self._context.activity.records.values()) if one.name in reported]
         unattached = filter(self._context.incidents.is_running, self._context.incidents.accounts().keys() - reported)
-        return reports + [JobReport(job=name, state="inactive", is_supervised=True) for name in unattached]
+        return reports + [
+            JobReport(job=name, state="inactive", is_supervised=True, has_memory=False) for name in unattached
+        ]
 
     def report(self, name: str) -> JobReport:
         """Do the same for one job."""
@@ -141,6 +145,8 @@ class ActivityTracker:
         if not longest_gap and record.stepped_at is not None and record.resumes:  # only one step has been seen
             longest_gap = max(0.0, record.stepped_at - record.resumes[-1].at)
         present, has_lost_rank = self._find_ranks(job) if job is not None else ([], False)
+        compute, obstacle = _compute_times(job) if job is not None and record.state == "training" else ([], "")
+        health = self._context.coordinator.health()
         failure = None
         if death is not None:
             node, age = self._context.node, now - death.at
@@ -159,12 +165,16 @@ class ActivityTracker:
             problem=problems[0].message if problems else "",
             commit_age=now - record.committed_at if record.committed_at else None,
             placement=placement_report(job) if job is not None and is_running else None,
-            compute=list(_compute_times(job)) if job is not None and record.state == "training" else [],
+            compute=compute,
+            compute_obstacle=obstacle,
             incident=incident_status(self._context.incidents.read(record.name)[0]),
             is_supervised=self._context.incidents.is_running(record.name),
             present=present,
             has_lost_rank=has_lost_rank,
             has_lost_node=job is not None and job.end.has_lost_node,
+            has_memory=job is not None and _has_memory(job),
+            has_coordinator=health.serves(record.name),
+            interim_coordinator=health.interim.get(record.name, ""),
         )
 
     def _find_ranks(self, job: LocalJob) -> tuple[list[int], bool]:
@@ -228,9 +238,10 @@ class ActivityTracker:
             record.step, record.stepped_at = max(steps, default=0), None
         record.interval_steps = max(view.cadence.every, view.cadence.at(record.step).every, record.stride)
         newest: dict[TierName, SavedCheckpoint] = {}
-        if view.committed is not None:
+        has_memory = _has_memory(job)  # The coordinator remembers steps that a reboot has erased.
+        if has_memory and view.committed is not None:
             newest["memory"] = job.recorder.describe(view.committed)
-        if (replicated := job.copy_watch.dependable_step(view)) is not None:
+        if has_memory and (replicated := job.copy_watch.dependable_step(view)) is not None:
             newest["peer"] = job.recorder.describe(replicated)
         if view.durable is not None:
             newest["durable"] = job.recorder.describe(view.durable)
@@ -273,9 +284,7 @@ class ActivityTracker:
             if jobs := [one.job for one in self.reports() if any(rank.rank == 0 for rank in one.ranks)]:
                 await self.peers.refresh(wait=REPORT_TIMEOUT, max_age=POLL_INTERVAL)
             reports = self.cluster_reports()
-            self.stragglers = {
-                job: summarize_job(reports.get(job, {}), "", is_complete=True).stragglers for job in jobs
-            }
+            self.progress = {job: summarize_job(reports.get(job, {}), "", is_complete=True) for job in jobs}
 
     async def _poll_coordinator(self) -> None:
         while True:
@@ -334,13 +343,33 @@ class ActivityTracker:
             self._context.state.put(self._path, msgspec.json.encode(records))
 
 
-def _compute_times(job: LocalJob) -> Iterator[ComputeTime]:
-    """Yield those of this node's ranks. Where stages are not declared, the size of the state tells them apart."""
-    for client, meter in list(job.recorder.meters.items()):
-        if client.token == job.token and (setup := job.planner.setup(client.rank)) is not None:
-            first = min(job.layouts.get(client.rank, {}).get("stages", ()), default=0)
-            if times := meter.report(client.rank, f"{setup.place} {first} {setup.held_bytes or setup.nbytes:.1e}"):
-                yield times
+def _has_memory(job: LocalJob) -> bool:
+    """See `JobReport.has_memory`."""
+    has_shard = any(slot.shard is not None for table in job.machine.tables.values() for slot in table)
+    return has_shard or job.replicas.nbytes > 0
+
+
+def _compute_times(job: LocalJob) -> tuple[list[ComputeTime], str]:
+    """Return `JobReport.compute` and `JobReport.compute_obstacle`."""
+    measured: list[ComputeTime] = []
+    obstacle = ""
+    for client in job.clients.of_job(job.name):
+        if client.token != job.token or not client.is_training:
+            continue
+        meter = job.recorder.meters.get(client) or ComputeMeter()
+        if times := meter.report(client.rank, _describe_stage(job, client.rank)):
+            measured.append(times)
+        else:
+            obstacle = meter.obstacle
+    return slowest_of_each_stage(measured), obstacle if measured else obstacle or "measuring"
+
+
+def _describe_stage(job: LocalJob, rank: int) -> str:
+    """Identify a rank's work. Where stages are not declared, the size of the state tells them apart."""
+    if (setup := job.planner.setup(rank)) is None:
+        return f"rank {rank}"
+    first = min(job.layouts.get(rank, {}).get("stages", ()), default=0)
+    return f"{setup.place} {first} {setup.held_bytes or setup.nbytes:.1e}"
 
 
 def _was_canceled(record: JobActivity, account: Account | None) -> bool:

@@ -115,6 +115,7 @@ from baftd.wire.messages.supervision import (
     HeadReply,
     HeadRequest,
     RestartNotice,
+    TerminationAhead,
 )
 from baftd.wire.messages.training import (
     Begin,
@@ -247,7 +248,9 @@ __all__ = [
 ManagementRequest: TypeAlias = (
     PinRequest | UnpinRequest | ForkRequest | PartialForkRequest | RemoveRequest | SaveRequest
 )
-SupervisorRequest: TypeAlias = HangReport | AttemptEnded | RestartNotice | FailuresRequest | HeadRequest | IncidentSync
+SupervisorRequest: TypeAlias = (
+    HangReport | AttemptEnded | RestartNotice | TerminationAhead | FailuresRequest | HeadRequest | IncidentSync
+)
 
 Request: TypeAlias = (
     Hello | Resume | FetchChunks | Restored | Declare | ReserveBuffers | Begin | Seal | Skip | Save | Finish

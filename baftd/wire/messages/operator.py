@@ -147,6 +147,8 @@ class ClientStatus(Struct):
     """One line per slot, with its state, step and holds."""
     version: Text = ""
     """The trainer's baftd release, if known."""
+    was_terminated: bool = False
+    """Whether it is "dead" only because baftd has ended it, or after SIGTERM with nothing left to save."""
 
 
 class NodeLossStatus(Struct):
@@ -200,6 +202,8 @@ class FinalSaveStatus(Struct, frozen=True):
     """False if the rate is assumed, because the job has had no write at full speed."""
     exit_wait: float
     """The seconds for which the trainers wait."""
+    is_throttled: bool = False
+    """Whether the object store has throttled the latest write, so that `seconds` is no upper bound."""
 
 
 class JobStatus(Struct):

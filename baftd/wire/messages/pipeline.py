@@ -108,6 +108,8 @@ class Timings(Message, tag="timings"):
     """CPU time of the rank's process in the period."""
     cores: Count = 0
     """Number of cores on which the rank may run, or 0 if it reports no CPU time."""
+    hides_waits: bool = False
+    """Whether the rank also waited for other nodes where no event shows it."""
 
 
 class CopyPlan(Message, tag="copy_plan"):

@@ -16,6 +16,17 @@ checkpoint; and until the first new step, less its usual duration.
 """
 REDO_PARTS = ("data", "first_step")
 """Within "redo": the return to the data position, and the rest of the first step, less its usual duration."""
+COMPUTE_SAMPLES = 32
+"""The measured steps that a `ComputeTime` covers."""
+UNWATCHED_REASONS = {
+    "measuring": f"fewer than {COMPUTE_SAMPLES} steps have been measured",
+    "no_waits": "the ranks time no waits, which takes a pipeline schedule or `ckpt.window()`",
+    "hidden_waits": "a device's waits in FSDP2 or in blocking collectives cannot be told from computation",
+    "too_many_waits": "a step has more waits than can be recorded",
+    "alone": "no other node reports the same stage",
+    "old_daemon": "the daemon is of an older release",
+}
+"""Why a node would not be named if it were slow."""
 
 
 class RankReport(Struct, frozen=True, kw_only=True):
@@ -76,7 +87,7 @@ class RestartCost(Struct, frozen=True, kw_only=True):
 
 
 class ComputeTime(Struct, frozen=True):
-    """The seconds for which a rank was not waiting, in each of its last few measured steps."""
+    """The seconds for which a rank was not waiting, in its last `COMPUTE_SAMPLES` measured steps."""
 
     rank: Rank
     stage: Text
@@ -84,7 +95,10 @@ class ComputeTime(Struct, frozen=True):
     fastest: float
     slowest: float
     baseline: float
-    """The lowest value of `slowest` in this attempt. It is positive."""
+    """Equal to `slowest`. Only releases up to 0.5.0 read these three, and they send no others."""
+    mean: float = 0.0
+    error: float = 0.0
+    """The standard error of the mean."""
 
 
 class Straggler(Struct, frozen=True):
@@ -185,6 +199,9 @@ class JobReport(Struct, frozen=True, kw_only=True):
     commit_age: float | None = None
     """Seconds since the job last committed a new step."""
     compute: list[ComputeTime] = []
+    """The slowest measured rank of each stage."""
+    compute_obstacle: Text | None = None
+    """A key of `UNWATCHED_REASONS`, or "" if all ranks are measured. Releases up to 0.5.0 send None."""
     placement: PlacementReport | None = None
     present: list[Rank] | None = None
     """The ranks of the attempt that load, train or wait in `finish()` here. Releases before 0.5.0 send None."""
@@ -196,6 +213,12 @@ class JobReport(Struct, frozen=True, kw_only=True):
     """What this node's `baftd run` reports."""
     is_supervised: bool = False
     """Whether the job has a live `baftd run` without a roster on this node."""
+    has_memory: bool = True
+    """False if this node has no snapshot or replica of the job."""
+    has_coordinator: bool = True
+    """False while neither Redis nor an interim coordinator commits this node's snapshots."""
+    interim_coordinator: Text = ""
+    """The node that commits them in place of Redis."""
 
 
 class JobProgress(Struct, frozen=True, kw_only=True):
@@ -234,3 +257,9 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     """Once that run is over: finished, canceled, failed, terminated or vanished."""
     stale_seconds: float | None = None
     """While Redis cannot be read, the age of `run` and `account`."""
+    unwatched: dict[Text, list[Name]] = {}
+    """The nodes that `stragglers` cannot cover, by their key of `UNWATCHED_REASONS`."""
+    has_coordinator: bool = True
+    """False while a running job commits nothing, because Redis is unavailable and no daemon stands in for it."""
+    interim_coordinator: Text = ""
+    """The node that commits its steps in place of Redis."""

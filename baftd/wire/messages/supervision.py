@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from baftd.wire.messages.common import Count, Job, Message, Name, Rank, Text
 
-__all__ = ["AttemptEnded", "FailuresReply", "FailuresRequest", "HeadReply", "HeadRequest", "RestartNotice"]
+__all__ = [
+    "AttemptEnded",
+    "FailuresReply",
+    "FailuresRequest",
+    "HeadReply",
+    "HeadRequest",
+    "RestartNotice",
+    "TerminationAhead",
+]
 
 
 class AttemptEnded(Message, tag="attempt_ended"):
@@ -21,6 +29,14 @@ class RestartNotice(Message, tag="restart_notice"):
 
     job: Job
     epoch: Count
+
+
+class TerminationAhead(Message, tag="termination_ahead"):
+    """`baftd run` is about to terminate this node's ranks of an attempt, so their exit is no death. Reply: `Ack`."""
+
+    job: Job
+    attempt_id: Text
+    """Ranks that have not resumed yet have no epoch."""
 
 
 class FailuresRequest(Message, tag="failures_request"):

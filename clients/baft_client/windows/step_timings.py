@@ -188,6 +188,7 @@ class StepTimings:
                 stride=max(1, step - self.step),
                 cpu_ns=max(0, self._cpu_ns - cpu_before),
                 cores=self._cores,
+                hides_waits=self._windows.hides_waits,
             )
             report = partial(_add_copy_stats, message, self.copied, granted, self._plan)
         if self.relay is not None:

@@ -42,12 +42,14 @@ _python_threads: Mapping[int, threading.Thread] = threading._active  # type: ign
 class Windows:
     """The copy windows of one rank. The methods after `waiting` are reserved for the session."""
 
-    __slots__ = ("_add", "_state", "enter", "leave", "sources", "synchronizing", "timed_from", "waited")
+    __slots__ = ("_add", "_state", "enter", "hides_waits", "leave", "sources", "synchronizing", "timed_from", "waited")
 
     def __init__(self, recorder: Recorder) -> None:
         """Initialize the windows. Each one is recorded in `recorder` as a WINDOW event."""
         self.sources: tuple[str, ...] = ()
         """Names of the registered window sources."""
+        self.hides_waits = False
+        """Set by an adapter while the rank also waits for other nodes outside its windows."""
         self.timed_from = -1
         """Number of the first timed window in this step, or -1."""
         self.synchronizing: Callable[[str, Callable[[], str]], AbstractContextManager[None]] | None = None

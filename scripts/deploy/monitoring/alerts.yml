@@ -159,7 +159,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Redis is unreachable from {{ $value }} of the daemons, so their jobs cannot commit.
+          summary: Redis is unreachable from {{ $value }} of the daemons, so no job can start on them.
           runbook_url: docs/metrics.md#baftdcoordinatorunreachable
 
       # Redis lists a lost node for a day, so this looks for an increase.

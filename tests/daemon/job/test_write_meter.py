@@ -20,3 +20,15 @@ def test_only_a_whole_write_at_full_speed_counts(step, throttled, accepted_at, r
     assert meter.rate is None
     meter.on_written(CheckpointId(1, 5), 0, accepted_at)
     assert meter.rate == rate
+
+
+def test_a_busy_store_is_reported_until_a_write_completes_without_a_refusal():
+    meter = WriteMeter()
+    for step, is_refused, was_busy in [(1, False, False), (2, True, True), (3, False, True)]:
+        meter.begin(CheckpointId(1, step), step)
+        meter.add_shard(100)
+        if is_refused:
+            meter.on_refused()
+        assert meter.is_store_busy == was_busy
+        meter.on_written(CheckpointId(1, step), 0, step + 0.5)
+        assert meter.is_store_busy == is_refused

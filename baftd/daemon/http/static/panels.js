@@ -50,7 +50,7 @@ function incident({ title, reason }) {
 function issue({ severity, text }) {
   const parts = sentence(text).split(/`((?:baftd |ckpt\.)[^`]+)`/); // other backticks may be part of an error
   const content = parts.map((part, index) => (index % 2 ? html("code", {}, part) : part));
-  return html("p", { class: `issue ${TONES[severity]}` }, content);
+  return html("p", { class: `issue ${TONES[severity] ?? "muted"}` }, content);
 }
 
 function summarize(counts, shown) {
@@ -128,7 +128,8 @@ export function renderJob(job, { daemon, now }) {
   const size = job.size_note && issue({ severity: "warning", text: job.size_note });
   const ownFailure = job.account ? null : job.failure; // one node's view, which the account replaces
   const causes = [job.incident && incident(job.incident), ownFailure && failure(ownFailure), size];
-  update(byId("job-issues"), ...causes, job.issues.map(issue));
+  const notes = job.notes.map((text) => issue({ severity: "note", text }));
+  update(byId("job-issues"), ...causes, job.issues.map(issue), notes);
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
   const local = job.is_remote ? [] : [restartsTile(job, now), goodputTile(job)];
   update(byId("tiles"), tiers, overheadTile(job, daemon), local);
