@@ -24,6 +24,7 @@ COSTS = {
     "broken": (25, "a device has an uncorrectable ECC error in every step"),
     "hang": (180, "a rank blocks once, before its collective"),
     "nan": (120, "the weights turn NaN once"),
+    "abort": (25, "an ECC error makes NCCL's watchdog abort a rank in every step"),
     "link": (25, "a node's link gives all ranks a hardware error in every step, and that node's first"),
     "device_hang": (180, "a device hangs once, after its host has enqueued the step"),
     "overflow": (300, "the gradients overflow for good behind a loss scaler that starts at 65,536"),

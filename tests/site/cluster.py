@@ -14,7 +14,7 @@ from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages._operating import RunsRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 from tests.site import launcher
-from tests.site.failures import ERRORS, OTHER_EFFECTS, Fault
+from tests.site.failures import ABORTS, ERRORS, OTHER_EFFECTS, Fault
 from tests.site.hardware import Hardware
 from tests.site.kernel import Process, kernel
 from tests.site.log import Log
@@ -170,7 +170,7 @@ class Site:
 
     def inject(self, effect, node=None, **conditions):
         """Add a `Fault`, and return it."""
-        assert effect in ERRORS | OTHER_EFFECTS, f"there is no effect {effect}"
+        assert effect in ERRORS | ABORTS | OTHER_EFFECTS, f"there is no effect {effect}"
         assert effect != "nan" or self.spec.floats, "integers are always finite"
         assert effect != "overflow" or self.spec.loss_scale, "only a loss scaler notices overflows"
         self.log.add("FAULT", effect=effect, node=node and node.name, **conditions)

@@ -13,13 +13,17 @@ class Library(NamedTuple):
     timed_out: str
     peer_exited: str = ""
     """Empty if a rank does not notice that, and waits for the timeout."""
+    printed: str = ""
+    """What its watchdog prints when it aborts after the timeout."""
 
 
 _GLOO = "[../third_party/gloo/gloo/transport/tcp/"
 LIBRARIES = {
-    "nccl": Library(600, ABORT),
+    "nccl": Library(600, ABORT, printed="Watchdog caught collective operation timeout: WorkNCCL(SeqNum=7)"),
     "nccl_sockets": Library(600, ABORT, ABORT),
+    "nccl_unknown": Library(600, ABORT, "the transport has failed"),
     "hccl": Library(1836, "ACL stream synchronize failed, error code:507048"),
+    "unknown": Library(1800, "the operation has expired", "the transport has failed"),
     "gloo": Library(
         1800,
         f"{_GLOO}unbound_buffer.cc:78] Timed out waiting 1800000ms for recv operation to complete",
@@ -35,6 +39,13 @@ ERRORS = {
     "bug": lambda rank: IndexError("list index out of range"),
     "no_data": lambda rank: OSError(5, "Input/output error", f"/data/shard-{rank:05}.tar"),
 }
+ABORTS = {
+    "ecc_abort": "CUDA error: uncorrectable ECC error encountered",
+    "illegal_access_abort": "CUDA error: an illegal memory access was encountered",
+    "unknown_abort": "the driver has reported status 17",
+    "silent_abort": "",
+}
+"""What a native thread prints before it aborts the process."""
 OTHER_EFFECTS = {
     "segfault": "the process dies of SIGSEGV",
     "stop": "the process gets SIGSTOP",
@@ -58,7 +69,7 @@ class Fault:
     """Strikes every rank that meets all its conditions. `Site.inject` takes these fields."""
 
     effect: str
-    """A key of `ERRORS` or `OTHER_EFFECTS`."""
+    """A key of `ERRORS`, `ABORTS` or `OTHER_EFFECTS`."""
     node: object = None
     rank: int | None = None
     local_rank: int | None = None

@@ -18,6 +18,7 @@ FAULTS = {
     "broken": lambda site: site.inject("ecc", site.members[1], local_rank=1),
     "hang": lambda site: site.inject("hang", rank=9, once=True),
     "nan": lambda site: site.inject("nan", once=True),
+    "abort": lambda site: site.inject("ecc_abort", site.members[1], local_rank=1),
     "link": lambda site: site.inject("broken_link", site.members[1], local_rank=1),
     "device_hang": lambda site: site.inject("device_hang", rank=9, once=True),
     "overflow": lambda site: site.inject("overflow", once=True),

@@ -10,7 +10,7 @@ from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.signals import SignalInbox
 from baftd.supervision.rank_state import DeviceQueue
 from baftd.system.processes import find_process
-from tests.site import places, trainer
+from tests.site import output, places, trainer
 from tests.site.failures import ABORT, LIBRARIES, LINK_ERROR
 from tests.site.kernel import Process, WaitQueue, kernel, wait_for
 from tests.site.spec import JOB
@@ -91,7 +91,8 @@ class Group:
         place(lambda: is_done() or reset(), [self.changed], library.timeout)
         if not is_done():
             if (text := reset() or library.timed_out) == ABORT:
-                trainer.die(signal.SIGABRT)
+                rank = next(rank for rank, process in self.ranks.items() if process is kernel.process)
+                output.abort(rank, "" if reset() else library.printed)
             raise trainer.expected(RuntimeError(text))
 
 
@@ -207,7 +208,9 @@ def supervise(site):
     with SignalInbox(settings.save_signal) as signals:
         member = kernel.process.node.member = _join(site, options, signals, report) if site.spec.nnodes else None
         directory = PrivateDirectory(settings)
-        status = supervisor.Supervisor(options, settings, {}, directory, signals, daemon, report, None, member).run()
+        relay = kernel.process.node.output = output.NodeOutput()
+        run = supervisor.Supervisor(options, settings, {}, directory, signals, daemon, report, None, member, relay)
+        status = run.run()
         if member is not None:
             member.close()
         site.oracle.on_run_exit(status, settings)

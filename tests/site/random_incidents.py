@@ -30,7 +30,7 @@ def random_spec(random):
     nodes = random.choice([2, 2, 3])
     spec = Spec(
         nodes=nodes, nnodes=(nodes, nodes), shard_gb=1, compile_seconds=5, floats=True,
-        data_parallel=random.random() < 0.5, library=random.choice(["nccl", "nccl", "nccl_sockets"]),
+        data_parallel=random.random() < 0.5, library=random.choice(["nccl", "nccl", "nccl_sockets", "nccl_unknown"]),
         counts_collectives=random.random() < 0.7, health_check=random.random() < 0.5, settings=UNATTENDED,
         loss_scale=1.0,
     )  # fmt: skip
@@ -86,6 +86,8 @@ class _Series:
             "lost node": (12, 1, self._lose),
             "hardware error": (12, 1, lambda: always("ecc")),
             "other error": (8, 1, lambda: always(pick(["segfault", "illegal_access"]), after=pick([0, 4]))),
+            "abort with a hardware error": (7, 1, lambda: always("ecc_abort")),
+            "other abort": (7, 1, lambda: always(pick(["illegal_access_abort", "unknown_abort", "silent_abort"]))),
             "error in start-up": (5, 1, lambda: (once("segfault"), always("missing_library", phases=start_up))),
             "shared hardware error": (5, 1, lambda: always("broken_link")),
             "hardware error of a kernel": (2, 0, lambda: self._outage("ecc")),

@@ -19,6 +19,7 @@ GOALS = {
     "crash": 15,
     "lost": 25,
     "broken": 25,
+    "abort": 25,
     "link": 25,
     "hang": 180,
     "device_hang": 180,

@@ -15,9 +15,9 @@ from baft_client.session import Session
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import BaftError, NothingRestorable
-from tests.site import places
+from tests.site import output, places
 from tests.site.accelerator import Accelerator
-from tests.site.failures import ERRORS
+from tests.site.failures import ABORTS, ERRORS
 from tests.site.hardware import PIECE
 from tests.site.kernel import kernel
 from tests.site.spec import JOB
@@ -109,6 +109,8 @@ def _meet_faults(site, group, rank, phase, session=None, step=0, steps_made=0):
         match fault.effect:
             case "segfault":
                 die(signal.SIGSEGV)
+            case effect if effect in ABORTS:
+                output.abort(rank, ABORTS[effect])
             case "stop":
                 process.send_signal(signal.SIGSTOP)
                 kernel.sleep(0)

@@ -13,6 +13,7 @@ TRAITS = {
     "three": {"nodes": [3], "nnodes": (3, 3)},
     "sockets": {"library": "nccl_sockets"},
     "gloo": {"library": "gloo"},
+    "unknown": {"library": "unknown"},
     "hccl": {"library": "hccl"},
 }
 EVERYWHERE = (*SITES, *(f"{name} attended" for name in SITES))
