@@ -77,6 +77,8 @@ class OnDemandSaver:
         self._secured_step: int | None = None
         """The step of the last `TerminationRequest` or its reply, if this process has received SIGTERM."""
         self._awaited_step = -1
+        self._defers_wait = False
+        """Whether to wait for the last snapshot at the next staging barrier, instead of at this step boundary."""
         self._decision = (-1, False)
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
 
@@ -199,7 +201,16 @@ class OnDemandSaver:
             self.seal(COPY_TIMEOUT)
         elif lost and self._snapshots.snapshot is not None:  # the device copy may wait for work not yet launched
             self._seal_in_background(self._settings.exit_wait)
+        self._defers_wait = is_terminating() and self._snapshots.has_device_tensors and self._is_trailing(step)
         return requested
+
+    def _is_trailing(self, step: int) -> bool:
+        """Return whether another rank had finished `step` before it was requested, and may have no snapshot of it.
+
+        That rank is in its next step. It needs this one in its collectives before it can give up `step`.
+        """
+        was_requested_early = self._decision == (step, True) and self._target() == step
+        return was_requested_early and not self._state.due(step, ended=True)
 
     # ------------------------------------------------------------ sealing
 
@@ -241,7 +252,10 @@ class OnDemandSaver:
         """Return whether a terminating rank must continue training to reach a step that all ranks can save."""
         if self._sigterm_request is None and self._secured_step is None:  # the signal thread has not run yet
             self._sigterm_request = self._make_request(self._step)
-        self._await_last_snapshot()
+        if self._defers_wait:
+            self._defers_wait = False
+        else:
+            self._await_last_snapshot()
         return self._is_waiting_for_step()
 
     def _is_waiting_for_step(self) -> bool:

@@ -91,6 +91,17 @@ def no_further_step_during_the_last_digest(site):
     assert site.committed["durable"] == 16
 
 
+@scenario(ranks_per_node=1, shard_gb=1, step_seconds=5, skew=1, settings={"interval": "8 steps"})
+def preemption_between_two_ranks_step_ends(site):
+    """Only the slower rank can still save step 11. It must not keep the other waiting for it in step 12."""
+    site.wait_until(lambda: site.step == 11, "the faster rank's step")
+    site.sleep(0.1)
+    began = site.log.elapsed
+    _preempt(site, 20)
+    assert [event.fields["rank"] for event in site.log.find("sealed", step=11)] == [1]
+    assert site.log.find("committed", step=12)[0].time - began < site.spec.step_seconds + 2
+
+
 @scenario(**SLOW_DISK, settings={"durable_every": "8 steps"})
 def last_step_replaces_a_write(site):
     site.wait_until(lambda: site.committed["memory"] >= 9, "a scheduled write")
