@@ -7,10 +7,12 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from baftd.checkpoint.model._incident import Evidence, Failure
-from baftd.supervision._errors import signature
+from baftd.supervision._errors import Weight, signature, weigh
 
 TOGETHER = 0.5
 """Seconds within which failures that left no error cannot be put in order."""
+RELAY_DELAY = 0.1
+"""Seconds by which the time of a printed abort may be late."""
 
 
 class NodeFailure(NamedTuple):
@@ -31,6 +33,12 @@ class NodeFailure(NamedTuple):
         return bool(self.failure.source)
 
     @property
+    def may_be_abort(self) -> bool:
+        """Whether a rank has aborted, or has died of a signal that was not seen."""
+        is_unexplained = not (self.has_error or self.failure.signal)
+        return self.is_of_rank and (is_unexplained or self.failure.signal == signal.SIGABRT)
+
+    @property
     def symptom(self) -> str:
         """The failure's signature. That of a death leaves out the signal, which is not always seen."""
         if self.is_of_rank and not self.has_error:
@@ -49,6 +57,7 @@ def failures_in_order(evidence: Mapping[str, Evidence]) -> list[NodeFailure]:
 def find_causes(failures: list[NodeFailure], stalled: Collection[int]) -> list[NodeFailure]:
     """Return those of `failures_in_order` that are not the result of another rank's failure or stall."""
     candidates = [failed for failed in failures if not _has_followed(failed, stalled)]
+    candidates = _weigh_errors_against_aborts(candidates, failures)
     if not candidates:
         return []
 
@@ -70,11 +79,39 @@ def _has_followed(failed: NodeFailure, stalled: Collection[int]) -> bool:
     failure = failed.failure
     if failure.source == "own":  # it may be a timeout whose text is not known
         has_other_rank_stalled = bool(stalled) and failed.rank not in stalled
-        return failure.has_waited and has_other_rank_stalled
+        return failure.has_waited and (has_other_rank_stalled or weigh(failure.summary) is Weight.NONE)
     if failed.has_error or failure.signal == signal.SIGTERM:  # a hardware error is an incident of its own
         return True
     may_be_watchdog = failure.signal in (0, signal.SIGABRT)
     return failure.has_waited and may_be_watchdog
+
+
+def _weigh_errors_against_aborts(candidates: list[NodeFailure], failures: list[NodeFailure]) -> list[NodeFailure]:
+    """Leave out the errors that may only have followed the first abort, and the aborts too if their order is open."""
+    abort = next((failed for failed in candidates if failed.may_be_abort), None)
+    if abort is None or any(_may_explain(failed.failure, abort.failure) for failed in failures):
+        return candidates
+
+    # The abort has happened between these times.
+    earliest = abort.failure.at - (RELAY_DELAY if abort.failure.is_timed else 0.0)
+    latest = abort.failure.at + (0.0 if abort.failure.is_timed else TOGETHER)
+
+    kept = []
+    is_order_open = False
+    for failed in candidates:
+        is_exception = failed.has_error and not failed.may_be_abort
+        if not is_exception or failed.node == abort.node or failed.failure.at < earliest:
+            kept.append(failed)
+            continue
+        weight = weigh(failed.failure.summary)
+        has_followed = failed.failure.at > latest
+        if weight is Weight.DEVICE or (weight is Weight.SCRIPT and not has_followed):
+            kept.append(failed)
+        elif not has_followed:
+            is_order_open = True
+    if is_order_open:
+        return [failed for failed in kept if failed.has_error or not failed.may_be_abort]
+    return kept
 
 
 def _is_ambiguous(failed: NodeFailure) -> bool:
