@@ -13,6 +13,7 @@ from operator import attrgetter
 
 from baftd.display import join_limited
 from baftd.errors import BaftError
+from baftd.launch._rank_output import AbortReader
 from baftd.launch._relay import OutputRelay
 from baftd.launch.attempt import Attempt
 from baftd.launch.signals import SignalInbox, signal_name
@@ -65,6 +66,7 @@ class AttemptMonitor:
         on_ranks: Called regularly with the state of all ranks, and once after the last process has exited.
         release: Lets the signaled trainers of a job and epoch exit before their durable write has finished.
         is_replaceable: Tells whether the job can continue without this node, which has been asked to terminate.
+        output: Has what the command prints. With it, the state of a rank that has aborted tells why.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class AttemptMonitor:
     ) -> None:
         self._attempt = attempt
         self._ranks = ranks
+        self._aborts = None if output is None else AbortReader(output)
         self._signals = signals
         self._release, self._is_replaceable = release, is_replaceable
         self._grace = grace
@@ -155,7 +158,7 @@ class AttemptMonitor:
                 ranks[index] = (
                     replace(rank, signal=-code) if code else replace(rank, phase=Phase.LEFT, has_crashed=False)
                 )
-        return ranks
+        return ranks if self._aborts is None else self._aborts.annotate(ranks)
 
     def _forward(self, number: int) -> None:
         """Send a signal to the processes that need it, unless its sender has reached them too."""

@@ -125,6 +125,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Supervise the command and return its exit status."""
     from baftd.launch._hook import IncidentHook
     from baftd.launch._member import Member, MemberOptions
+    from baftd.launch._relay import OutputRelay
     from baftd.launch.attempt import CannotExecute
     from baftd.launch.daemon import DaemonExited
     from baftd.launch.daemon_watch import DaemonWatch
@@ -167,6 +168,8 @@ def run(arguments: argparse.Namespace) -> int:
         options = replace(options, is_clustered="://" in status.coordinator)
         environment = _command_environment(settings)
         with contextlib.closing(PrivateDirectory(settings)) as directory, contextlib.ExitStack() as stack:
+            output = stack.enter_context(contextlib.closing(OutputRelay()))
+            output.start(_report, can_evict=bool(arguments.nnodes))
             if hook is not None:
                 stack.callback(hook.close)
             warm = stack.enter_context(contextlib.closing(WarmPool(_report))) if arguments.warm_restart else None
@@ -177,7 +180,9 @@ def run(arguments: argparse.Namespace) -> int:
                 )
                 member = Member(arguments.job, terms, settings, signals, _report)
                 stack.callback(member.close)
-            return Supervisor(options, settings, environment, directory, signals, daemon, _report, warm, member).run()
+            return Supervisor(
+                options, settings, environment, directory, signals, daemon, _report, warm, member, output
+            ).run()
 
 
 def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:
