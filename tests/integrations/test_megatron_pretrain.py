@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from baftd.launch.auto_attach import AutoAttach
+from baftd.supervision._errors import classify
+from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from scripts.harness.daemon import ROOT, Daemon, RunDirs
 from scripts.harness.zygote import Zygote
 from tests.support.check import assert_exact
@@ -44,6 +47,7 @@ class Pretrain:
 
     def __call__(self, arguments: str, *, auto: bool = False, **options: Any) -> Run:
         env = {k: v for k, v in self.auto.environment({}).items() if auto and k != "PYTHONPATH"}
+        env |= options.pop("env", {})
         return self._jobs.run(world=1 + self.is_real, arguments=f"{COMMON} {arguments}", env=env, **options)
 
 
@@ -95,6 +99,19 @@ def test_auto_attach_extends_a_finished_job(loop: tuple[Zygote, bool], run_dirs:
         pretrain.auto = AutoAttach("gpt", run_dirs.base / "second launch")
         run = pretrain(f"{PIPELINE} --train-iters 10 --lr-decay-iters 10 --override-opt_param-scheduler", auto=True)
     assert min(map(int, run.check().reports[0]["iterations"])) == 8
+
+
+@pytest.mark.parametrize("loop", ["stand-in"], indirect=True)
+def test_a_request_for_another_gpu_is_the_error_of_its_rank(pretrain: Pretrain, tmp_path: Path) -> None:
+    with closing(RankDirectory(tmp_path / "ranks", probes=False)) as ranks:
+        env = {DIRECTORY_VARIABLE: str(ranks.path)}
+        for _ in range(2):
+            assert pretrain(f"{PLAIN} {OWN} --nan-iteration 3", job="gpt", env=env).codes == [16]
+        errors = [rank.error for rank in ranks.read()]
+        on_a_spare = pretrain(f"{PLAIN} {OWN} --nan-iteration 99", job="gpt", env=env)
+    assert [classify(error.summary, error.traceback) for error in errors] == ["own"] * 2
+    assert all("on another GPU" in error.summary for error in errors)
+    assert list(on_a_spare.check().reports[0]["iterations"]) == list("34567")
 
 
 def test_newer_checkpoint_of_megatron_is_kept(pretrain: Pretrain) -> None:

@@ -6,6 +6,7 @@ It calls the functions that baftd hooks in the same order as Megatron-LM, and ta
 from __future__ import annotations
 
 import argparse
+import math
 import sys
 from pathlib import Path
 from typing import Any
@@ -21,10 +22,11 @@ from megatron.core.num_microbatches_calculator import (
     init_num_microbatches_calculator,
     update_num_microbatches,
 )
-from megatron.core.rerun_state_machine import RerunDataIterator
+from megatron.core.rerun_state_machine import RerunDataIterator, RerunMode, get_rerun_state_machine
 from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
 
 COUNTERS = ("consumed_train_samples", "skipped_train_samples", "consumed_valid_samples")
+RERUN_STATE = "state checkpoint_requested failed_validation_call initial_result suspicious_node suspicious_device"
 args = argparse.Namespace(iteration=0, num_floating_point_operations_so_far=0, **dict.fromkeys(COUNTERS, 0))
 
 
@@ -36,12 +38,23 @@ def setup_model_and_optimizer() -> Any:
     args.trainer = trainer = Trainer(DEFAULTS)
     if args.load and Path(args.load).exists():
         args.iteration = trainer.load_own_checkpoint()
-        vars(args).update(torch.load(args.load))
+        vars(args).update(torch.load(args.load, weights_only=False))
+        vars(get_rerun_state_machine()).update(args.rerun_state)
     return trainer.chunks, trainer.optimizer, trainer.scheduler
 
 
 def train_step(forward: None, data: Any, model: Any) -> None:
     args.trainer.train_step(sum(int(next(data)) for _ in range(get_num_microbatches())))
+
+
+def validate_step() -> tuple[bool, bool, int]:
+    """Have the real rerun state machine check a result, which is NaN in `--nan-iteration`."""
+    machine = get_rerun_state_machine()
+    machine.set_mode(RerunMode.VALIDATE_RESULTS)
+    while machine.should_run_forward_backward(None):
+        result = torch.tensor(math.nan if args.curr_iteration == args.nan_iteration else 0.0)
+        machine.validate_result(result, torch.isnan, "NaN")
+    return machine.should_checkpoint_and_exit()
 
 
 def num_floating_point_operations(_: object, batch: int) -> int:
@@ -58,7 +71,8 @@ def evaluate_and_print_results() -> None:
 
 def save_checkpoint(iteration: int, model: Any, optimizer: None, scheduler: None, operations: float) -> None:
     args.trainer.save_own_checkpoint(iteration)
-    torch.save({name: getattr(args, name) for name in COUNTERS}, args.save)
+    rerun_state = {name: getattr(get_rerun_state_machine(), name) for name in RERUN_STATE.split()}
+    torch.save({name: getattr(args, name) for name in COUNTERS} | {"rerun_state": rerun_state}, args.save)
 
 
 def save_checkpoint_and_time(*arguments: Any) -> None:
@@ -78,6 +92,12 @@ def train(data: Any, model: Any) -> None:
             args.skipped_train_samples += len([next(data) for _ in range(batch)])
             args.consumed_train_samples += batch
             continue
+        if args.nan_iteration is not None:
+            should_save, should_exit, status = validate_step()
+            if should_save:
+                save_checkpoint_and_time(done - 1, model, None, None, operations)
+            if should_exit:
+                sys.exit(status)
         train_step(None, data, model)
         args.consumed_train_samples += batch
         operations += num_floating_point_operations(args, batch)
@@ -92,7 +112,14 @@ def train(data: Any, model: Any) -> None:
 
 def pretrain_gpt(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser()
-    for name in ("eval-interval", "save-interval", "exit-interval", "iterations-to-skip", "num-workers"):
+    for name in (
+        "eval-interval",
+        "save-interval",
+        "exit-interval",
+        "iterations-to-skip",
+        "num-workers",
+        "nan-iteration",
+    ):
         parser.add_argument(f"--{name}", type=int)
     for name in ("save", "load", "dataloader-type", "skip-train"):
         parser.add_argument(f"--{name}")

@@ -7,6 +7,7 @@ MindSpeed has applied its patches.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
@@ -19,11 +20,27 @@ from baft_client.process._pauses import call_paused, pause
 from baft_torch._util.patching import patch_with_imports
 from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer
 from baft_torch.integrations.megatron._support import check_options, require
+from baftd.supervision.rank_file import DIRECTORY_VARIABLE
 
 __all__ = ["TRAINING_MODULE", "PretrainRun"]
 
 TRAINING_MODULE = "megatron.training.training"
 _COUNTERS = ("consumed_train_samples", "skipped_train_samples", "consumed_valid_samples")
+_RERUN_ELSEWHERE_STATUS = 16
+
+
+class _RerunElsewhere(SystemExit):
+    """Megatron's exit after it has rejected the same result twice on one GPU.
+
+    All ranks exit with the same status. The text tells `baftd run` which of them have had that result.
+    """
+
+    def __str__(self) -> str:
+        machine = get_rerun_state_machine()
+        has_asked = machine.checkpoint_requested or machine.restart_again_requested
+        if has_asked and machine.suspicious_node == os.uname().nodename:
+            return "Megatron has rejected a result twice, and asks to run this rank's iteration on another GPU"
+        return "Megatron's result validation has failed on another rank"
 
 
 class _Progress:
@@ -87,14 +104,24 @@ class PretrainRun(ExitStack):
             raise
         self._samples = args.consumed_train_samples
         self._loop.update_num_microbatches(self._samples)
-        if args.iteration != loaded:  # Megatron's checkpoint may ask to run its own iteration again
-            machine = get_rerun_state_machine()
-            machine.state, machine.data_iterator_checkpoints = RerunState.NOT_RUNNING_YET, None
+        self._drop_rerun_request(is_outdated=args.iteration != loaded)
         if args.dataloader_type == "external":
             self._ckpt._warn_once(
                 "dataloader_not_resumable",
                 "--dataloader-type external resumes only if the loader starts at args.consumed_train_samples",
             )
+
+    def _drop_rerun_request(self, *, is_outdated: bool) -> None:
+        """Forget that Megatron's checkpoint asks to run its iteration again, unless that is left to the user.
+
+        Such a rerun ends the job with a diagnosis, even on a good GPU. `baftd run` replaces the node and trains on.
+        """
+        machine = get_rerun_state_machine()
+        is_replaced = machine.state != RerunState.NOT_RUNNING_YET and DIRECTORY_VARIABLE in os.environ
+        if is_outdated or is_replaced:
+            machine.state = RerunState.NOT_RUNNING_YET
+            machine.data_iterator_checkpoints = None
+            machine.first_iteration_complete = True  # or it would accept the result that it has rejected before
 
     def _train(self, train: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._samples = self.args.consumed_train_samples  # Megatron derives it if its checkpoint has none
@@ -102,6 +129,8 @@ class PretrainRun(ExitStack):
             try:
                 result = train(*args, **kwargs)
             except SystemExit as request:
+                if request.code == _RERUN_ELSEWHERE_STATUS:
+                    raise _RerunElsewhere(request.code) from request
                 if not request.code:  # an exit interval, duration or signal
                     self._end_iteration()
                 raise
