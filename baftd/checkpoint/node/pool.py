@@ -17,11 +17,10 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import BackSlot, EffectsBuilder, FreeSlot, ReleaseSlot
 from baftd.checkpoint.node.slots import Backing, Disposition, DispositionReason, Slot, SlotTable, slot_record
+from baftd.checkpoint.redundancy.memory_policy import MIN_SLOTS
 
 __all__ = ["MIN_SLOTS", "TICK_SECONDS", "SlotPool", "is_busy", "is_settling", "slots_needed"]
 
-MIN_SLOTS = 2
-"""The slots that a rank cannot do without: one for the newest committed snapshot and one to fill."""
 TICK_SECONDS = 2.0
 """Seconds between calls of `SlotPool.tick`. Two ticks must be shorter than a forced snapshot's wait for a slot."""
 LINGER_TICKS = 5

@@ -15,8 +15,10 @@ from typing import NamedTuple
 from baftd.checkpoint.redundancy.placement import parity_groups
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 
-__all__ = ["MemoryPolicy", "SlotCounts", "SlotRule", "slot_counts"]
+__all__ = ["MIN_SLOTS", "MemoryPolicy", "SlotCounts", "SlotRule", "slot_counts"]
 
+MIN_SLOTS = 2
+"""The slots that a rank cannot do without: one for the newest committed snapshot and one to fill."""
 MIN_SAVING = 0.05
 """The smallest share of the memory that deduplication must save, unless the job would not fit at all without it."""
 SMALL_POOL_BYTES = 64 << 20
@@ -61,8 +63,9 @@ def slot_counts(
     """
     if configured is not None:
         return SlotCounts(configured, configured, configured)
-    unpaced = 3 if nodes > 1 and mode != "none" else 2
-    minimum = unpaced if mode == "parity" else 2  # A restore could not evict enough parity to fetch other ranks.
+    unpaced = 3 if nodes > 1 and mode != "none" else MIN_SLOTS
+    # A restore could not evict enough parity to fetch other ranks.
+    minimum = unpaced if mode == "parity" else MIN_SLOTS
     files = 5 if nodes > 1 and mode in ("auto", "peer", "parity") else 4 if nodes > 1 or durable else 3
     if 0 < files * slot_bytes <= SMALL_POOL_BYTES:
         return SlotCounts(minimum, files, files)

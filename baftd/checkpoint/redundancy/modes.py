@@ -21,12 +21,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 
-from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_per_node, assign_to_all_holders
 from baftd.checkpoint.redundancy._refusals import place_within
 from baftd.checkpoint.redundancy.fault_tolerance import FaultTolerance, fault_tolerance
 from baftd.checkpoint.redundancy.memory_estimate import NodeMemory, describe_shortfall, memory_per_node, with_metadata
-from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, SlotCounts, SlotRule, slot_counts
+from baftd.checkpoint.redundancy.memory_policy import MIN_SLOTS, MemoryPolicy, SlotCounts, SlotRule, slot_counts
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Redundancy, ReplicaPlan
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import UsageError
