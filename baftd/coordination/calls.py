@@ -53,6 +53,14 @@ class WantDurable:
 
 
 @dataclass(frozen=True)
+class WantOlder:
+    """Request that exactly this step of the attempt be made durable. All ranks must still hold it."""
+
+    token: FencingToken
+    step: int
+
+
+@dataclass(frozen=True)
 class ReplicateNow:
     """Start replicating the newest committed step regardless of the spacing. Calls of an older attempt are ignored.
 
@@ -80,7 +88,14 @@ class Finish:
 
 
 Submission: TypeAlias = (
-    Propose | WantDurable | ReplicateNow | ManifestWritten | Finish | SendPersistFailed | SendReplicationFailed
+    Propose
+    | WantDurable
+    | WantOlder
+    | ReplicateNow
+    | ManifestWritten
+    | Finish
+    | SendPersistFailed
+    | SendReplicationFailed
 )
 """The calls that have no result. See `Coordinator.submit`."""
 Call: TypeAlias = Join | RankMessage | Submission
@@ -96,6 +111,8 @@ def dispatch(machine: JobCoordinator, node: str, call: Call, now: float) -> Effe
         return machine.propose(call.token, call.incarnation, call.proposal)
     if isinstance(call, WantDurable):
         return machine.want_durable(call.token, call.step, now, replace=call.replace)
+    if isinstance(call, WantOlder):
+        return machine.want_older(call.token, call.step, now)
     if isinstance(call, ReplicateNow):
         return machine.replicate_now(call.token, call.instead_of, now)
     if isinstance(call, ManifestWritten):

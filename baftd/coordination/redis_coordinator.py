@@ -41,7 +41,16 @@ from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFai
 from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination._redis_rosters import RedisRosters
-from baftd.coordination.calls import Finish, ManifestWritten, Propose, ReplicateNow, Submission, WantDurable, not_joined
+from baftd.coordination.calls import (
+    Finish,
+    ManifestWritten,
+    Propose,
+    ReplicateNow,
+    Submission,
+    WantDurable,
+    WantOlder,
+    not_joined,
+)
 from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner
@@ -304,6 +313,8 @@ class RedisCoordinator:
                 if not self._policy.durable:
                     raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
                 await self._with_token(job, "want_durable", token, step=step, replace=call.replace)
+            case WantOlder(token, step):
+                await self._with_token(job, "want_older", token, step=step)
             case ReplicateNow(token, instead_of):
                 await self._with_token(job, "replicate_now", token, instead_of=instead_of)
             case ManifestWritten(checkpoint):

@@ -395,7 +395,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
     "Checkpoints that are not saved": {
         "unprotected": Entry(
             "Checkpointing has a lasting problem. The warning repeats until it ends.",
-            "Fix the cause that the message names. See [Unprotected jobs](troubleshooting.md#unprotected-jobs).",
+            "Fix the cause that the message names. See [Unprotected jobs](troubleshooting.md#unprotected-jobs), or "
+            "[Divergence](checkpoints.md#divergence) for the kinds `diverged` and `statistics`.",
             lead="the job is not protected< ({kind})>",
         ),
         "skipped": Entry(

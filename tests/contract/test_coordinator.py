@@ -29,7 +29,7 @@ from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, Shar
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.coordination.calls import Finish, ManifestWritten, Propose, ReplicateNow, WantDurable
+from baftd.coordination.calls import Finish, ManifestWritten, Propose, ReplicateNow, WantDurable, WantOlder
 from baftd.coordination.interface import Coordinator
 from baftd.errors import Fenced, NothingRestorable, TryAgain, UsageError
 from baftd.memory.journal import FileOps
@@ -390,6 +390,25 @@ def test_a_durable_write_is_replaced_only_while_unfinished_and_by_a_committed_st
         await send_report(coordinator, report(stage, token, 0, 5, 1))
         await coordinator.submit("gpt", WantDurable(token, 5, replace=True))
         assert stage.view.persist == (4,)
+        await coordinator.close()
+
+    run(scenario())
+
+
+def test_an_older_step_is_written_next_and_does_not_become_the_newest(stage: Stage) -> None:
+    stage.policy = CommitPolicy(durable=True, durable_steps=3)
+
+    async def scenario() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 1)
+        for step in (2, 3, 6):
+            await send_report(coordinator, report(stage, token, 0, step, 1))
+        await coordinator.submit("gpt", WantOlder(token, 2))
+        for step, following in ((3, 2), (2, 6)):
+            assert stage.view.persist == (step,)
+            await send_report(coordinator, report(stage, token, 0, step, 1, "durable"))
+            await coordinator.submit("gpt", ManifestWritten(CheckpointId(token.epoch, step)))
+            assert (stage.view.durable, stage.view.persist) == (CheckpointId(token.epoch, 3), (following,))
         await coordinator.close()
 
     run(scenario())

@@ -89,6 +89,8 @@ class OverflowWatch:
         if has_updated:
             self._tracker.record_update(first_step)
             if first_step == step:
+                if self._readings is not None:
+                    self._readings.record_update(step)
                 return
             count = len(list(takewhile(_Flag.has_overflowed, reversed(flags))))
         else:

@@ -3,13 +3,12 @@
 The coordinator selects the newest step committed in memory, while every rank still holds it. It publishes the choice in
 the same view that lets ranks free older steps, so the step cannot be freed in between. One write runs at a time. It is
 aborted only if one of its shards cannot be written, and replaced only on request, by the last step of a preempted job.
-A write that a new epoch fences is repeated in that epoch. The only older step that is ever selected is the one before a
-loss scaler's divergence, which is recognized late. The nodes have kept it.
+A write that a new epoch fences is repeated in that epoch. An older step is selected only on the request of a node
+that knows that all ranks have kept it.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field
 
@@ -23,7 +22,6 @@ __all__ = ["DurableCommitTracker", "DurableWrite"]
 
 EARLY_SHARE = 0.9
 """After this share of its period, a timed write starts together with a replication, so that both hold the same slot."""
-REMEMBERED_WRITES = 256
 
 
 @dataclass
@@ -46,10 +44,10 @@ class DurableCommitTracker:
         self.pending: DurableWrite | None = None
         self.requested_step: int | None = None
         """If set, persist the first committed step at or after this one, regardless of the schedule."""
+        self.requested_older: CheckpointId | None = None
+        """A superseded checkpoint that the nodes have kept. It is written before any other."""
         self.selected_step = 0
         """The step from which `CommitPolicy.durable_steps` is counted."""
-        self._selected: deque[CheckpointId] = deque(maxlen=REMEMBERED_WRITES)
-        """The latest checkpoints whose write was started in this epoch."""
         self._selected_at = now
         """When the last write was selected. The timer runs across attempts; otherwise a job that restarts more often
         than the interval would never be persisted.
@@ -58,10 +56,10 @@ class DurableCommitTracker:
     def begin_epoch(self) -> None:
         """Replace an unfinished write or request of the previous epoch with a request in the new one."""
         head = self._history.head
-        is_owed = self.pending is not None or self.requested_step is not None
+        is_owed = self.pending is not None or self.requested_step is not None or self.requested_older is not None
         self.selected_step = head.parent.step if head and head.parent else 0
         self.pending, self.requested_step = None, self.selected_step if is_owed else None
-        self._selected.clear()
+        self.requested_older = None
         self.drop_abandoned()
 
     def drop_abandoned(self) -> None:
@@ -98,26 +96,17 @@ class DurableCommitTracker:
         else:
             return False
         self.pending = DurableWrite(candidate)
-        self._selected.append(candidate)
         self.selected_step = candidate.step
         if requested:
             self.requested_step = None
         return True
 
-    def start_if_diverged(self) -> bool:
-        """Start persisting the step before ongoing overflows, once. Return True if a write was started."""
-        head = self._history.head
-        if head is None or not self._policy.durable or self.pending is not None:
+    def start_older(self) -> bool:
+        """Start persisting `requested_older`, if there is one and no write is running. Return True if it started."""
+        if self.requested_older is None or self.pending is not None:
             return False
-        for mark in head.divergences:
-            good = mark.last_finite
-            if good is None or not mark.is_about_overflows or mark.stop is not None:
-                continue
-            if good.epoch == head.token.epoch and good != self.latest and good not in self._selected:
-                self.pending = DurableWrite(good)
-                self._selected.append(good)
-                return True
-        return False
+        self.pending, self.requested_older = DurableWrite(self.requested_older), None
+        return True
 
     def _is_scheduled(self, step: int, now: float) -> bool:
         steps, seconds = self._policy.durable_steps, self._policy.durable_seconds

@@ -266,8 +266,6 @@ class JobCoordinator:
         self._nodes[node] = incarnation
         if inventory is not None:
             records += self._learn(inventory, now)
-            if records and self._durable.start_if_diverged():
-                self._invalidate_view()
         publish = () if self._view is not None else (PublishView(self.view),)
         return Effects(records, (*events, NodeJoined(node, incarnation, True, self.view), *publish))
 
@@ -879,6 +877,19 @@ class JobCoordinator:
         self._durable.request(step, replacement=self._committed if replace else None)
         return Effects((), (PublishView(self.view),)) if self._select_for_persist(now) else Effects()
 
+    def want_older(self, token: FencingToken, step: int, now: float) -> Effects[CoordinatorEvent]:
+        """Request that exactly this step of the current epoch be persisted next, even if it is superseded.
+
+        Raises:
+            Fenced: The token is stale.
+        """
+        self._check_token(token)
+        checkpoint, pending = CheckpointId(token.epoch, step), self._durable.pending
+        if not self.policy.durable or checkpoint in (self._durable.latest, pending and pending.checkpoint):
+            return Effects()
+        self._durable.requested_older = checkpoint
+        return Effects((), (PublishView(self.view),)) if self._select_for_persist(now) else Effects()
+
     def manifest_written(self, checkpoint: CheckpointId, now: float) -> Effects[CoordinatorEvent]:
         """Mark the checkpoint durable now that its manifest is stored. The call is idempotent.
 
@@ -932,7 +943,7 @@ class JobCoordinator:
 
         If True, the caller must publish the view.
         """
-        if not self._durable.start_if_diverged():
+        if not self._durable.start_older():
             candidate = self._durable.candidate(self._committed, self._ranks_own_shards)
             if candidate is None or not self._durable.start_if_due(candidate, now, early=early):
                 return False

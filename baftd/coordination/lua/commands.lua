@@ -152,6 +152,17 @@ function command.want_durable()
   choose_durable()
 end
 
+function command.want_older()
+  if is_fenced() then
+    return 'fenced'
+  end
+  local older = state.epoch .. '.' .. args.step
+  if caller.durable and older ~= state.durable and older ~= state.pending then
+    put('wanted_older', older)
+    choose_durable()
+  end
+end
+
 -- Return the shards for a checkpoint's manifest, or nothing if the manifest is no longer needed.
 function command.written()
   if state.pending == args.checkpoint and state.complete then
@@ -163,7 +174,11 @@ function command.manifest_written()
   local is_pending = state.pending == args.checkpoint and state.complete
   local is_unloaded_parent = state.parent == args.checkpoint and not state.committed
   if is_pending then
-    put('durable', args.checkpoint)
+    local epoch, step = parse(args.checkpoint)
+    local known_epoch, known_step = parse(state.durable)
+    if not known_epoch or epoch > known_epoch or (epoch == known_epoch and step > known_step) then
+      put('durable', args.checkpoint)
+    end
     drop_pending()
   elseif is_unloaded_parent and state.durable ~= args.checkpoint then
     put('durable', args.checkpoint)

@@ -2,8 +2,19 @@
 
 local EARLY_SHARE = 0.9
 
--- Start making the newest committed step durable if it is due, and publish that. Return true if it started.
+-- Start making a requested older step durable, or the newest committed one if it is due, and publish that. Return true
+-- if a write has started.
 function choose_durable(early)
+  if state.wanted_older and not state.pending then
+    -- The script of an earlier release may have opened an epoch since the request, without dropping it.
+    put('pending', is_own(state.wanted_older) and state.wanted_older or nil)
+    put('wanted_older', nil)
+    if state.pending then
+      touch()
+      publish()
+      return true
+    end
+  end
   if not caller.durable or state.pending or not state.committed or state.committed == state.durable then
     return false
   end

@@ -3,7 +3,7 @@
 
 -- Discard the state of the previous epoch. An unfinished durable write or request becomes a request in the new one.
 local function reset_epoch()
-  local is_owed = state.pending or state.wanted
+  local is_owed = state.pending or state.wanted or state.wanted_older
   for step in pairs(steps()) do
     drop_step(step)
   end
@@ -16,7 +16,7 @@ local function reset_epoch()
   progress, progress_dirty = {}, {}
   for _, name in ipairs({
     'committed', 'withdrawn', 'pending', 'complete', 'wanted', 'gave_up', 'copying', 'copy_begun', 'copy_heavy',
-    'copy_again', 'not_copied', 'copy_spacing', 'copy_idle', 'copy_newest', 'copy_newest_at',
+    'copy_again', 'not_copied', 'copy_spacing', 'copy_idle', 'copy_newest', 'copy_newest_at', 'wanted_older',
   }) do
     put(name, nil)
   end

@@ -15,7 +15,7 @@ from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, ShardReport, SkipReport
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
-from baftd.coordination.calls import Call, Finish, Join, ManifestWritten, Propose, ReplicateNow, WantDurable
+from baftd.coordination.calls import Call, Finish, Join, ManifestWritten, Propose, ReplicateNow, WantDurable, WantOlder
 from baftd.errors import ProtocolError
 
 __all__ = ["decode", "encode"]
@@ -29,6 +29,7 @@ _TYPES: dict[str, type] = {
     "restored": RestoreReport,
     "propose": Propose,
     "want_durable": WantDurable,
+    "want_older": WantOlder,
     "replicate_now": ReplicateNow,
     "manifest_written": ManifestWritten,
     "durable_failed": SendPersistFailed,

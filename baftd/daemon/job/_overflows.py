@@ -17,6 +17,7 @@ from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.coordination.calls import WantOlder
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 
@@ -30,7 +31,9 @@ class OverflowMonitor:
         machine: NodeStateMachine,
         apply: Callable[[Effects[NodeCommand]], None],
         annotate: Callable[[EpochMetadata], Awaitable[None]],
+        is_durable: Callable[[CheckpointId], bool],
     ) -> None:
+        self._is_durable = is_durable
         self._context = context
         self._machine = machine
         self._apply = apply
@@ -122,8 +125,20 @@ class OverflowMonitor:
                     break
             if mark.stop is None:
                 self._log.warning("diverged", step=mark.start, rank=rank, why=str(mark))
+                await self._persist_last_good(mark)
             else:
                 self._log.info("divergence_ended", step=mark.start, rank=rank)
+
+    async def _persist_last_good(self, mark: Divergence) -> None:
+        """Make the step before a new mark durable. Of all the ranks that report it, only one has its mark accepted."""
+        head, good = self._machine.history.head, mark.last_finite
+        if head is None or mark not in head.divergences or good is None or good.epoch != head.token.epoch:
+            return
+        if self._context.tier is not None and not self._is_durable(good):
+            try:
+                await self._context.coordinator.submit(self._machine.job, WantOlder(head.token, good.step))
+            except BaftError as error:  # such as an interim coordinator of an earlier release
+                self._log.warning("durable_write_failed", step=good.step, why=str(error), note="it stays in memory")
 
     async def _try_to_mark(self, rank: int) -> None:
         try:

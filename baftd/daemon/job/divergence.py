@@ -95,8 +95,9 @@ class DivergenceMonitor:
         annotate: Callable[[EpochMetadata], Awaitable[None]],
         wait_until: Callable[[Callable[[], bool], float], Awaitable[None]],
         request_durable: Callable[[FencingToken, int], Awaitable[None]],
+        is_durable: Callable[[CheckpointId], bool] = lambda _: False,
     ) -> None:
-        """Create the monitor. The callbacks are methods of `LocalJob`, and `DurableWriter.request`."""
+        """Create the monitor. The callbacks are methods of `LocalJob`, and of its `DurableWriter`."""
         self._request_durable = request_durable
         self._wait_until = wait_until
         self._context = context
@@ -107,7 +108,7 @@ class DivergenceMonitor:
         self._log = context.log.bind(job=machine.job)
         self._baselines: dict[int, _Baseline] = {}
         self._transition = asyncio.Lock()
-        self.overflows = OverflowMonitor(context, machine, apply, annotate)
+        self.overflows = OverflowMonitor(context, machine, apply, annotate, is_durable)
 
     @property
     def problem(self) -> str:

@@ -153,8 +153,9 @@ class LocalJob:
         self.equality = EqualityMonitor(self, self.durable.request)
         self.salvager = SnapshotSalvager(self)
         self.divergence = DivergenceMonitor(
-            context, machine, self.files, self.apply, self.annotate, self.wait_until, self.durable.request_last_finite
-        )
+            context, machine, self.files, self.apply, self.annotate, self.wait_until, self.durable.request_last_finite,
+            is_durable=lambda checkpoint: checkpoint in self.durable.recent,
+        )  # fmt: skip
         self._recording_commit: asyncio.Task[None] | None = None
         self._trees: tuple[bytes, ...] = ()
         self._generation = 0

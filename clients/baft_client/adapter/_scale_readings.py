@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import nan
+
 __all__ = ["ScaleReadings"]
 
 
@@ -19,6 +21,10 @@ class ScaleReadings:
         self._steps_per_attempt = 0
         """0 while it is unknown."""
 
+    def record_update(self, step: int) -> None:
+        """Record an update at `step` in place of a reading."""
+        self._state, self._counted_until = (nan, 0), step
+
     def count_overflows(self, step: int, scale: float, finite_steps: int, *, is_overflowing: bool) -> int:
         """Return how many overflows are known to have followed both the last reading and the last update."""
         previous, self._state = self._state, (scale, finite_steps)
@@ -34,6 +40,6 @@ class ScaleReadings:
             return 0
         if scale == previous[0] and finite_steps > previous[1]:
             self._steps_per_attempt = max(1, elapsed // (finite_steps - previous[1]))
-        elif not self._steps_per_attempt:
-            self._steps_per_attempt = elapsed
+        elif not finite_steps:
+            self._steps_per_attempt = min(elapsed, self._steps_per_attempt or elapsed)
         return int(finite_steps == 0)
