@@ -98,6 +98,10 @@ class _Case:
         self._ranks = {rank.rank: rank for report in evidence.values() for rank in report.ranks}
         self._node_of = {rank.rank: node for node, report in evidence.items() for rank in report.ranks}
         self._steps = max((report.steps for report in evidence.values()), default=0)
+        self._working_nodes = sorted(
+            node for node, report in evidence.items() if report.is_working and report.worked_at
+        )
+        """The nodes whose progress has continued after the step had become slow."""
 
         world = max((report.world for report in evidence.values()), default=0)
         self._stall = find_stall(list(self._ranks.values()), world) if self._ranks else None
@@ -261,10 +265,16 @@ class _Case:
         has_step_limit_expired = any(report.expired in ("learned", "fixed") for report in reports)
         if has_step_limit_expired and incident.place is not None:
             return True
-        return bool(self._steps) and any(report.is_working for report in reports)
+        return bool(self._steps and self._working_nodes)
 
     def hang(self, what: str) -> Incident:
         """Return the incident for a job that makes no steps."""
+        if self._working_nodes and all(rank.state != "stopped" for rank in self._ranks.values()):
+            reason = f"{what}; work other than a step was still advancing"
+            if self._has_several_nodes:
+                reason += f" on {name_nodes(self._working_nodes)}"
+            return self._incident("hang", f"{reason}. Allow more time for it", signature=WORK)
+
         unattached = sorted(node for node, report in self._evidence.items() if not (report.ranks or report.failure))
         are_others_starting = bool(self._ranks) and not self._steps
         if unattached and are_others_starting and not self._stalled:

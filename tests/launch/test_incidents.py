@@ -4,10 +4,11 @@ import signal
 
 import pytest
 
-from baftd.checkpoint.model._incident import BadState, Evidence, Failure, History
+from baftd.checkpoint.model._incident import BadState, Evidence, Failure, History, Progress
 from baftd.checkpoint.model._roster import Blame, Eviction
 from baftd.coordination._roster import SECOND_CHANCE, drain
-from baftd.supervision._diagnosis import diagnose
+from baftd.supervision._actions import on_operator_restart
+from baftd.supervision._diagnosis import diagnose, is_left_to_script
 from tests.launch.roster_run import ERROR, FOLLOWS, Run, failed
 
 OTHER = failed("rank 1 raised RuntimeError: CUDA error: an illegal memory access was encountered")
@@ -206,6 +207,83 @@ def test_the_learned_limit_ends_a_rank_once_at_each_place(expired, a, b, is_tole
     run.fail("a", STALLS, WAITS, steps=50, expired=expired)
     assert ("paused()" in run.roster.history.action.advice) == (expired == "learned")
     assert late(run, a=a, b=b).is_tolerated == is_tolerated
+
+
+def test_work_that_outlasts_a_collectives_timeout_evicts_no_node():
+    run = Run("abc", 2, unattended=True)
+    assert [run.fail("a", STALLS, WATCHDOG, steps=50, is_working=True, worked_at=5) for _ in range(2)] == ["ab", "ab"]
+    assert "the restart may not repeat it" in run.roster.cause
+
+
+IN_LOOP = {"lines": (9, 2), "lines_at_boundary": (9, 7, 40)}
+SILENT = {"state": "silent", "is_still": True}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_tolerated"),
+    [
+        (SILENT, STALLS, False),
+        (STALLS, SILENT, False),
+        (SILENT, SILENT, True),
+        (STALLS | IN_LOOP | {"place": (9,)}, STALLS | IN_LOOP, False),
+        (STALLS | IN_LOOP | {"place": (9,)}, STALLS | IN_LOOP | {"place": (9,)}, True),
+    ],
+    ids=["after_unknown", "unknown", "both_unknown", "after_vague", "both_vague"],
+)
+def test_an_unknown_place_excuses_no_other_place(first, second, is_tolerated):
+    run = Run("a", 1, unattended=True)
+    run.fail("a", first, steps=50, expired="learned")
+    assert late(run, a=second).is_tolerated == is_tolerated
+
+
+def test_a_start_without_the_cache_is_measured_once_for_each_version_of_the_code():
+    run = Run("ab", 2)
+
+    def known():
+        return run.roster.history.expects_compilation, run.roster.history.has_uncached_start
+
+    run.fail("a", steps=0, is_uncached=True)
+    assert known() == (True, False)
+    run.fail("a", steps=5, is_uncached=True)
+    run.fail("a", steps=0, is_uncached=True)
+    assert known() == (False, True)
+    on_operator_restart(run.roster.history, None)
+    assert known() == (True, False)
+
+
+def exit_with_status(run, *, is_finished=True, number=0, rank=None):
+    progress = Progress(job="j", resumed=0, step=5, is_finished=is_finished)
+    failure = Failure(at=1, summary="the command exited with status 3", signal=number)
+    for node in run.roster.members:
+        is_culprit = node == run.roster.members[0]
+        fields = {"state": "finished", **(rank or {} if is_culprit else {})}
+        evidence = run.evidence(node, fields, steps=5, progress=progress, failure=failure if is_culprit else None)
+        run.report([node], "ended", status=3, evidence=evidence)
+    run.turn()
+    run.start()
+
+
+@pytest.mark.parametrize(
+    ("how", "is_own_choice"),
+    [({}, True), ({"is_finished": False}, False), ({"number": signal.SIGKILL}, False), ({"rank": ERROR}, False)],
+    ids=["status", "unfinished", "killed", "exception"],
+)
+def test_the_status_of_a_finished_script_is_neither_an_outage_nor_a_nodes_fault(how, is_own_choice):
+    run = Run("abc", 2, unattended=True)
+    for _ in range(2):
+        exit_with_status(run, **how)
+    assert run.roster.history.action.keeps_trying != is_own_choice
+    assert list(run.roster.evicted) == ([] if is_own_choice else ["a"])
+
+
+@pytest.mark.parametrize("is_sweep", [False, True])
+def test_a_divergence_that_recurs_in_a_sweep_is_left_to_the_script(is_sweep):
+    run = Run("ab", 2, unattended=True)
+    bad = BadState(job="j", step=20, good_step=19, reason="NaN")
+    assert not is_left_to_script(bad, run.roster.history)
+    run.fail("", others={}, bad_state=bad, is_sweep=is_sweep)
+    assert is_left_to_script(bad, run.roster.history) == is_sweep
+    assert run.end("b", died(signal.SIGKILL), bad_state=bad).kind == ("error" if is_sweep else "diverged")
 
 
 def test_long_work_of_rank_0_in_two_places_does_not_evict_its_node():

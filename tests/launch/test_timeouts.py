@@ -91,7 +91,7 @@ def test_a_rank_that_is_paused_on_another_node_is_waited_for(remote: list[Remote
     assert first_hang((99, [rank(0)]), remote=remote) == (10 if hangs else None)
 
 
-def expiry(limits, steps_at, *, attaches_at=0, tolerated=(), moves_until=0, until=8000, **fields):
+def expiry(limits, steps_at, *, attaches_at=0, tolerated=(), works_at=(), moves_until=0, until=8000, **fields):
     """Return when an attempt is ended whose only rank finishes its steps at the given seconds."""
     monitor = LivenessMonitor(limits, 30.0)
     for now in range(0, until, 5):
@@ -100,6 +100,8 @@ def expiry(limits, steps_at, *, attaches_at=0, tolerated=(), moves_until=0, unti
         monitor.is_tolerated |= now in tolerated
         if monitor.observe(now, ranks) is not None:
             return now
+        if now in works_at:
+            monitor.on_work()
         if now <= moves_until:
             monitor.on_movement()
     return None
@@ -152,6 +154,46 @@ def test_a_first_start_is_ended_only_after_an_hour_at_one_place(options, expecte
 def test_a_tolerated_stall_gets_an_hour_and_loosens_no_other_limit():
     assert expiry(unattended(), [5, 10, 15], tolerated=[30]) == 3615
     assert expiry(unattended(), [5, 10, 15, 2000, 2005], tolerated=[30]) == 2125
+
+
+@pytest.mark.parametrize(
+    ("limits", "steps_at", "expected"),
+    [
+        (unattended(), [5, 10, 15], 1120),
+        (unattended(), [5, 10, 15, 1005], 1125),  # the work loosens no limit
+        (unattended(), [5, 10, 15, 1100], 1600),  # but the silence after it does
+        (unattended(200), [5, 10, 15], 215),
+        (unattended(200, slowest_start=10), [], 1200),
+        (unattended(None, 200), [], 200),
+    ],
+)
+def test_only_a_learned_limit_counts_from_the_last_progress(limits, steps_at, expected):
+    assert expiry(limits, steps_at, works_at=range(20, 1001, 10)) == expected
+
+
+def test_progress_within_ordinary_steps_does_not_shorten_their_limit():
+    assert expiry(unattended(), [100, 200, 300], works_at=range(0, 300, 10)) == 800
+
+
+def test_the_work_of_other_ranks_does_not_excuse_a_stopped_one():
+    assert expiry(unattended(), [], works_at=range(0, 8000, 10), process_state="T", until=4000) is not None
+
+
+@pytest.mark.parametrize("attaches_at", [10, inf])
+@pytest.mark.parametrize(
+    ("history", "is_uncached", "expected"),
+    [({}, True, 3600), ({"expects_compilation": True}, False, 3600), ({"has_uncached_start": True}, True, 400)],
+)
+def test_a_start_that_may_compile_gets_an_hour(history, is_uncached, expected, attaches_at):
+    limits = replace(unattended(slowest_start=200, **history), is_uncached=is_uncached)
+    assert expiry(limits, [], attaches_at=attaches_at, moves_until=inf) == expected
+
+
+def test_the_next_job_of_a_sweep_may_compile():
+    monitor = LivenessMonitor(unattended(slowest_start=10), 30.0)
+    monitor.observe(0, [rank(0, 1)])
+    ranks = [rank(0, 1, phase=Phase.FINISHED), rank(0, 1, job="next", step=0)]
+    assert next(now for now in range(5, 8000, 5) if monitor.observe(now, ranks)) == 3600
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,8 @@ _COMPILER_CALLS = frozenset({
     ("jax._src.interpreters.partial_eval", "trace_to_jaxpr_dynamic"),
     ("jax._src.interpreters.mlir", "lower_jaxpr_to_module"),
     ("jax._src.compiler", "compile_or_get_cached"),
-    ("mindspore.common.api", "compile"),
+    ("mindspore.common.api", "compile"),  # older releases
+    ("mindspore.graph.api", "compile"),
 })  # fmt: skip
 """By module and function. None of these is on the stack while compiled code runs."""
 
