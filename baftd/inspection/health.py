@@ -138,7 +138,7 @@ def daemon_issues(status: StatusReply) -> Iterator[Issue]:
     if status.coordinator_away is not None:
         fault = next((fault for fault in status.faults if fault.dependency == "redis"), None)
         cause = f": {fault.message}" if fault is not None else f" ({status.coordinator_why})."
-        hint = fault.hint if fault is not None and fault.hint else "Run `baftd doctor` to diagnose it."
+        hint = (fault and fault.hint) or "Run `baftd doctor` to diagnose it. No job can start or restart."
         outage = f"the coordinator has been unavailable for {format_age(status.coordinator_away)}{cause}"
         yield Issue("degraded", " ".join([outage, *_outage_effects(status), hint]))
     yield from (Issue("degraded", text, "incompatible") for text in status.incompatible)
@@ -150,14 +150,13 @@ def daemon_issues(status: StatusReply) -> Iterator[Issue]:
 
 
 def _outage_effects(status: StatusReply) -> Iterator[str]:
-    """Yield what an outage of Redis means for each running job, and then for new ones."""
+    """Yield what an outage of Redis means for each running job."""
     for name, progress in status.progress.items():
         if not progress.has_coordinator:
             queued = pluralize(status.waiting, "report")
             yield f"Job {name} commits nothing until a daemon stands in as its interim coordinator ({queued} queued)."
         elif progress.interim_coordinator:
             yield f"Job {name} keeps committing through its interim coordinator on {progress.interim_coordinator}."
-    yield "No job can start or resume until the outage ends."
 
 
 def node_issues(status: StatusReply) -> Iterator[Issue]:

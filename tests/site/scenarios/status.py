@@ -139,6 +139,11 @@ def watch_deaths(site, condition):
     return texts, sum(log.counts(log.records[JOB]).rank_deaths for log in logs if JOB in log.records)
 
 
+def after(seconds):
+    until = kernel.now + seconds
+    return lambda: kernel.now > until
+
+
 def has_resumed(site):
     count = len(site.oracle.resumes)
     return lambda: len(site.oracle.resumes) > count
@@ -148,13 +153,15 @@ def has_resumed(site):
 def survivors_of_a_lost_node_have_not_died(site):
     from tests.site.scenarios.faults import restart_daemon
 
-    lost, until = train(site, spares=0), kernel.now + 90
-    site.lose(lost)
-    assert watch_deaths(site, lambda: kernel.now > until) == (set(), 0)
-    assert not any(site.ranks[rank].alive for rank in (0, 1))
+    site.lose(train(site, spares=0))
+    site.wait_until(lambda: not any(rank.alive for rank in site.ranks.values()), "the end of the attempt", within=90)
+    assert watch_deaths(site, after(5)) == (set(), 0)
     restart_daemon(site, site.nodes[0])
-    until = kernel.now + 10
-    assert watch_deaths(site, lambda: kernel.now > until) == (set(), 0)
+    site.sleep(5)
+    assert watch_deaths(site, after(2)) == (set(), 0)
+    assert [(rank.state, rank.was_terminated) for rank in site.nodes[0].status().jobs[0].clients] == [
+        ("dead", True)
+    ] * 2
     site.boot()
 
 
@@ -170,7 +177,7 @@ def rank_that_is_killed_for_a_hang_has_not_died(site):
     train(site, spares=0)
     site.inject("freeze", rank=1, once=True)
     assert watch_deaths(site, has_resumed(site)) == (set(), 0)
-    recover(site, within=60)
+    site.wait_for_commit("memory")
     site.send(signal.SIGKILL, site.ranks[1])
     assert watch_deaths(site, has_resumed(site)) == ({f"died on {site.ranks[1].node.name}: rank 1"}, 1)
 
