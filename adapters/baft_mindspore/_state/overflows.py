@@ -3,7 +3,7 @@
 The optimizer's counter tells whether there was an update, but a step may also accumulate gradients or skip its batch on
 purpose. An overflow is told from those by one of these:
 
-- the flag that a `TrainOneStepWithLossScaleCell` returns;
+- the flag that a `TrainOneStepWithLossScaleCell`, or a cell like it, returns;
 - the state of an `amp.DynamicLossScaler`;
 - with an `amp.StaticLossScaler`, which has no state, the result of `amp.all_finite` outside compiled code.
 
@@ -38,13 +38,18 @@ class _Flag(NamedTuple):
         return bool(self.tensor.asnumpy().any()) == self.means_overflow
 
 
+def _is_scaler(value: object) -> bool:
+    if isinstance(value, nn.Cell):  # The cells for pipelines and gradient accumulation have no common base class.
+        return isinstance(getattr(value, "scale_sense", None), Tensor) and hasattr(value, "optimizer")
+    return isinstance(value, (amp.DynamicLossScaler, amp.StaticLossScaler))
+
+
 class OverflowWatch:
     """Tells `tracker` about the first scaler among `objects`, if there is one."""
 
     def __init__(self, tracker: OverflowTracker, objects: Iterable[Any]) -> None:
         self._tracker = tracker
-        kinds = (nn.TrainOneStepWithLossScaleCell, amp.DynamicLossScaler, amp.StaticLossScaler)
-        self._scaler: Any = next((each for each in objects if isinstance(each, kinds)), None)
+        self._scaler: Any = next(filter(_is_scaler, objects), None)
         is_dynamic = isinstance(self._scaler, amp.DynamicLossScaler)
         self._readings = ScaleReadings(1.0 if self._scaler.scale_factor > 1 else inf) if is_dynamic else None
         self._flag: _Flag | None = None

@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
+from msgspec import structs
+
 from baftd.checkpoint.model._overflows import OverflowReport
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -42,6 +44,7 @@ class OverflowMonitor:
         self._token: FencingToken | None = None
         self._reports: dict[int, OverflowReport] = {}
         """Each rank's newest report in the attempt `_token`."""
+        self._unproven_before_restart = 0
         self._has_lacked_memory = False
         self._marking = asyncio.Lock()
 
@@ -71,9 +74,15 @@ class OverflowMonitor:
 
     def _record(self, rank: int, report: OverflowReport | None) -> None:
         if self._token != self._machine.token:
+            self._unproven_before_restart = self.first_unproven_step
             self._token, self._reports = self._machine.token, {}
         if report is None or not self._context.settings.divergence_check:
             return
+        head = self._machine.history.head
+        resumed_step = head.parent.step if head is not None and head.parent is not None else 0
+        if 0 < self._unproven_before_restart < report.last_update <= resumed_step:
+            # The checkpoint was taken before its trainer had learned of the overflows from the device.
+            report = structs.replace(report, last_update=self._unproven_before_restart)
         if rank not in self._reports or report.version > self._reports[rank].version:
             self._reports[rank] = report
 
