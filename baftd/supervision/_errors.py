@@ -57,7 +57,7 @@ _OWN: _Table = {
     "NCCL": (r"NET/IB.{0,40}(local catastrophic error|async fatal event: )",),
     "ROCm": (r"Memory access fault by GPU|HW Exception by GPU|aborting with error : HSA_STATUS_ERROR",),
     "CANN": (
-        _CANN_CODE + r"5070(1[058]|3[35])\b",  # a lost heartbeat, a failed start, or a core's exception
+        _CANN_CODE + r"5070(10|33)\b",  # a lost heartbeat or a failed start. HCCL can cause a core's exception
         r"ECC error occurs when",  # a kernel that lacks a synchronization causes this too
     ),
     "HCCL": (r"\bEI00(07|09|11|19|20)\b|\bEJ0001\b|transport init error",),  # its memory, its link or its port

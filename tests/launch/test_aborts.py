@@ -154,7 +154,7 @@ def test_an_abort_is_read_after_a_warm_restart(launch, run_dirs, flags: str) -> 
     env = job(world=2, last_attempt=1, parking_seconds=25)
     run = launch([*torchrun(*flags.split()), SCRIPT], "--max-restarts=1", "--warm-restart", env=env)
     assert run.wait() == 1
-    assert "warm restart" in run.output
+    assert "aborting_job.py starts in a parked process" in run.output
     assert_is_diagnosed(run.output, run_dirs.run, rank=1)
 
 

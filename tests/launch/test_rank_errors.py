@@ -44,6 +44,7 @@ ERRORS = {
         "jax.errors.JaxRuntimeError: UNKNOWN: Gloo all-reduce failed: Read timeout",
         "jax.errors.JaxRuntimeError: DEADLINE_EXCEEDED: Barrier timed out. Id: 3.",
         "RuntimeError: EI0012: SDMA memory copy task exception occurred. Remote rank: 1.",
+        "RuntimeError: the call failed, error code is 507018\nEI0002: the wait has timed out",
         "RuntimeError: EI0015: Failed to collect cluster information of the communicator",
         "RuntimeError: CANN error: An error CQE occurred during operator execution.",
         "RuntimeError: CANN error: A timeout occurs when the Notify register waits for execution.",

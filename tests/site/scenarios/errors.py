@@ -248,3 +248,42 @@ def rank_that_aborts_at_once_is_no_suspect(site):
     site.wait_until(lambda: site.attempt == 7, "six failures", within=150)
     site.repair()
     expect(site, *[("error", "n1")] * 6)
+
+
+@variants("roster", "roster attended", "roster sockets wide", "roster gloo wide", "roster unknown", ci="roster")
+def abort_with_a_hardware_error_replaces_its_node_at_once(site):
+    site.inject("ecc_abort", train(site), local_rank=0)
+    recover(site, 2, within=40)
+    expect(site, ("hardware", "n1"), evicted=["n1"])
+
+
+def _second_abort_replaces_its_node(site, effect):
+    site.inject(effect, train(site), local_rank=0)
+    recover(site, 3, within=60)
+    expect(site, *[("error", "n1")] * 2, evicted=["n1"])
+
+
+@variants("roster unknown", "roster unknown wide", "roster gloo", ci="roster unknown")
+def follower_of_an_abort_is_no_suspect(site):
+    _second_abort_replaces_its_node(site, "unknown_abort")
+
+
+@variants("roster unknown", "roster sockets wide")
+def follower_of_an_abort_with_a_known_error_is_no_suspect(site):
+    _second_abort_replaces_its_node(site, "illegal_access_abort")
+
+
+@variants("roster unknown")
+def follower_of_a_silent_abort_is_no_suspect(site):
+    """The two failures are too close to be put in order, so a trial finds the node."""
+    site.inject("silent_abort", train(site), local_rank=0)
+    recover(site, within=120)
+    expect_out(site, "n1")
+    assert not any("n0" in incident.suspects for incident in site.nodes[0].incidents)
+
+
+@variants("roster sockets", "roster unknown")
+def second_error_of_the_script_replaces_its_node(site):
+    site.inject("bug", train(site), local_rank=0)
+    recover(site, 3, within=60)
+    expect(site, *[("error", "n1")] * 2, evicted=["n1"])
