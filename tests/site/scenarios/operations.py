@@ -195,8 +195,8 @@ def account_has_every_incident_and_its_cost(site):
 def signal_to_all_nodes_is_announced_once(site):
     train(site)
     site.send(signal.SIGTERM, *(node.supervisor for node in site.nodes))
-    statuses(site)
-    assert (kinds(site), site.account.entries[0].status) == (["end"], 143)
+    assert statuses(site)[:2] == [1, 1], "the members' launchers exit with 1, as torchrun does"
+    assert (kinds(site), site.account.entries[0].status) == (["end"], 1)
     assert "is durable" in site.account.entries[0].action
     relaunch(site)
 
