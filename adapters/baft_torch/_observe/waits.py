@@ -75,7 +75,7 @@ class WaitTracker:
             recorder: Records the waits that open no window.
             modules: Modules whose forward pass ends the tail.
             params: Parameters whose gradients signal a backward pass.
-            pipeline: If True, `modules` and `params` are ignored, and `on_schedule_end` starts the tail.
+            pipeline: If True, `modules` and `params` get no hooks, and `on_schedule_end` starts the tail.
             device: The accelerator that holds the state, if any. The backward pass then runs in torch's own threads,
                 which count as the training thread.
         """

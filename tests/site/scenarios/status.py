@@ -133,7 +133,8 @@ def watch_deaths(site, condition):
     texts, deadline = set(), kernel.now + 400
     while not condition():
         assert kernel.now < deadline, "the attempt has not ended"
-        texts |= {one.text for node in site.nodes for one in job_issues(node.status(), JOB) if "died" in one.text}
+        found = [issue.text for node in site.nodes for issue in job_issues(node.status(), JOB)]
+        texts |= {text for text in found if text.startswith("died on")}
         site.sleep(0.5)
     logs = [node.service.context.activity for node in site.nodes]
     return texts, sum(log.counts(log.records[JOB]).rank_deaths for log in logs if JOB in log.records)
@@ -179,7 +180,8 @@ def rank_that_is_killed_for_a_hang_has_not_died(site):
     assert watch_deaths(site, has_resumed(site)) == (set(), 0)
     site.wait_for_commit("memory")
     site.send(signal.SIGKILL, site.ranks[1])
-    assert watch_deaths(site, has_resumed(site)) == ({f"died on {site.ranks[1].node.name}: rank 1"}, 1)
+    expected = {f"died on {site.ranks[1].node.name}: rank 1"}, 1
+    assert (deaths := watch_deaths(site, has_resumed(site))) == expected, deaths
 
 
 @variants(*SITES, floats=True)
