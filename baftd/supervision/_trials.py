@@ -51,7 +51,9 @@ def _choose_trial(
         failed = (one.node for one in failures_in_order(evidence) if one.failure.source == "hardware")
         return _first_untried(failed, evidence, history, spares)
     if not incident.suspects:
-        return _first_untried(_by_suspicion(incident, evidence, history), evidence, history, spares)
+        untried = _first_untried(_by_suspicion(incident, evidence, history), evidence, history, spares)
+        # Once every node rank has had its trial, a spare that stands in for a member may be broken itself.
+        return untried or tuple(node for node in evidence if node not in history.tried)[:spares]
 
     is_streak = [one.suspects for one in history.incidents[-LONG_STREAK:]] == [incident.suspects] * LONG_STREAK
     if is_streak and len(incident.suspects) < len(evidence):

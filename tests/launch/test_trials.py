@@ -78,3 +78,11 @@ def test_the_first_node_to_fail_is_tried_even_if_the_incident_cannot_list_it():
     history = History()
     action = respond(diagnose(evidence, members, history, 0.0), evidence, history, spares=1, surplus=1)
     assert action.set_aside == ("n199",)
+
+
+def test_a_spare_that_stalls_too_is_tried_once_all_members_have_been():
+    run = Run("abst", 2, unattended=True)
+    members = [set(stall(run, "")) for _ in range(4)]
+    assert members == [{"a", "b"}, {"a", "b"}, {"s", "t"}, {"a", "b"}]
+    stall(run, "")
+    assert not run.roster.history.action.is_excused
