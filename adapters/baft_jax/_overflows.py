@@ -9,8 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from baft_client.adapter._scale_readings import ScaleReadings
-from baftd.checkpoint.model._overflows import OverflowTracker
+from baft_client.adapter._scale_readings import OverflowTracker, ScaleReadings
 
 __all__ = ["OverflowWatch"]
 

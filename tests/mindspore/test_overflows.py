@@ -62,6 +62,7 @@ def test_a_stuck_job_goes_back_to_before_its_last_update(zygote: Zygote, daemon:
 @pytest.mark.parametrize("name", HEALTHY)
 def test_healthy_overflows(zygote: Zygote, daemon: Daemon, name: str) -> None:
     assert resumed_step(Jobs(zygote, PROGRAM, daemon.dirs), **HEALTHY[name]) == STEPS
+    assert ("event=diverged" in daemon.log) == (name == "recovers")
 
 
 @pytest.mark.full

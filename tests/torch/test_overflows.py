@@ -80,8 +80,9 @@ def test_frameworks_with_their_own_scaler(daemon: Daemon, front: str, more: dict
 
 @pytest.mark.sample("warm-up")
 @pytest.mark.parametrize("name", HEALTHY)
-def test_healthy_overflows(jobs: Jobs, name: str) -> None:
+def test_healthy_overflows(jobs: Jobs, daemon: Daemon, name: str) -> None:
     assert resumed_step(jobs, **HEALTHY[name]) == STEPS
+    assert ("event=diverged" in daemon.log) == name.startswith("recovers")
 
 
 def test_the_count_survives_a_restart(jobs: Jobs) -> None:

@@ -50,8 +50,9 @@ class OverflowWatch:
     def __init__(self, tracker: OverflowTracker, objects: Iterable[Any]) -> None:
         self._tracker = tracker
         self._scaler: Any = next(filter(_is_scaler, objects), None)
-        is_dynamic = isinstance(self._scaler, amp.DynamicLossScaler)
-        self._readings = ScaleReadings(1.0 if self._scaler.scale_factor > 1 else inf) if is_dynamic else None
+        self._readings: ScaleReadings | None = None
+        if isinstance(self._scaler, amp.DynamicLossScaler):
+            self._readings = ScaleReadings(1.0 if self._scaler.scale_factor > 1 else inf)
         self._flag: _Flag | None = None
         """That of the step in progress."""
         self._flags: deque[_Flag] = deque(maxlen=MAX_UNEXPLAINED)

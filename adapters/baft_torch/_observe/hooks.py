@@ -28,7 +28,7 @@ class UpdateHooks:
         self.updates = 0
         """Number of updates started, summed over all attached optimizers."""
         self.calls = 0
-        """Number of calls of an attached optimizer's `step()`, also within one update."""
+        """Like `updates`, but also counts each optimizer that a wrapper steps."""
         self.hooked = False
         """True if a hook has fired since the last step boundary."""
         self._wrappers = {id(wrapper) for wrapper in wrappers}
@@ -99,7 +99,6 @@ class UpdateHooks:
     def _before(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if id(optimizer) not in self._ids:
             return None
-        self.calls += 1
         if callable(kwargs.get("closure")):
             return args, {**kwargs, "closure": self._wrap_closure(id(optimizer), kwargs["closure"])}
         # args[0] is the optimizer itself
@@ -123,6 +122,7 @@ class UpdateHooks:
 
     def _begin(self, optimizer: int) -> None:
         self._fence()
+        self.calls += 1
         if not self._wrappers or self._open.isdisjoint(self._wrappers):
             self.updates += 1
         self.hooked = True

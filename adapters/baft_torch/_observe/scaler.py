@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
+from torch._compile import _disable_dynamo  # unlike torch.compiler.disable, it imports Dynamo only when called
 
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import ASYNCHRONOUS_TYPES
@@ -81,7 +82,7 @@ class ScalerWatch:
         self._after_step(scaler, optimizer, was_called=self._hooks.calls != calls)
         return result
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @_disable_dynamo
     def _after_step(self, scaler: Any, optimizer: Any, *, was_called: bool) -> None:
         flags = list(scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"].values())
         if not was_called:  # The scaler has just waited for the device. A wrapper may also be accumulating gradients.
@@ -125,7 +126,7 @@ class ScalerWatch:
                 self._tracker.record_overflow(scale)
 
 
-def _with_subclasses(kind: type) -> Iterator[type]:
+def _with_subclasses(kind: Any) -> Iterator[Any]:
     yield kind
     for subclass in kind.__subclasses__():
         yield from _with_subclasses(subclass)
@@ -145,7 +146,7 @@ def _wrap_step(kind: Any) -> None:
     kind.step = step
 
 
-@torch.compiler.disable  # type: ignore[untyped-decorator]
+@_disable_dynamo
 def _find_watch(scaler: Any, optimizer: Any) -> ScalerWatch | None:
     if scaler.is_enabled():
         for watch in _WATCHES:

@@ -44,6 +44,8 @@ class OverflowMonitor:
         self._token: FencingToken | None = None
         self._reports: dict[int, OverflowReport] = {}
         """Each rank's newest report in the attempt `_token`."""
+        self._trusted: set[int] = set()
+        """The ranks of that attempt that have finished with an applied update."""
         self._unproven_before_restart = 0
         self._has_lacked_memory = False
         self._marking = asyncio.Lock()
@@ -71,12 +73,13 @@ class OverflowMonitor:
         """Trust a finished rank's last update, unless overflows have followed it."""
         if rank in self._reports and not self._reports[rank].overflows:
             del self._reports[rank]
+            self._trusted.add(rank)
 
     def _record(self, rank: int, report: OverflowReport | None) -> None:
         if self._token != self._machine.token:
             self._unproven_before_restart = self.first_unproven_step
-            self._token, self._reports = self._machine.token, {}
-        if report is None or not self._context.settings.divergence_check:
+            self._token, self._reports, self._trusted = self._machine.token, {}, set()
+        if report is None or rank in self._trusted or not self._context.settings.divergence_check:
             return
         head = self._machine.history.head
         resumed_step = head.parent.step if head is not None and head.parent is not None else 0

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from math import nan
 
-__all__ = ["ScaleReadings"]
+from baftd.checkpoint.model._overflows import OverflowTracker
+
+__all__ = ["OverflowTracker", "ScaleReadings"]
 
 
 class ScaleReadings:
