@@ -1,4 +1,7 @@
-"""Read the output of the ranks that have died without a Python error, from the relay or from their log files."""
+"""Read the output of the ranks that have died without a Python error, from the relay or from their log files.
+
+`baftd.launch._relay` explains the design, and `baftd.supervision._aborts` judges the text.
+"""
 
 from __future__ import annotations
 
