@@ -21,7 +21,7 @@ def read(name, kind=object):
 
 @pytest.mark.parametrize(
     ("name", "kind"),
-    [(f"{case}-1/{name}", kind) for case in ("incidents", "account", "cache") for name, kind in KINDS.items()]
+    [(f"{case}-1/{name}", kind) for case in ("incidents", "account", "cache", "work") for name, kind in KINDS.items()]
     + [("account-1/account", Account)],
 )
 def test_every_stored_field_is_read_and_written(name, kind):
