@@ -16,6 +16,7 @@ import threading
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 from baft_client.process import _stack
@@ -80,8 +81,7 @@ class ProgressWatch:
 
     def __init__(self) -> None:
         self._found = 0
-        """The progress that sampling and the I/O counters have shown."""
-        self._call: _stack.Frames = ()
+        """The progress that the I/O counters have shown."""
         self._written: tuple[int, int] | None = None
         self._reported = 0
         self._sample_until = 0.0
@@ -91,16 +91,20 @@ class ProgressWatch:
         """Whether another probe is likely, and nothing has advanced since the last one."""
         return time.monotonic() < self._sample_until and _noted + self._found == self._reported
 
-    def sample(self, frames: _stack.Frames) -> None:
-        """Count progress if the thread is in another model call than before, or has entered or left one."""
-        call = _innermost_model_call(frames)
-        if call != self._call:
-            self._call = call
-            self._found += 1
+    def sample(self, frame: FrameType | None) -> None:
+        """Count progress if `frame` is inside a model call that no earlier sample has found.
 
-    def complete(self, probe: Probe, frames: _stack.Frames, thread_id: int) -> Probe:
-        """Return `probe` with the progress so far. `frames` are those of the training thread, which has that ID."""
-        self.sample(frames)
+        Consecutive calls can have the same stack, and a reference to a frame would keep its tensors alive. So the
+        call's frame is marked instead.
+        """
+        call = _innermost_model_call(frame)
+        if call is not None and call.f_trace is None:
+            call.f_trace = _seen
+            note_progress()
+
+    def complete(self, probe: Probe, frame: FrameType | None, thread_id: int) -> Probe:
+        """Return `probe` with the progress so far. `frame` is the innermost of the training thread with that ID."""
+        self.sample(frame)
         self._check_writes(thread_id)
         self._reported = _noted + self._found
         if any(module in sys.modules for module in _MODEL_CALLS):
@@ -118,12 +122,17 @@ class ProgressWatch:
             self._found += 1
 
 
-def _innermost_model_call(frames: _stack.Frames) -> _stack.Frames:
-    """Return the frames that have led to the innermost model call. What happens inside that call is left out."""
-    for depth, (code, module, _) in enumerate(frames):
-        if _MODEL_CALLS.get(module) == code.co_name:
-            return frames[depth:]
-    return ()
+def _innermost_model_call(frame: FrameType | None) -> FrameType | None:
+    while frame is not None:
+        name = frame.f_code.co_name
+        if name == "forward" or name == _MODEL_CALLS.get(frame.f_globals.get("__name__", "")):
+            return frame
+        frame = frame.f_back
+    return None
+
+
+def _seen(frame: FrameType, event: str, argument: object) -> None:
+    """Mark a frame as its trace function. Python calls it only while the thread is traced."""
 
 
 def _is_compiling() -> bool:

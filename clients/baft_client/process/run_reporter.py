@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from types import FrameType
 
 from baft_client.process import _stack
 from baft_client.process._device_watch import DeviceWatch
@@ -211,7 +212,7 @@ class RunReporter:
         probed_at_boundary = None
         while not self._closed.wait(SAMPLE_INTERVAL if self._needs_sample(probed_at_boundary) else PROBE_INTERVAL):
             if self._needs_sample(probed_at_boundary):
-                self._progress.sample(self._training_frames())
+                self._progress.sample(self._training_frame())
             if file.probe_requested:
                 probed_at_boundary = self._boundaries
                 try:
@@ -224,15 +225,15 @@ class RunReporter:
     def _needs_sample(self, probed_at_boundary: int | None) -> bool:
         return probed_at_boundary == self._boundaries and self._progress.needs_sample
 
-    def _training_frames(self) -> _stack.Frames:
-        return _stack.walk(sys._current_frames().get(self._training_thread))
+    def _training_frame(self) -> FrameType | None:
+        return sys._current_frames().get(self._training_thread)
 
     def _probe(self) -> Probe:
         counts = self.collective_counts()
-        frames = self._training_frames()
+        frames = _stack.walk(self._training_frame())
         stack, lines = _stack.describe(frames), _stack.line_numbers(frames)
         probe = Probe(stack, counts, self._counts_at_boundary, lines=lines, lines_at_boundary=self._lines_at_boundary)
-        probe = self._progress.complete(probe, frames, self._training_thread)
+        probe = self._progress.complete(probe, self._training_frame(), self._training_thread)
         return self.device.complete(probe, frames)
 
 

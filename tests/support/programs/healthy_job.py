@@ -59,20 +59,17 @@ def rollouts(torch, model):
         pace()
 
 
-def slow_module(torch):
+def other_model(torch, model):
+    """All the time passes at one line of a module that is not attached."""
+
     class Judge(torch.nn.Module):
         def forward(self, inputs):
             pace()
             return inputs.sum()
 
-    return Judge()
-
-
-def other_model(torch, model):
-    judge = slow_module(torch)
-    for _ in range(ITEMS // 2):
-        write(judge(model[0].weight).item())
-        pace()
+    judge = Judge()
+    results = [judge(model[0].weight) for _ in range(ITEMS)]
+    write(sum(results).item())
 
 
 def export(torch, model):
