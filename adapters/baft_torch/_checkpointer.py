@@ -639,7 +639,8 @@ class Checkpointer(LoopCheckpointer):
     def _skip_reason(self) -> str:
         if self._hooks.updates == 0 and self._optimizers:
             return "the optimizer has not run yet, so its state tensors are unknown"
-        if not self._updated_last_step and self._has_nonzero_gradients():
+        has_used_gradients = self._updated_last_step or self._scaler_watch.attempted_last_step
+        if not has_used_gradients and self._has_nonzero_gradients():
             return (
                 "gradient accumulation is in progress (nonzero gradients, no update): call ckpt.step() after "
                 "zero_grad()"

@@ -47,6 +47,8 @@ class ScalerWatch:
         self._pending: deque[_Attempt] = deque()
         self._has_attempted = False
         """Whether a scaler has made an attempt since the last step boundary."""
+        self.attempted_last_step = False
+        """Whether it has in the last finished step. That step is complete even if the update was skipped."""
         self._calls_at_boundary = 0
         self._counted_optimizer: int | None = None
         """The optimizer whose overflows are counted, so that one bad batch counts once."""
@@ -66,7 +68,9 @@ class ScalerWatch:
         has_seen_scaler = self._tracker.report is not None or self._tracker.is_overflowing
         if has_seen_scaler and not self._has_attempted and self._hooks.calls != self._calls_at_boundary:
             self.record(overflowed=False, read_scale=float)  # the script has stepped an optimizer without the scaler
-        self._has_attempted, self._calls_at_boundary = False, self._hooks.calls
+        self.attempted_last_step = self._has_attempted
+        self._has_attempted = False
+        self._calls_at_boundary = self._hooks.calls
         self._deliver()
 
     def remove(self) -> None:
