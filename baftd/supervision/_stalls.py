@@ -54,7 +54,7 @@ def find_stall(ranks: Sequence[RankEvidence], world: int) -> Stall | None:
     if gone := [rank for rank in ranks if rank.state in _ENDED and rank.failure is None]:
         return _probable(gone, "exited or left the training loop while the other ranks kept waiting")
     if world == 1:
-        return Stall(_numbers(active), "it is the only rank", is_certain=active[0].is_still)
+        return Stall(_numbers(active), "it shows no progress", is_certain=active[0].is_still)
     if not any(rank.is_still for rank in active):
         return None
     return _Comparison(ranks, active, world).find_stall()

@@ -42,7 +42,7 @@ def find(ranks: list[dict[str, Any]], missing: int = 0) -> Stall | None:
 
 CERTAIN = {
     "stopped": ([WAITS, {"state": "stopped"}], [1], "stopped by a signal"),
-    "alone": ([LOADS], [0], "it is the only rank"),
+    "alone": ([LOADS], [0], "it shows no progress"),
     "counts": ([LOADS | counts(dp=5), NATIVE | counts(dp=6)], [0], "did not enter"),
     "first step": ([LOADS | counts(None, dp=0), WAITS | counts(None, dp=1)], [0], "did not enter"),
     "two groups": ([NATIVE | counts(dp=6), NATIVE | counts(dp=5, tp=6), LOADS | counts(tp=5)], [2], "did not enter"),

@@ -184,6 +184,36 @@ def test_before_the_first_update_nothing_is_declared(daemon: Daemon) -> None:
 
 
 @pytest.mark.slow
+def test_an_update_that_the_scaler_skips_is_no_accumulation(daemon: Daemon) -> None:
+    loop = Loop()
+    scaler = torch.amp.GradScaler("cpu")
+    with attached(daemon, loop) as ckpt:
+        ckpt.resume()
+        train(ckpt, loop, 1)
+        parameters = loop.optimizer.param_groups[0]["params"]
+        scaler.scale(sum(parameter.sum() for parameter in parameters) * float("inf")).backward()
+        scaler.step(loop.optimizer)
+        scaler.update()
+        ckpt.step()  # many loops clear the gradients only before the next backward pass
+        ckpt.save(durable=False)
+        assert daemon.status().jobs[0].committed["memory"] == 2
+
+
+@pytest.mark.slow
+def test_status_warns_about_statistics_that_have_turned_nan(daemon: Daemon) -> None:
+    loop = Loop()
+    norm = torch.nn.BatchNorm1d(4)
+    with attached(daemon, loop, extra={"norm": norm}) as ckpt:
+        ckpt.resume()
+        for value in (0.0, float("nan")):
+            norm.running_mean.fill_(value)
+            train(ckpt, loop, 1)
+            ckpt.save(durable=False)
+        (progress,) = daemon.status().progress.values()
+        assert any("running_mean" in warning for warning in progress.warnings)
+
+
+@pytest.mark.slow
 def test_an_unfinished_accumulation_is_skipped_and_logged_once(
     daemon: Daemon, caplog: pytest.LogCaptureFixture
 ) -> None:

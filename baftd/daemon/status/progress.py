@@ -58,6 +58,7 @@ def summarize_job(
         failures = causes or [replace(one, has_followed=has_followed) for one in failures]
         if incident.is_ongoing and incident.kind == "hang":
             stall, warning = stall and _HUNG, ""
+    statistics = max(report.bad_statistics for report in attempt.values())
     comparison = compare_nodes(attempt if state == "training" else {})
     running = attempt.values() if state in RUNNING else ()
     return JobProgress(
@@ -68,7 +69,7 @@ def summarize_job(
         step_age=min((one.step_age for one in attempt.values() if one.step_age is not None), default=None),
         step_seconds=max(report.step_seconds for report in attempt.values()),
         stall=stall[:4000],
-        warnings=[text[:4000] for text in (warning, *problems[: 0 if has_own_problem else 1]) if text],
+        warnings=[text[:4000] for text in (warning, statistics, *problems[: 0 if has_own_problem else 1]) if text],
         failure=max(failures, key=lambda failure: failure.age, default=None),
         survival=find_survival(attempt) if state in RUNNING else None,
         stragglers=comparison.stragglers,

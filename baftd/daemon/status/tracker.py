@@ -172,6 +172,7 @@ class ActivityTracker:
             present=present,
             has_lost_rank=has_lost_rank,
             has_lost_node=job is not None and job.end.has_lost_node,
+            bad_statistics=job.divergence.warning[:4000] if job is not None else "",
             has_memory=job is not None and _has_memory(job),
             has_coordinator=health.serves(record.name),
             interim_coordinator=health.interim.get(record.name, ""),

@@ -213,6 +213,8 @@ class JobReport(Struct, frozen=True, kw_only=True):
     """What this node's `baftd run` reports."""
     is_supervised: bool = False
     """Whether the job has a live `baftd run` without a roster on this node."""
+    bad_statistics: str = ""
+    """The warning about normalization statistics that are NaN."""
     has_memory: bool = True
     """False if this node has no snapshot or replica of the job."""
     has_coordinator: bool = True
