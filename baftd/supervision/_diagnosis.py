@@ -23,7 +23,7 @@ from baftd.checkpoint.model._incident import (
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.supervision._errors import signature
 from baftd.supervision._failures import TOGETHER, NodeFailure, failures_in_order, find_causes
-from baftd.supervision._recurrence import cleared_by_errors, compare_with_history, open_incidents
+from baftd.supervision._recurrence import cleared_by_errors, compare_with_history, ongoing_outage, open_incidents
 from baftd.supervision._stalls import find_stall, remark_on_devices
 from baftd.supervision._text import name_nodes
 
@@ -211,7 +211,8 @@ class _Case:
         first = self.causes[0]
         symptom = first.symptom
         summary = first.failure.summary
-        if not first.is_of_rank and not self._evidence[first.node].ranks:
+        precedes_attaching = not first.is_of_rank and not self._evidence[first.node].ranks
+        if precedes_attaching:
             summary += " before a trainer attached, so only its output has the error"
 
         alike = [cause for cause in self.causes if cause.symptom == symptom]
@@ -221,6 +222,9 @@ class _Case:
 
         if len(nodes) == 1:
             reason = f"node {first.node} failed: {summary}" if self._has_several_nodes else summary
+            if precedes_attaching and (outage := ongoing_outage(self._history)) is not None:
+                # Its text is unknown, and the node may only have been the first to meet the outage again.
+                return self._incident("shared_error", reason, nodes, signature=outage.signature, is_shared=True)
             return self._incident("error", reason, nodes, signature=symptom)
         if first.has_error:
             reason = f"{name_nodes(nodes)} failed with the same error: {summary}"

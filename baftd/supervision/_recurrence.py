@@ -51,6 +51,16 @@ def compare_with_history(new: Incident, history: History) -> Incident:
     return new
 
 
+def ongoing_outage(history: History) -> Incident | None:
+    """Return the newest error of several nodes from which no attempt has recovered."""
+    for incident in reversed(history.incidents):
+        if incident.kind == "shared_error":
+            return incident
+        if incident.steps > FEW_STEPS:
+            break
+    return None
+
+
 def cleared_by_errors(causes: Iterable[NodeFailure], members: Mapping[str, int], earlier: list[Incident]) -> set[str]:
     """Return the earlier suspects whose error has followed their node rank, whatever has ended this attempt."""
     errors = (cause for cause in causes if cause.failure.source == "own")

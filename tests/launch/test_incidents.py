@@ -113,6 +113,22 @@ def test_an_outage_is_no_first_strike_against_its_nodes(error, steps):
     assert [run.fail("ab"), run.fail("b", error, steps=steps)] == ["ab", "ab"]
 
 
+@pytest.mark.parametrize(("outage_steps", "is_evicted"), [([5], False), ([], True)], ids=["outage", "no_outage"])
+def test_a_failure_without_a_text_during_an_outage_gets_only_a_trial(outage_steps, is_evicted):
+    run = Run("abc", 2, unattended=True)
+    for steps in outage_steps:
+        run.fail("ab", steps=steps)
+    for _ in range(2):
+        failure = Failure(at=1, summary="the command exited with status 1")
+        run.report("a", "ended", status=1, evidence=Evidence(unattended=True))
+        run.report("b", "ended", status=1, evidence=Evidence(unattended=True, failure=failure))
+        run.turn()
+        members = run.start()
+        if members != "ab":
+            break
+    assert (members, "b" in run.roster.evicted) == ("ac", is_evicted)
+
+
 def test_a_rack_that_keeps_a_shared_error_changes_places_with_spares():
     run = Run("abcde", 3, unattended=True)
     assert [run.fail("abc", steps=500), run.fail("bc")] == ["abc", "ade"]
