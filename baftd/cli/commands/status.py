@@ -351,7 +351,7 @@ def _checkpoint_lines(job: JobStatus, reached: int, *, has_coordinator: bool) ->
             lag += "   diverged: a restart skips it" * (tier in job.diverged)
             yield f"{tier:<8} step {step:<{len(str(reached))}}{lag}".rstrip()
     if job.restored is not None:
-        yield f"step {job.restored} is the one to resume from, and is kept until fencing epoch {job.epoch} commits a step"
+        yield f"resumes from step {job.restored}, which is kept until fencing epoch {job.epoch} commits a step"
     elif not job.committed:
         yield (
             "no step committed yet" if has_coordinator else "committed steps are unknown until the coordinator is back"
