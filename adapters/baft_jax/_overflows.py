@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from baft_client.adapter._scale_readings import OverflowTracker, ScaleReadings
+from baft_client.adapter.overflows import OverflowTracker, ScaleReadings
 
 __all__ = ["OverflowWatch"]
 

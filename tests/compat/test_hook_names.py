@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from baft_client.adapter.overflows import OverflowTracker
 from baft_client.loop import LoopCheckpointer
 
 REASONS = ("scheduled", "unscheduled", "pin")
@@ -17,6 +18,7 @@ class Base(LoopCheckpointer):
 
     def __init__(self) -> None:
         self.session, self.calls = Mock(), Mock()
+        self.session._state.overflows = OverflowTracker()
         super().__init__(self.session, Mock(updates=0, inside=False), framework="test")
         self._step = 0
 

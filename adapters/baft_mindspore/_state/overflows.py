@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from mindspore import Tensor, amp, bool_, nn
 
-from baft_client.adapter._scale_readings import ScaleReadings
+from baft_client.adapter.overflows import ScaleReadings
 from baft_mindspore._util.framework import is_compiling
 from baftd.checkpoint.model._overflows import MAX_UNEXPLAINED, OverflowTracker
 

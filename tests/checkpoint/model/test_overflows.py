@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from baft_client.adapter._scale_readings import ScaleReadings
+from baft_client.adapter.overflows import ScaleReadings
 from baftd.checkpoint.model._overflows import OverflowTracker
 from baftd.checkpoint.model.divergence import Divergence, merge_divergences
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
