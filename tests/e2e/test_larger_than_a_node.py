@@ -14,9 +14,9 @@ PANGU_PROGRAM = "tests.support.programs.mindspore_pangu_job"
 PANGU_STATE_BYTES = 5_900_000
 
 
-def reshard(cluster, job, step):
+def reshard(cluster, job, step, *flags):
     """Resume a job whose matrices were saved whole or by rows, by columns. Return the global state that it loads."""
-    assert cluster.command("restore", f"--step={step}", job=job)["step"] == step
+    assert cluster.command("restore", f"--step={step}", *flags, job=job)["step"] == step
     with cluster.training(resumes_at=step, job=job, reshard=True, axis=1, gather_at=[step]) as launch:
         return launch.steps(0, "global")[step]
 
@@ -28,13 +28,14 @@ def test_recover_convert_and_reshard(node_zygote):
         Zygote(TORCH_PROGRAM) as ranks,
         ShardedCluster(node_zygote, ranks, TORCH_PROGRAM, TORCH_STATE_BYTES) as cluster,
     ):
-        pinned = recover_from_everything(cluster)
+        pinned, epoch = recover_from_everything(cluster)
+        selection = (f"--step={pinned}", f"--epoch={epoch}")
         assert cluster.command("verify")["ok"]
 
-        cluster.command("fork", f"--step={pinned}", "--as=fork")
+        cluster.command("fork", *selection, "--as=fork")
         exported = cluster.base / "exported"
         with cluster.training(resumes_at=pinned, job="fork"):
-            cluster.command("export", f"--step={pinned}", "--format=dcp", f"--to={exported}")
+            cluster.command("export", *selection, "--format=dcp", f"--to={exported}")
         expected = cluster.assert_exact(gather_at=[pinned]).steps(0, "global")[pinned]
         assert {"up", "up.exp_avg", "up.exp_avg_sq", "up.step"} < expected["state"].keys()
 
@@ -45,7 +46,7 @@ def test_recover_convert_and_reshard(node_zygote):
         for node in cluster.placement:  # Each now has twice the state.
             node.dirs.more["memory_limit"] = f"{MEMORY_FACTOR * 2 * TORCH_STATE_BYTES} B"
         cluster.reboot()
-        assert reshard(cluster, JOB, pinned) == expected
+        assert reshard(cluster, JOB, pinned, f"--epoch={epoch}") == expected
 
 
 @pytest.mark.full

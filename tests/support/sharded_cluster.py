@@ -162,8 +162,11 @@ class ShardedCluster(Cluster):
         return reference
 
 
-def recover_from_everything(cluster: ShardedCluster) -> int:
-    """Take a new job through each kind of recovery, and return the step that it has pinned at the end."""
+def recover_from_everything(cluster: ShardedCluster) -> tuple[int, int]:
+    """Take a new job through each kind of recovery, and return the step and the epoch that it has pinned at the end.
+
+    The branch that the rollback abandons may have a durable checkpoint of the same step.
+    """
     # A crash, as in the README.
     with cluster.training(resumes_at=0) as launch:
         early = cluster.command("save", "--pin=early")["step"]
@@ -201,7 +204,8 @@ def recover_from_everything(cluster: ShardedCluster) -> int:
     restored = cluster.command("restore")
     assert restored["step"] in launch.steps(0)
     with cluster.training(resumes_at=restored["step"]):
-        return int(cluster.command("save", "--pin=late")["step"])
+        pinned = cluster.command("save", "--pin=late")
+    return pinned["step"], pinned["epoch"]
 
 
 def _tiers(plan: Mapping[str, Any]) -> set[str]:

@@ -108,7 +108,7 @@ def test_the_life_of_a_job(job_daemon: Daemon, cli: Cli) -> None:
         assert code == 0, err
         assert f"step {newest} " in out
         assert "next resume()" in out
-        assert f"resumed from step {newest}, which is kept" in cli("status")[1]
+        assert f"resumes from step {newest}, which is kept" in cli("status")[1]
         assert cli.json("status")[1]["jobs"][0]["restored"] == newest
         second = Run(job_daemon, newest + 50, 2)
         runs.append(second)
