@@ -156,7 +156,9 @@ def _find_writers(rank: RankState, output: _Output, ranks: Sequence[RankState]) 
 
 def _split_lines(pieces: Iterable[tuple[float, bytes]]) -> list[Line]:
     """Give each line the time of its last piece, since it may continue a progress bar that is much older."""
-    lines, unfinished, at = [], b"", 0.0
+    lines = []
+    unfinished = b""
+    at = 0.0
     for at, data in pieces:
         *finished, unfinished = re.split(rb"[\r\n]", unfinished + data)
         lines += [Line(at, text.decode(errors="replace")) for text in finished if text]

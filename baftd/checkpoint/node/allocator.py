@@ -345,7 +345,9 @@ class SlotAllocator:
 
     def reconcile(self, out: EffectsBuilder, only: int | None = None) -> Effects[NodeCommand]:
         """Free the slots that are no longer needed and grant the next ones, for all ranks or `only` one."""
-        view, verified, empty = self._state.view, SlotState.VERIFIED, SlotState.FREE
+        view = self._state.view
+        verified = SlotState.VERIFIED
+        empty = SlotState.FREE
         for rank, table in self._state.tables.items():
             if only not in (None, rank):
                 continue

@@ -78,7 +78,9 @@ class OverflowMonitor:
     def _record(self, rank: int, report: OverflowReport | None) -> None:
         if self._token != self._machine.token:
             self._unproven_before_restart = self.first_unproven_step
-            self._token, self._reports, self._trusted = self._machine.token, {}, set()
+            self._token = self._machine.token
+            self._reports = {}
+            self._trusted = set()
         if report is None or rank in self._trusted or not self._context.settings.divergence_check:
             return
         head = self._machine.history.head

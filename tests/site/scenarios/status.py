@@ -127,7 +127,7 @@ def status_forgets_erased_steps(site):
 
 
 def watch_deaths(site, condition):
-    """Return what status has said about deaths until `condition` holds, and how many the metrics count."""
+    """Return the deaths that status has reported until `condition` holds, and how many the metrics count."""
     from baftd.inspection.health import job_issues
 
     texts, deadline = set(), kernel.now + 400
