@@ -85,9 +85,8 @@ class Remover:
         context, job = self._context, catalog.job
         view = await context.coordinator.view(job)
         is_current = checkpoint in (view.committed, view.restored)
-        # The view has no durable step after a rollback past it, or after the history was lost.
-        newest_durable = view.durable or _find_newest_durable(catalog, await context.coordinator.history(job))
-        is_newest_durable = checkpoint == newest_durable
+        newest_stored = _find_newest_durable(catalog, await context.coordinator.history(job))
+        is_newest_durable = checkpoint in (view.durable, newest_stored)
         if is_current or is_newest_durable or catalog.entries(checkpoint, "memory"):
             _check_stopped(catalog, f"it still needs step {checkpoint.step}")
         relocated = any(entry.saved_as for entry in catalog.entries(checkpoint, "durable").values())

@@ -9,6 +9,7 @@ import re
 import shutil
 from collections.abc import Callable
 from contextlib import closing
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
@@ -203,6 +204,31 @@ def test_the_durable_step_that_a_running_job_resumed_from_cannot_be_removed(
         assert resumed in kept
 
     with_daemon(run_dirs, files, remove)
+
+
+def test_the_newest_durable_step_cannot_be_removed_after_a_rollback_is_undone(
+    run_dirs: RunDirs, files: WatchedFiles
+) -> None:
+    older, newest = KEPT + 1, KEPT + 2
+
+    def roll_back() -> None:
+        for step, attempt in ((older, "a"), (newest, "b")):
+            with start_of(run_dirs, 2, attempt * 32) as ranks:
+                train(ranks, step, step)
+                together(ranks, methodcaller("finish", step))
+        with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
+            operator.request(RestoreRequest(job=JOB, step=older), RestoreReply)
+
+    def undo_and_remove() -> None:
+        with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
+            operator.request(RestoreRequest(job=JOB, step=newest), RestoreReply)
+            with start_of(run_dirs, 2, "c" * 32) as ranks:
+                train(ranks, newest + 1, newest + 5)
+                with pytest.raises(TryAgain, match=f"it still needs step {newest}"):
+                    operator.request(RemoveRequest(job=JOB, step=newest), RemoveReply)
+
+    with_daemon(run_dirs, files, roll_back)
+    with_daemon(run_dirs, files, undo_and_remove)  # This daemon's journal has `older` as the newest durable step.
 
 
 @pytest.mark.parametrize("selection", [{"step": 2}, {"at_most": 2}])
