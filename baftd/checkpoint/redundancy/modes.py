@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 
 from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_per_node, assign_to_all_holders
 from baftd.checkpoint.redundancy._refusals import place_within
@@ -138,106 +138,201 @@ def compare_modes(
     missing = next((rank for rank in range(layout.world) if rank not in node_of_rank), None)
     if missing is not None:
         raise UsageError(f"rank {missing} is not assigned to a node.")
-    replicated = assign_to_all_holders(layout, window_bytes)
-    full_ranges = NodeRanges(replicated, node_of_rank)
-    ranks_on = Counter(node_of_rank[rank] for rank in range(layout.world))
+    estimator = _Estimator(
+        layout,
+        node_of_rank,
+        window_bytes=window_bytes,
+        network_bytes=network_bytes,
+        memory=memory,
+        durable=durable,
+        copies=copies,
+        group=group,
+        domains=domains,
+        aux_capacity=aux_capacity,
+        max_failures=max(max_failures, 1),
+        slots=slots,
+        deduplicate=deduplicate,
+        device=device,
+    )
+    estimates = {mode: estimator.estimate(mode) for mode in MODES}
+    return ModeComparison(estimates[wanted], tuple(estimates.values()))
 
-    @cache
-    def assign(deduplicating: frozenset[str]) -> tuple[Assignment, NodeRanges]:
-        if not deduplicating:
-            return replicated, full_ranges
-        if len(ranks_on) == 1:
-            return assign_deduplicated(layout, window_bytes), full_ranges
-        assignment = assign_per_node(layout, node_of_rank, deduplicating, window_bytes)
-        return assignment, NodeRanges(replicated, node_of_rank, deduplicating)
 
-    def deduplicates(node: str, policy: MemoryPolicy) -> bool:
-        if deduplicate == "never":
+@dataclass(frozen=True)
+class _Placement:
+    """Where a mode stores its replicas, and the memory that each node then needs. See `ModeEstimate` for the rest."""
+
+    replica_plan: ReplicaPlan
+    need: Mapping[str, NodeMemory]
+    spread_memory: int
+    replica_memory: int = 0
+    falls_back: bool = False
+
+
+@dataclass
+class _Estimator:
+    """Estimates each mode for one job. The fields are the arguments of `compare_modes`."""
+
+    layout: Layout
+    node_of_rank: Mapping[int, str]
+    window_bytes: Mapping[int, int] | None
+    network_bytes: int | None
+    memory: int | None
+    durable: bool
+    copies: int
+    group: int
+    domains: Mapping[str, str] | None
+    aux_capacity: int
+    max_failures: int
+    slots: int | None
+    deduplicate: str
+    device: bool
+
+    def __post_init__(self) -> None:
+        self._ranks_on = Counter(self.node_of_rank[rank] for rank in range(self.layout.world))
+        self._replicated = assign_to_all_holders(self.layout, self.window_bytes)
+        self._full_ranges = NodeRanges(self._replicated, self.node_of_rank)
+        # The modes share these results, which are slow to compute for a large job.
+        self._assignments: dict[frozenset[str], tuple[Assignment, NodeRanges]] = {}
+        self._unique_bytes: dict[str, int] = {}
+
+    def estimate(self, mode: Redundancy) -> ModeEstimate:
+        """Return the cost and the fault tolerance of `mode`."""
+        nodes = len(self._ranks_on)
+        count_slots = partial(slot_counts, mode, nodes=nodes, durable=self.durable, configured=self.slots)
+        policy = MemoryPolicy(count_slots(), mode, nodes, self.copies, self.group)
+        deduplicating = frozenset(node for node in self._ranks_on if self._deduplicates(node, policy))
+        if deduplicating not in self._assignments:
+            self._assignments[deduplicating] = self._assign_shards(deduplicating)
+        assignment, ranges = self._assignments[deduplicating]
+
+        placement = self._place_replicas(mode, policy, assignment, ranges)
+        placement = self._fit_replicas(placement, mode, policy, assignment, ranges)
+        need = {node: self._apply_slot_rule(node, usage, policy) for node, usage in placement.need.items()}
+
+        replica_plan = placement.replica_plan
+        tolerance = fault_tolerance(ranges.nodes, replica_plan, max_failures=self.max_failures, durable=self.durable)
+        sent = _max_bytes_sent(ranges, replica_plan)
+        problem = _mode_problem(
+            mode, tolerance, need, self.memory, sent, self.network_bytes, falls_back=placement.falls_back
+        )
+        return ModeEstimate(
+            mode,
+            assignment,
+            replica_plan,
+            tolerance,
+            need,
+            window_fill=_window_fill(assignment),
+            network_bytes=sent,
+            network_fill=0.0 if self.network_bytes is None or not sent else _ratio(sent, self.network_bytes),
+            problem=problem,
+            deduplicating=deduplicating,
+            slots=count_slots(device=self.device),
+            spread_memory=placement.spread_memory,
+            replica_memory=placement.replica_memory,
+            falls_back=placement.falls_back,
+        )
+
+    def _deduplicates(self, node: str, policy: MemoryPolicy) -> bool:
+        is_only_node = len(self._ranks_on) == 1
+        if self.deduplicate == "never":
             return False
-        if len(ranks_on) == 1 and (deduplicate == "always" or policy.mode == "none"):
+        if self.deduplicate == "always":
+            return is_only_node or self._ranks_on[node] > 1
+        if is_only_node and policy.mode == "none":
             return True
-        if deduplicate == "always" or memory is None:
-            return deduplicate == "always" and ranks_on[node] > 1
-        aux, (all_copies, one_copy) = ranks_on[node] * aux_capacity, full_ranges.replicated_bytes(node)
-        shards = full_ranges.total_bytes(node) + aux
-        reduced = layout.unique_bytes + aux if len(ranks_on) == 1 else shards - all_copies + one_copy
-        return policy.should_deduplicate(memory, shards, shards - all_copies, reduced)
+        if self.memory is None:
+            return False
+        aux = self._ranks_on[node] * self.aux_capacity
+        all_copies, one_copy = self._full_ranges.replicated_bytes(node)
+        shards = self._full_ranges.total_bytes(node) + aux
+        reduced = self.layout.unique_bytes + aux if is_only_node else shards - all_copies + one_copy
+        return policy.should_deduplicate(self.memory, shards, shards - all_copies, reduced)
 
-    @cache
-    def unique_bytes(node: str) -> int:
-        return full_ranges.total_bytes(node) - full_ranges.replicated_bytes(node)[0] + ranks_on[node] * aux_capacity
+    def _assign_shards(self, deduplicating: frozenset[str]) -> tuple[Assignment, NodeRanges]:
+        if not deduplicating:
+            return self._replicated, self._full_ranges
+        if len(self._ranks_on) == 1:
+            return assign_deduplicated(self.layout, self.window_bytes), self._full_ranges
+        assignment = assign_per_node(self.layout, self.node_of_rank, deduplicating, self.window_bytes)
+        return assignment, NodeRanges(self._replicated, self.node_of_rank, deduplicating)
 
-    def slot_rule(node: str, need: NodeMemory, policy: MemoryPolicy) -> SlotRule:
-        if memory is None or policy.nodes < 2:
-            return SlotRule.USUAL
-        return policy.slot_rule(memory, need.slot_bytes, unique_bytes(node))
-
-    def required_memory(node: str, need: NodeMemory, policy: MemoryPolicy) -> int:
-        """Return the bytes for a node's buffers and for the slots that it does not give up for optional ones."""
-        is_usual = slot_rule(node, need, policy) is SlotRule.USUAL
-        return need.buffers + need.slot_bytes * (policy.unpaced_slots if is_usual else policy.slots.minimum)
-
-    def apply_slot_rule(node: str, need: NodeMemory, policy: MemoryPolicy) -> NodeMemory:
-        rule = slot_rule(node, need, policy)
-        if rule is SlotRule.USUAL or memory is None:
-            return need
-        has_third = rule is SlotRule.CAPPED and policy.slots.steady * need.slot_bytes <= memory
-        return need.with_slots(policy.slots.steady if has_third else MIN_SLOTS)
-
-    estimates = []
-    for mode in MODES:
-        counts = slot_counts(mode, nodes=len(ranks_on), durable=durable, configured=slots)
-        policy = MemoryPolicy(counts, mode, len(ranks_on), copies, group)
-        deduplicating = frozenset(node for node in ranks_on if deduplicates(node, policy))
-        assignment, ranges = assign(deduplicating)
-        estimate_memory = partial(
-            memory_per_node, assignment, node_of_rank,
-            durable=durable, aux_capacity=aux_capacity, slots=slots, limit=memory, device=device,
-        )  # fmt: skip
+    def _place_replicas(
+        self, mode: Redundancy, policy: MemoryPolicy, assignment: Assignment, ranges: NodeRanges
+    ) -> _Placement:
+        """Place all replicas, while each node refuses the optional ones for which it lacks memory."""
         refusing: set[str] = set()
         spread_memory = 0
         while True:  # A refusal moves replicas to balanced holders, which may then have to refuse others.
-            replica_plan = ReplicaPlan.of(mode, ranges, copies=copies, group=group, domains=domains, refusing=refusing)
-            need = estimate_memory(replica_plan)
-            required = {node: required_memory(node, need[node], policy) for node in replica_plan.optional}
-            if not (short := {node for node in required if memory is not None and required[node] > memory}):
-                break
+            replica_plan = ReplicaPlan.of(
+                mode, ranges, copies=self.copies, group=self.group, domains=self.domains, refusing=refusing
+            )
+            need = self._estimate_memory(assignment, replica_plan)
+            required = {node: self._required_memory(node, need[node], policy) for node in replica_plan.optional}
+            short = {node for node in required if self.memory is not None and required[node] > self.memory}
+            if not short:
+                return _Placement(replica_plan, need, spread_memory)
             refusing |= short
             spread_memory = spread_memory or max(required.values())
-        kept = {node: counts.minimum * need[node].slot_bytes for node in need}
-        fullest = max((kept[node] + need[node].buffers for node in need if need[node].buffers), default=0)
-        replica_memory = 0
-        falls_back = False
-        if memory is not None and fullest > memory:
-            free = {node: memory - kept[node] for node in need}
-            fitting = place_within(replica_plan, ranges, {node: need[node].slot_bytes for node in need}, free)
-            falls_back = fitting is None
-            if fitting is None or _count_replicas(fitting) < _count_replicas(replica_plan):
-                replica_memory = with_metadata(fullest, max(ranks_on.values()))
-            replica_plan = fitting or ReplicaPlan(mode)
-            need = estimate_memory(replica_plan)
-        need = {node: apply_slot_rule(node, need[node], policy) for node in need}
-        tolerance = fault_tolerance(ranges.nodes, replica_plan, max_failures=max(max_failures, 1), durable=durable)
-        sent = _max_bytes_sent(ranges, replica_plan)
-        estimates.append(
-            ModeEstimate(
-                mode,
-                assignment,
-                replica_plan,
-                tolerance,
-                need,
-                window_fill=_window_fill(assignment),
-                network_bytes=sent,
-                network_fill=0.0 if network_bytes is None or not sent else _ratio(sent, network_bytes),
-                problem=_mode_problem(mode, tolerance, need, memory, sent, network_bytes, falls_back=falls_back),
-                deduplicating=deduplicating,
-                slots=slot_counts(mode, nodes=len(ranks_on), durable=durable, configured=slots, device=device),
-                spread_memory=spread_memory,
-                replica_memory=replica_memory,
-                falls_back=falls_back,
-            )
+
+    def _fit_replicas(
+        self, placement: _Placement, mode: Redundancy, policy: MemoryPolicy, assignment: Assignment, ranges: NodeRanges
+    ) -> _Placement:
+        """Move or drop the replicas that do not fit beside their holder's minimum number of slots."""
+        need = placement.need
+        slot_bytes = {node: usage.slot_bytes for node, usage in need.items()}
+        kept = {node: policy.slots.minimum * slot_bytes[node] for node in need}
+        fullest = max((kept[node] + usage.buffers for node, usage in need.items() if usage.buffers), default=0)
+        if self.memory is None or fullest <= self.memory:
+            return placement
+
+        free = {node: self.memory - kept[node] for node in need}
+        fitting = place_within(placement.replica_plan, ranges, slot_bytes, free)
+        drops_replicas = fitting is None or _count_replicas(fitting) < _count_replicas(placement.replica_plan)
+        replica_plan = fitting or ReplicaPlan(mode)
+        return _Placement(
+            replica_plan,
+            self._estimate_memory(assignment, replica_plan),
+            placement.spread_memory,
+            replica_memory=with_metadata(fullest, max(self._ranks_on.values())) if drops_replicas else 0,
+            falls_back=fitting is None,
         )
-    return ModeComparison(next(estimate for estimate in estimates if estimate.mode == wanted), tuple(estimates))
+
+    def _estimate_memory(self, assignment: Assignment, replica_plan: ReplicaPlan) -> Mapping[str, NodeMemory]:
+        return memory_per_node(
+            assignment,
+            self.node_of_rank,
+            replica_plan,
+            durable=self.durable,
+            aux_capacity=self.aux_capacity,
+            slots=self.slots,
+            limit=self.memory,
+            device=self.device,
+        )
+
+    def _count_unique_bytes(self, node: str) -> int:
+        if node not in self._unique_bytes:
+            all_copies, _ = self._full_ranges.replicated_bytes(node)
+            aux = self._ranks_on[node] * self.aux_capacity
+            self._unique_bytes[node] = self._full_ranges.total_bytes(node) - all_copies + aux
+        return self._unique_bytes[node]
+
+    def _slot_rule(self, node: str, need: NodeMemory, policy: MemoryPolicy) -> SlotRule:
+        if self.memory is None or policy.nodes < 2:
+            return SlotRule.USUAL
+        return policy.slot_rule(self.memory, need.slot_bytes, self._count_unique_bytes(node))
+
+    def _required_memory(self, node: str, need: NodeMemory, policy: MemoryPolicy) -> int:
+        """Return the bytes for a node's buffers and for the slots that it does not give up for optional ones."""
+        is_usual = self._slot_rule(node, need, policy) is SlotRule.USUAL
+        return need.buffers + need.slot_bytes * (policy.unpaced_slots if is_usual else policy.slots.minimum)
+
+    def _apply_slot_rule(self, node: str, need: NodeMemory, policy: MemoryPolicy) -> NodeMemory:
+        rule = self._slot_rule(node, need, policy)
+        if rule is SlotRule.USUAL or self.memory is None:
+            return need
+        has_third = rule is SlotRule.CAPPED and policy.slots.steady * need.slot_bytes <= self.memory
+        return need.with_slots(policy.slots.steady if has_third else MIN_SLOTS)
 
 
 def _mode_problem(
