@@ -17,7 +17,7 @@ from baftd.daemon.status._stragglers import compare_nodes
 from baftd.daemon.status._survival import find_survival
 from baftd.inspection._incidents import select_incident
 from baftd.inspection._runs import with_roster
-from baftd.wire.messages.progress import JobProgress, JobReport
+from baftd.wire.messages.progress import AttemptFailure, IncidentStatus, JobProgress, JobReport
 
 __all__ = ["STALL_TIMEOUT", "summarize_job", "with_roster"]
 
@@ -46,20 +46,14 @@ def summarize_job(
     incident = select_incident(roster, (report.incident for report in reports.values()))
     attempt, state, alive, stall, warning = judge_attempt(reports, is_complete=is_complete, leases=leases)
     if not attempt:
-        step = max(((one.epoch, one.step) for one in reports.values()), default=(0, 0))[1]
+        _, step = max(((report.epoch, report.step) for report in reports.values()), default=(0, 0))
         return JobProgress(state=state, step=step, alive=alive, incident=incident)
-    problems = [f"on {name}: {one.problem}" for name, one in sorted(attempt.items()) if one.problem and name != node]
-    has_own_problem = node in attempt and bool(attempt[node].problem)
-    failures = [report.failure for report in attempt.values() if report.failure is not None]
-    # Only the incident names suspects. The rank that exits first or is furthest behind may only have waited.
-    if incident is not None:
-        blamed = incident.suspects if incident.kind in ("error", "shared_error", "hardware") else ()
-        causes = [one for one in failures if one.node in blamed or now - one.age > incident.at + STALL_TIMEOUT]
-        has_followed = bool(blamed) or incident.kind in ("hang", "lost")
-        failures = causes or [replace(one, has_followed=has_followed) for one in failures]
-        if incident.is_ongoing and incident.kind == "hang":
-            stall, warning = stall and _HUNG, ""
+    if incident is not None and incident.is_ongoing and incident.kind == "hang":
+        stall = _HUNG if stall else ""
+        warning = ""
     statistics = max(report.bad_statistics for report in attempt.values())
+    warnings = (warning, statistics, _describe_remote_problem(attempt, node))
+    step_ages = [report.step_age for report in attempt.values() if report.step_age is not None]
     comparison = compare_nodes(attempt if state == "training" else {})
     running = attempt.values() if state in RUNNING else ()
     return JobProgress(
@@ -67,11 +61,11 @@ def summarize_job(
         nodes=sorted(attempt),
         world=max(report.world for report in attempt.values()),
         step=max(report.step for report in attempt.values()),
-        step_age=min((one.step_age for one in attempt.values() if one.step_age is not None), default=None),
+        step_age=min(step_ages, default=None),
         step_seconds=max(report.step_seconds for report in attempt.values()),
         stall=stall[:4000],
-        warnings=[text[:4000] for text in (warning, statistics, *problems[: 0 if has_own_problem else 1]) if text],
-        failure=max(failures, key=lambda failure: failure.age, default=None),
+        warnings=[text[:4000] for text in warnings if text],
+        failure=_select_failure(attempt, incident, now),
         survival=find_survival(attempt) if state in RUNNING else None,
         stragglers=comparison.stragglers,
         unwatched=comparison.unwatched,
@@ -82,3 +76,27 @@ def summarize_job(
         alive=alive,
         incident=incident,
     )
+
+
+def _describe_remote_problem(attempt: Mapping[str, JobReport], node: str) -> str:
+    """Return the problem of the first node that has one, or an empty string if `node` has a problem of its own."""
+    troubled = [name for name, report in attempt.items() if report.problem]
+    if not troubled or node in troubled:
+        return ""
+    first = min(troubled)
+    return f"on {first}: {attempt[first].problem}"
+
+
+def _select_failure(
+    attempt: Mapping[str, JobReport], incident: IncidentStatus | None, now: float
+) -> AttemptFailure | None:
+    """Return the earliest failure that may be a cause, or else the earliest one."""
+    failures = [report.failure for report in attempt.values() if report.failure is not None]
+    if incident is not None:
+        # Only the incident names suspects. The rank that exits first or is furthest behind may only have waited.
+        blamed = incident.suspects if incident.kind in ("error", "shared_error", "hardware") else ()
+        ended_at = incident.at + STALL_TIMEOUT  # A later failure has a cause of its own.
+        causes = [failure for failure in failures if failure.node in blamed or now - failure.age > ended_at]
+        has_followed = bool(blamed) or incident.kind in ("hang", "lost")
+        failures = causes or [replace(failure, has_followed=has_followed) for failure in failures]
+    return max(failures, key=lambda failure: failure.age, default=None)
