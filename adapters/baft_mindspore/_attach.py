@@ -13,6 +13,7 @@ from mindspore import amp, nn
 from baft_client.adapter.extra import ExtraState
 from baft_client.device.copier import StreamCopier
 from baft_client.session import Session
+from baft_client.snapshot.controller import ScheduleInfo
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._device.placement import DeviceParameters, LayoutChecker
 from baft_mindspore._device.transport import open_device
@@ -21,7 +22,7 @@ from baft_mindspore._launch.gate import LaunchAwareStream, LaunchGate
 from baft_mindspore._launch.native import install_if_enabled
 from baft_mindspore._layout.group import identify
 from baft_mindspore._layout.layout import RankLayout, rank_layout
-from baft_mindspore._layout.parallel import GRAPH_PARALLEL
+from baft_mindspore._layout.parallel import GRAPH_PARALLEL, ParallelConfig
 from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
 from baft_mindspore._pauses import install_pauses
 from baft_mindspore._rollback import refuse_in_process_recovery
@@ -138,85 +139,117 @@ def attach_to_session(
     install_pauses()
     if compile_cache.is_enabled():
         compile_cache.refuse_unconnected_graphs()
-    if not isinstance(network, nn.Cell):
-        raise UsageError(
-            f"invalid network: expected a mindspore.nn.Cell, got {type(network).__name__}.",
-            hint="Pass further networks by name: attach(generator, optimizers, extra={'critic': critic}, ...).",
-        )
-    optimizers = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
-    for one in optimizers:
-        check_optimizer(one)
-    given = dict(extra or {})
-    others = {name: value for name, value in given.items() if parameters_in(value, name) or _is_walked(value)}
-    by_value = {name: value for name, value in given.items() if name not in others}
+    _check_network(network)
+    optimizers = _list_optimizers(optimizer)
+    with_parameters, by_value = _split_extra(extra or {})
     extras = ExtraState(by_value, walker=MindSporeWalker)
-    graph = ms.get_context("mode") == ms.GRAPH_MODE
-    device = open_device(str(ms.get_context("device_target")), graph=graph, index=int(ms.get_context("device_id")))
+
+    is_graph_mode = ms.get_context("mode") == ms.GRAPH_MODE
+    device_target = str(ms.get_context("device_target"))
+    device = open_device(device_target, graph=is_graph_mode, index=int(ms.get_context("device_id")))
     launch_callback = install_if_enabled(settings)
     if device is not None and launch_callback is not None:
         device = device._replace(compute=LaunchAwareStream(device.compute))
+
     session = get_session()
     try:
         step = find_step(network, optimizers, session.world, session.rank)
-        parallel, compiled = step.parallel, graph or step.wrapper is not None
-        sharded = compiled and parallel.mode in GRAPH_PARALLEL
-        if sharded:
-            step.check_compiled([one.parameter for one in find_parameters(network, optimizers) if one.weight])
+        parallel = step.parallel
+        is_compiled = is_graph_mode or step.wrapper is not None
+        is_sharded = is_compiled and parallel.mode in GRAPH_PARALLEL
+        if is_sharded:
+            step.check_compiled([named.parameter for named in find_parameters(network, optimizers) if named.weight])
         checker = None if device is None else LayoutChecker(device)
-
-        def layout(found: Sequence[NamedParameter], layouts: Any = step.layouts) -> RankLayout:
-            return rank_layout(
-                {one.name: tuple(one.parameter.shape) for one in found},
-                session.rank,
-                session.world,
-                parallel,
-                updated={one.name for one in found if one.updated},
-                layouts=layouts,
-                strategy=_paths(strategy),
-            )
+        find_layout = partial(_find_layout, session, parallel, _paths(strategy))
 
         def register(found: Sequence[NamedParameter]) -> Parameters:
-            local = select_local(found, parallel, graph=compiled, placeholders=step.placeholders if step.cached else ())
+            placeholders = step.placeholders if step.cached else ()
+            local = select_local(found, parallel, graph=is_compiled, placeholders=placeholders)
+            shards = find_layout(found, step.layouts).shards
             if checker is None:
-                return Parameters(local, stable=stable, shards=layout(found).shards)
-            return DeviceParameters(local, checker, stable=stable, shards=layout(found).shards)
+                return Parameters(local, stable=stable, shards=shards)
+            return DeviceParameters(local, checker, stable=stable, shards=shards)
 
         registry = StateRegistry(
-            network, optimizers, others, by_value, register, captured=step.captured, sharded=sharded
+            network, optimizers, with_parameters, by_value, register, captured=step.captured, sharded=is_sharded
         )
         validate(registry.state_dict())
-        found = registry.found
-        parts = layout(found)
-        step.check_cached_restart(found, partial(layout, found))
+        layout = find_layout(registry.found, step.layouts)
+        step.check_cached_restart(registry.found, partial(find_layout, registry.found))
+
+        session.stages = layout.stages
+        session.coordinates = dict(layout.coordinates)
+        session.schedule = _find_schedule(session, parallel, profile, is_on_device=device is not None)
+        make_checkpointer: Callable[..., Checkpointer] = Checkpointer
         if device is not None:
             session.device = StreamCopier(lambda source: device)
-        session.stages, session.coordinates = parts.stages, dict(parts.coordinates)
-        idle = 0.0 if profile is None else profiled_idle_fraction(Path(profile), session.rank)
-        session.schedule = schedule_of(parallel, session.rank, session.world, idle)
-        if device is not None and profile is not None:
-            get_logger("mindspore").warning(
-                "profile_places_no_copies", why="host time does not tell when a device is idle",
-                note="profile= only improves the estimate of idle time",
-                hint="For a compiled step, turn on the `launch_callback` setting to copy in pipeline bubbles.",
-            )  # fmt: skip
+            make_checkpointer = partial(DeviceCheckpointer, compute=device.compute)
         launch_gate = None
         if launch_callback is not None:
             launch_gate = partial(LaunchGate, launch_callback, session, runtime=device and device.runtime)
-        make = Checkpointer if device is None else partial(DeviceCheckpointer, compute=device.compute)
-        return make(
+        not_updated = {named.name for named in registry.found if not named.updated}
+        return make_checkpointer(
             session,
             registry,
             optimizers,
             extras,
-            strategy=encode_cuts(parts.cuts, parallel.stages) if parts.cuts else b"",
-            alike={one.name for one in found if not one.updated} if parallel.mode == "data_parallel" else (),
-            hooks=not graph,
+            strategy=encode_cuts(layout.cuts, parallel.stages) if layout.cuts else b"",
+            alike=not_updated if parallel.mode == "data_parallel" else (),
+            hooks=not is_graph_mode,
             launches=launches,
             launch_gate=launch_gate,
         )
     except BaseException:
         session.close()
         raise
+
+
+def _check_network(network: object) -> None:
+    if not isinstance(network, nn.Cell):
+        raise UsageError(
+            f"invalid network: expected a mindspore.nn.Cell, got {type(network).__name__}.",
+            hint="Pass further networks by name: attach(generator, optimizers, extra={'critic': critic}, ...).",
+        )
+
+
+def _list_optimizers(given: Any) -> list[Any]:
+    optimizers = list(given) if isinstance(given, (list, tuple)) else [given]
+    for optimizer in optimizers:
+        check_optimizer(optimizer)
+    return optimizers
+
+
+def _split_extra(extra: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the entries that are searched for parameters, and those that are saved by value."""
+    searched = {name: value for name, value in extra.items() if parameters_in(value, name) or _is_walked(value)}
+    return searched, {name: value for name, value in extra.items() if name not in searched}
+
+
+def _find_layout(
+    session: Session,
+    parallel: ParallelConfig,
+    strategy: Path | list[Path] | None,
+    found: Sequence[NamedParameter],
+    layouts: Any,
+) -> RankLayout:
+    shapes = {named.name: tuple(named.parameter.shape) for named in found}
+    updated = {named.name for named in found if named.updated}
+    return rank_layout(
+        shapes, session.rank, session.world, parallel, updated=updated, layouts=layouts, strategy=strategy
+    )
+
+
+def _find_schedule(
+    session: Session, parallel: ParallelConfig, profile: str | Path | None, *, is_on_device: bool
+) -> ScheduleInfo | None:
+    idle = 0.0 if profile is None else profiled_idle_fraction(Path(profile), session.rank)
+    if is_on_device and profile is not None:
+        get_logger("mindspore").warning(
+            "profile_places_no_copies", why="host time does not tell when a device is idle",
+            note="profile= only improves the estimate of idle time",
+            hint="For a compiled step, turn on the `launch_callback` setting to copy in pipeline bubbles.",
+        )  # fmt: skip
+    return schedule_of(parallel, session.rank, session.world, idle)
 
 
 def _is_walked(value: object) -> bool:
@@ -229,7 +262,7 @@ def _is_walked(value: object) -> bool:
 def _paths(strategy: str | Path | Sequence[str | Path] | None) -> Path | list[Path] | None:
     if strategy is None or isinstance(strategy, (str, Path)):
         return None if strategy is None else Path(strategy)
-    return [Path(one) for one in strategy]
+    return [Path(path) for path in strategy]
 
 
 def scalers_of(network: Any) -> dict[str, Any]:

@@ -232,32 +232,50 @@ def _members(owner: Any) -> Iterator[_Member]:
             write = None if has_type(owner, tuple) else partial(owner.__setitem__, index)
             yield index, partial(_item, owner, index), write
     elif has_type(owner, FunctionType):
-        for name, cell in zip(owner.__code__.co_freevars, owner.__closure__ or (), strict=True):
-            yield name, partial(_contents, cell), partial(setattr, cell, "cell_contents")
-        if _is_user_code(owner.__globals__):
-            yield from _entries(owner.__globals__, _names_in(owner.__code__))
-            yield from _constants(owner.__defaults__ or ())
+        yield from _function_members(owner)
     elif has_type(owner, type):
-        if is_user_class(owner):
-            for name in list(vars(owner)):
-                yield name, partial(vars(owner).get, name), partial(setattr, owner, name)
-            yield from _constants(owner.__bases__)
+        yield from _class_members(owner)
     elif has_type(owner, (MethodType, partial, staticmethod, classmethod)) or is_opaque_iterator(owner):
-        referents = gc.get_referents(owner)  # for a generator, these include the iterators of its `for` loops
-        if has_type(owner, GeneratorType) and any(each is owner.gi_frame for each in referents):  # Python 3.10
-            referents += gc.get_referents(owner.gi_frame)
-        yield from _constants(referents[:MAX_ITEMS])
+        yield from _opaque_members(owner)
     else:
-        attributes = instance_dict(owner)
-        if type(attributes) is dict:
-            yield from _entries(attributes, [name for name in list(attributes) if "_hooks" not in str(name)])
-            for name in _numeric_defaults(type(owner)):  # the first assignment creates the instance's own attribute
-                if name not in attributes:
-                    default = getattr(type(owner), name)
-                    yield name, partial(attributes.get, name, default), partial(attributes.__setitem__, name)
-        for name in getattr(type(owner), "__slots__", ()) if is_user_class(type(owner)) else ():
-            yield name, partial(getattr, owner, name, None), partial(setattr, owner, name)
-        yield "__class__", partial(type, owner), None
+        yield from _instance_members(owner)
+
+
+def _function_members(function: Any) -> Iterator[_Member]:
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        yield name, partial(_contents, cell), partial(setattr, cell, "cell_contents")
+    if _is_user_code(function.__globals__):
+        yield from _entries(function.__globals__, _names_in(function.__code__))
+        yield from _constants(function.__defaults__ or ())
+
+
+def _class_members(kind: type) -> Iterator[_Member]:
+    if not is_user_class(kind):
+        return
+    for name in list(vars(kind)):
+        yield name, partial(vars(kind).get, name), partial(setattr, kind, name)
+    yield from _constants(kind.__bases__)
+
+
+def _opaque_members(owner: Any) -> Iterator[_Member]:
+    referents = gc.get_referents(owner)  # for a generator, these include the iterators of its `for` loops
+    if has_type(owner, GeneratorType) and any(referent is owner.gi_frame for referent in referents):  # Python 3.10
+        referents += gc.get_referents(owner.gi_frame)
+    yield from _constants(referents[:MAX_ITEMS])
+
+
+def _instance_members(instance: Any) -> Iterator[_Member]:
+    kind = type(instance)
+    attributes = instance_dict(instance)
+    if type(attributes) is dict:
+        yield from _entries(attributes, [name for name in list(attributes) if "_hooks" not in str(name)])
+        for name in _numeric_defaults(kind):  # the first assignment creates the instance's own attribute
+            if name not in attributes:
+                yield name, partial(attributes.get, name, getattr(kind, name)), partial(attributes.__setitem__, name)
+    if is_user_class(kind):
+        for name in getattr(kind, "__slots__", ()):
+            yield name, partial(getattr, instance, name, None), partial(setattr, instance, name)
+    yield "__class__", partial(type, instance), None
 
 
 def _numeric_defaults(kind: type) -> list[str]:

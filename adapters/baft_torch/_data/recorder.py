@@ -266,7 +266,9 @@ class Recorder:
         reference = self._iterator = weakref.ref(iterator)
         if self._restored_seed is not None:
             iterator._base_seed = self._restored_seed
-        self.seed, self.workers, self._hides_start = iterator._base_seed, int(loader.num_workers), False
+        self.seed = iterator._base_seed
+        self.workers = int(loader.num_workers)
+        self._hides_start = False
         if self.workers:
             fetcher = RecordingFetcher()
             fetcher.keeps_state = is_map_style(loader) or is_persistent(loader) or has_state(loader)
