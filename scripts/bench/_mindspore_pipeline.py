@@ -7,8 +7,6 @@ settings. The third has neither and keeps MindSpore's fastest launch path, so th
 
 from __future__ import annotations
 
-import json
-import math
 import os
 import subprocess
 import sys
@@ -16,29 +14,24 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
 from statistics import fmean, median_low
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from _blocks import BLOCK_STEPS, STAGES, Pipeline, Step, add_overhead, note_strategy, snapshot_interval
 from _effects import overlap
 from _report import Report, interleave, median, ratio
 from _service import ROOT, Service
-from _training import Trainer
 
 sys.path.append(str(ROOT))
 
 from baftd.system._cgroups import usable_cores
-from baftd.wire.client import Connection
-from baftd.wire.messages import PacingStatus, StatusReply, StatusRequest
 from scripts.harness.auto_parallel import environment
 
 __all__ = ["PANGU", "Measurement", "Program", "add_default", "bench_pipeline", "bytes_in_gaps", "measure"]
 
-STAGES, MICRO_BATCHES = 2, 4
-BLOCK_STEPS = {"pipeline": 4, "default": 4, "none": 4, "model_checkpoint": 1, "async_model_checkpoint": 1}
-"""Measured steps per block. One more comes first, in which the stages fall into step and background work starts."""
+MICRO_BATCHES = 4
 DESCRIPTIONS = {
     "pipeline": "baftd with launch_callback",
     "default": "baftd without launch_callback",
@@ -47,7 +40,6 @@ DESCRIPTIONS = {
 }
 BUSY_CORES = 3 * STAGES
 """Cores that a job needs with MindSpore's default launch queue, for which one thread per rank spins during the step."""
-Step = dict[str, Any]
 
 
 class Program(NamedTuple):
@@ -74,44 +66,15 @@ class Measurement(NamedTuple):
     default_steps: list[tuple[Step, ...]]
 
 
-class Pipeline:
-    """The ranks of one job."""
-
-    def __init__(self, stack: ExitStack, program: Program, environ: Mapping[str, str], disk: Path, **spec: Any) -> None:
-        """Start the ranks, which `stack` ends."""
-        scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk))
-        harness = environment(scratch, threads=2)
-        paths = [harness["PYTHONPATH"], environ["PYTHONPATH"], *map(str, program.packages)]
-        harness["PYTHONPATH"] = os.pathsep.join(paths)
-        harness["REGISTER_PATH"] = str(ROOT / "adapters/baft_mindspore/integrations/mindformers")
-        harness["LOCAL_DEFAULT_PATH"] = scratch  # for MindFormers' log files
-        self._ranks = []
-        for rank in range(STAGES):
-            own = SimpleNamespace(environ={**environ, **harness, "RANK_ID": str(rank), "RANK_SIZE": str(STAGES)})
-            self._ranks.append(Trainer(own, script=program.script, scratch=scratch, **spec))
-            stack.callback(self._ranks[-1].close)
-        self._replies = [rank.lines() for rank in self._ranks]
-        self.steps: list[tuple[Step, ...]] = []
-        """What each stage measured in each step of `time_block`."""
-
-    def wait(self) -> list[tuple[Step, ...]]:
-        """Wait for the current block, and return its steps."""
-        return list(zip(*(next(replies)["steps"] for replies in self._replies), strict=True))
-
-    def run(self, method: str, steps: int) -> list[tuple[Step, ...]]:
-        """Run a block, and return its steps."""
-        for rank in self._ranks:
-            rank.proceed(json.dumps({"method": method, "steps": steps}))
-        return self.wait()
-
-    def time_block(self, method: str, interval: int = 1) -> float:
-        """Run a block, and return the mean seconds per step of the first stage, which begins and ends each step.
-
-        The measured steps are a multiple of the snapshot `interval`, so that they have their share of the snapshots.
-        """
-        steps = self.run(method, 1 + interval * math.ceil(BLOCK_STEPS[method] / interval))
-        self.steps += steps
-        return fmean(stages[0]["seconds"] for stages in steps[1:])
+def _start_job(stack: ExitStack, program: Program, environ: Mapping[str, str], disk: Path, **spec: Any) -> Pipeline:
+    scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk))
+    harness = environment(scratch, threads=2)
+    paths = [harness["PYTHONPATH"], environ["PYTHONPATH"], *map(str, program.packages)]
+    harness["PYTHONPATH"] = os.pathsep.join(paths)
+    harness["REGISTER_PATH"] = str(ROOT / "adapters/baft_mindspore/integrations/mindformers")
+    harness["LOCAL_DEFAULT_PATH"] = scratch  # for MindFormers' log files
+    environs = [{**environ, **harness, "RANK_ID": str(rank), "RANK_SIZE": str(STAGES)} for rank in range(STAGES)]
+    return Pipeline(stack, environs, script=program.script, scratch=scratch, **spec)
 
 
 def bytes_in_gaps(step: Step) -> float:
@@ -146,8 +109,8 @@ def measure(
         services, jobs = {}, {}
         for name, settings in (("pipeline", {"launch_callback": "true"}), ("default", {})):
             services[name] = stack.enter_context(Service(durable=disk, settings={"interval": "auto", **settings}))
-            jobs[name] = Pipeline(stack, program, services[name].environ | runtime, disk, job=program.job, **spec)
-        plain = Pipeline(stack, program, Service.plain_environ() | runtime, disk, job="", **spec)
+            jobs[name] = _start_job(stack, program, services[name].environ | runtime, disk, job=program.job, **spec)
+        plain = _start_job(stack, program, Service.plain_environ() | runtime, disk, job="", **spec)
         for job in (*jobs.values(), plain):
             job.wait()
         for method in ("none", *program.savers):
@@ -156,14 +119,14 @@ def measure(
             job.run(name, settle)
 
         def time_block(name: str) -> float:
-            pacing = _pacing(services[name]) if name in services else None
-            return jobs.get(name, plain).time_block(name, pacing.interval if pacing else 1)
+            if name in jobs:
+                return jobs[name].time_block(name, interval=snapshot_interval(services[name]))
+            return plain.time_block(name, steps=1 if name in program.savers else BLOCK_STEPS)
 
         methods = {name: partial(time_block, name) for name in (*jobs, "none", *program.savers)}
         times = interleave(methods, 0, warm_up=0, seconds=seconds)
         for name, service in services.items():
-            if pacing := _pacing(service):
-                report.note(f"{program.job}, {DESCRIPTIONS[name]}: strategy {pacing.rung}: {pacing.why}")
+            note_strategy(report, service, f"{program.job}, {DESCRIPTIONS[name]}")
         if trace:
             command = [sys.executable, "-m", "baftd.cli.main", "trace", "-o", str(trace)]
             subprocess.run(command, env=services["pipeline"].environ, stdout=sys.stderr, timeout=60, check=True)
@@ -171,18 +134,12 @@ def measure(
         f"Simulated device time of {program.job}: {STAGES} stages with {MICRO_BATCHES} micro-batches sleep for "
         f"{3 * forward * (MICRO_BATCHES + STAGES - 1):.2f} s of a {fmean(times['none']):.2f} s step. "
         f"Each method ran {len(times['none'])} blocks. The framework's checkpoint writes "
-        f"{fmean(one['file_bytes'] for one in plain.steps[-1]) / 1e6:.0f} MB per stage."
+        f"{fmean(stage['file_bytes'] for stage in plain.blocks[-1][-1]) / 1e6:.0f} MB per stage."
     )
-    steps = jobs["pipeline"].steps
+    steps = list(chain.from_iterable(jobs["pipeline"].blocks))
     if gates := {stage["gate"] for stages in steps for stage in stages if "gate" in stage} - {"launch_callback"}:
         raise RuntimeError(f"expected the launch callback, got gates {gates}. Run baftd selftest --framework mindspore")
-    return Measurement(times, steps, jobs["default"].steps)
-
-
-def _pacing(service: Service) -> PacingStatus | None:
-    with Connection(service.socket, connect_timeout=5.0) as connection:
-        status = connection.request(StatusRequest(), 10.0)
-    return status.jobs[0].pacing if isinstance(status, StatusReply) else None
+    return Measurement(times, steps, list(chain.from_iterable(jobs["default"].blocks)))
 
 
 def bench_pipeline(report: Report, disk: Path, **sizes: Any) -> None:
@@ -190,24 +147,17 @@ def bench_pipeline(report: Report, disk: Path, **sizes: Any) -> None:
     measured = measure(report, PANGU, disk, **sizes)
     _add_snapshots(report, measured.steps)
     _add_interval(report, "interval_pipeline_steps", measured.steps, goal=1.0)
-    _add_overhead(report, "overhead_pipeline_percent", measured, "pipeline", goal=1.0)
+    times = measured.times
+    add_overhead(report, "overhead_pipeline_percent", times["pipeline"], times["none"], DESCRIPTIONS["pipeline"], 1.0)
     add_default(report, measured, overhead="overhead_default_percent", interval="interval_default_steps")
     for method in PANGU.savers:
-        _add_overhead(report, f"overhead_{method}_percent", measured, method)
+        add_overhead(report, f"overhead_{method}_percent", times[method], times["none"], DESCRIPTIONS[method])
 
 
 def add_default(report: Report, measured: Measurement, *, overhead: str, interval: str) -> None:
     """Report the overhead and the snapshot interval without `launch_callback`, under these names."""
     _add_interval(report, interval, measured.default_steps)
-    _add_overhead(report, overhead, measured, "default")
-
-
-def _add_overhead(report: Report, name: str, measured: Measurement, method: str, goal: float | None = None) -> None:
-    value, error = ratio(measured.times[method], measured.times["none"], fmean)
-    report.add(
-        name, (100 * (value - 1), 100 * error), unit="%", goal=goal, better="lower",
-        how=f"{DESCRIPTIONS[method]}; mean step time, relative to a job without checkpoints",
-    )  # fmt: skip
+    add_overhead(report, overhead, measured.times["default"], measured.times["none"], DESCRIPTIONS["default"])
 
 
 def _add_interval(report: Report, name: str, steps: Sequence[tuple[Step, ...]], goal: float | None = None) -> None:

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import argparse
 import shutil
-import sys
 from importlib.metadata import distributions
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2]))
-
+from _blocks import add_overhead
 from _mindspore_pipeline import PANGU, Program, add_default, bytes_in_gaps, measure
 from _report import Report
-from _stacks import Unavailable, add_overhead, add_snapshots, alternation_seconds
+from _stacks import Unavailable, add_snapshots, alternation_seconds
 
 from scripts.harness.frameworks import framework_directory
 

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from importlib.util import find_spec
-from pathlib import Path
-
-sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from _report import Report
 from _stacks import Unavailable, measure

@@ -1,8 +1,7 @@
 """Measure a training stack's pipeline: without checkpoints, with baftd, and with its own asynchronous checkpoint.
 
-Two equal jobs take turns running short blocks of steps, so that changes in the machine's speed affect them alike. One
-has baftd, which chooses its interval. A third job uses the stack's own checkpoint at every step. It runs last and
-alone, because its writes outlast a block.
+Two equal jobs take turns, as _blocks.py describes. One has baftd, which chooses its interval. A third job uses the
+stack's own checkpoint at every step. It runs last and alone, because its writes outlast a block.
 
 A byte counts as copied in a bubble if baftd's trace puts it in a window and the rank's own record shows no simulated
 device work at that time.
@@ -17,30 +16,25 @@ from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, median
-from types import SimpleNamespace
 from typing import Any
 
+from _blocks import STAGES, Pipeline, Step, add_overhead, note_strategy, snapshot_interval
 from _effects import overlap
 from _ports import free_port
 from _report import Report, interleave, ratio
 from _service import Service
-from _training import Trainer
 
 from baftd.pipeline.events import Event, EventKind, unpack_events
 from baftd.wire.client import Connection
-from baftd.wire.messages import StatusReply, StatusRequest, TraceReply, TraceRequest
+from baftd.wire.messages import TraceReply, TraceRequest
 
-__all__ = ["Unavailable", "add_overhead", "add_snapshots", "alternation_seconds", "measure"]
+__all__ = ["Unavailable", "add_snapshots", "alternation_seconds", "measure"]
 
-STAGES = 2
-BLOCK_STEPS = 4
-"""Measured steps per block. One more comes first, in which the stages fall into step and background work starts."""
 OWN_BLOCKS = 4
 """The stack's own checkpoint costs so much that a few blocks suffice."""
 MAX_STEPS = 20_000
 """The length of the programs' training, which no run reaches."""
 _COPIES = (EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE)
-Step = dict[str, Any]
 Trace = dict[tuple[int, int], list[Event]]
 """Events by (rank, step), from that step boundary to the next."""
 
@@ -49,42 +43,19 @@ class Unavailable(Exception):
     """A stack cannot run here. The message says what to install or pass."""
 
 
-class _Job:
-    """The stages of one job, which use `ranks/stack_recorder.py`."""
-
-    def __init__(self, cleanup: ExitStack, environ: Mapping[str, str], disk: Path, **spec: Any) -> None:
-        """Start the ranks, which `cleanup` ends."""
-        scratch = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk))
-        group = {
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(free_port()),
-            "WORLD_SIZE": str(STAGES),
-            "GLOO_SOCKET_IFNAME": "lo",
-        }
-        self._ranks = []
-        for rank in range(STAGES):
-            own = SimpleNamespace(environ={**environ, **group, "RANK": str(rank), "LOCAL_RANK": str(rank)})
-            self._ranks.append(Trainer(own, scratch=scratch, steps=MAX_STEPS, **spec))
-            cleanup.callback(self._ranks[-1].close)
-        self._replies = [rank.lines() for rank in self._ranks]
-        self.steps: list[tuple[Step, ...]] = []
-        """What each stage recorded in the measured steps."""
-        self._wait()
-
-    def _wait(self) -> list[tuple[Step, ...]]:
-        return list(zip(*(next(replies)["steps"] for replies in self._replies), strict=True))
-
-    def run(self, steps: int) -> list[tuple[Step, ...]]:
-        """Run a block, and return its steps."""
-        for rank in self._ranks:
-            rank.proceed(str(steps))
-        return self._wait()
-
-    def time_block(self) -> float:
-        """Run a block, and return the mean seconds per step of the first stage, which begins and ends each step."""
-        measured = self.run(1 + BLOCK_STEPS)[1:]
-        self.steps += measured
-        return fmean(stages[0]["seconds"] for stages in measured)
+def _start_job(cleanup: ExitStack, environ: Mapping[str, str], disk: Path, **spec: Any) -> Pipeline:
+    """Start stages that use `ranks/stack_recorder.py`, and wait until they are set up."""
+    scratch = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk))
+    group = {
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(free_port()),
+        "WORLD_SIZE": str(STAGES),
+        "GLOO_SOCKET_IFNAME": "lo",
+    }
+    environs = [{**environ, **group, "RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(STAGES)]
+    job = Pipeline(cleanup, environs, scratch=scratch, steps=MAX_STEPS, **spec)
+    job.wait()
+    return job
 
 
 def alternation_seconds(options: argparse.Namespace) -> float:
@@ -106,27 +77,29 @@ def measure(report: Report, stack: str, options: argparse.Namespace, *, settle: 
     seconds = alternation_seconds(options)
     spec = {**spec, "job": stack, "seconds": seconds}
     with ExitStack() as cleanup:
-        plain = _Job(cleanup, Service.plain_environ(), options.disk, method="none", **spec)
+        plain = _start_job(cleanup, Service.plain_environ(), options.disk, method="none", **spec)
         service = cleanup.enter_context(Service(durable=options.disk, settings={"interval": "auto"}))
-        saved = _Job(cleanup, service.environ, options.disk, method="baftd", **spec)
-        saved.run(settle)
+        saved = _start_job(cleanup, service.environ, options.disk, method="baftd", **spec)
+        saved.run("baftd", settle)
         trace: Trace = {}
 
         def time_saved_block() -> float:
-            step_seconds = saved.time_block()
+            step_seconds = saved.time_block("baftd", interval=snapshot_interval(service))
             trace.update(_read_trace(service, stack))  # the daemon keeps only recent steps
             return step_seconds
 
-        times = interleave({"none": plain.time_block, "baftd": time_saved_block}, 0, seconds=seconds)
-        saved.run(2)  # a step's events reach the daemon at a later boundary
+        methods = {"none": lambda: plain.time_block("none"), "baftd": time_saved_block}
+        times = interleave(methods, 0, seconds=seconds)
+        saved.run("baftd", 2)  # a step's events reach the daemon at a later boundary
         trace.update(_read_trace(service, stack))
-        _note_strategy(report, service, stack)
-        add_snapshots(report, stack, [_copied_bytes(trace, stages) for stages in saved.steps])
+        note_strategy(report, service, stack)
+        measured_steps = [stages for block in saved.blocks for stages in block[1:]]
+        add_snapshots(report, stack, [_copied_bytes(trace, stages) for stages in measured_steps])
         add_overhead(report, f"{stack}_overhead_percent", times["baftd"], times["none"], "baftd")
 
-        saving_itself = _Job(cleanup, Service.plain_environ(), options.disk, method="own", **spec)
+        saving_itself = _start_job(cleanup, Service.plain_environ(), options.disk, method="own", **spec)
         baseline = times["none"][-OWN_BLOCKS:]
-        own_times = [saving_itself.time_block() for _ in baseline]
+        own_times = [saving_itself.time_block("own") for _ in baseline]
         add_overhead(report, f"{stack}_own_overhead_percent", own_times, baseline, own)
 
 
@@ -135,14 +108,6 @@ def _read_trace(service: Service, job: str) -> Trace:
         reply = connection.request(TraceRequest(job=job), 30.0)
     assert isinstance(reply, TraceReply)
     return {(step.rank, step.step): list(unpack_events(step.events)) for step in reply.steps}
-
-
-def _note_strategy(report: Report, service: Service, job: str) -> None:
-    with Connection(service.socket, connect_timeout=5.0) as connection:
-        reply = connection.request(StatusRequest(job=job), 10.0)
-    assert isinstance(reply, StatusReply)
-    if pacing := reply.jobs[0].pacing:
-        report.note(f"{job}: strategy {pacing.rung}: {pacing.why}")
 
 
 def _copied_bytes(trace: Trace, stages: Sequence[Step]) -> tuple[float, float]:
@@ -178,13 +143,4 @@ def add_snapshots(report: Report, stack: str, steps: Sequence[tuple[float, float
     report.add(
         f"{stack}_bubble_percent", ratio([100 * nbytes for nbytes in inside], sizes, fmean), unit="%", goal=95.0,
         better="higher", how=f"bytes copied in bubbles, of {fmean(sizes) / 1e6:.0f} MB per snapshot of all ranks",
-    )  # fmt: skip
-
-
-def add_overhead(report: Report, name: str, times: Sequence[float], plain: Sequence[float], method: str) -> None:
-    """Report a method's overhead, from its mean step time in each round and that of the job without checkpoints."""
-    value, error = ratio(times, plain, fmean)
-    report.add(
-        name, (100 * (value - 1), 100 * error), unit="%", goal=None, better="lower",
-        how=f"{method}; mean step time in {len(times)} blocks, relative to {fmean(plain):.2f} s without checkpoints",
     )  # fmt: skip

@@ -7,6 +7,7 @@ Each stack has a module `_stack_<name>.py` with `add_options(parser)` and `bench
 from __future__ import annotations
 
 import importlib
+import sys
 from pathlib import Path
 
 from _budget import parse_minutes
@@ -16,6 +17,7 @@ from _stacks import Unavailable
 
 def main() -> None:
     """Run the benchmark and print the report. A missed goal does not change the exit code."""
+    sys.path.append(str(Path(__file__).resolve().parents[2]))  # The stacks import scripts.harness.
     paths = sorted(Path(__file__).parent.glob("_stack_*.py"))
     stacks = {path.stem.removeprefix("_stack_"): importlib.import_module(path.stem) for path in paths}
     parser = make_parser("Benchmark snapshots in real pipeline programs, with sleeps in place of device time.")

@@ -1,7 +1,6 @@
 """The side of a pipeline stage that `_mindspore_pipeline.py` drives. Import it first, because it takes over stdout.
 
-Each line on stdin requests a block of steps with one checkpoint method, and is answered by a line with their
-measurements on stdout.
+_blocks.py describes the lines on stdin and stdout.
 """
 
 # ruff: noqa: E402

@@ -1,6 +1,6 @@
 """The side of a PyTorch stage that `_stacks.py` drives: simulated device time, and blocks of steps.
 
-Each line on stdin requests a number of steps, and is answered by a line with their measurements on stdout.
+_blocks.py describes the lines on stdin and stdout. A job has only one method.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Recorder:
 
     def _next_block(self) -> None:
         print(json.dumps({"steps": self._steps}), file=self._parent, flush=True)
-        self._block_length = int(input())
+        self._block_length = json.loads(input())["steps"]
         self._steps = []
         self._began = time.perf_counter()
 
