@@ -155,6 +155,7 @@ def test_resumes_a_subclass_with_peft_whose_optimizer_swaps_weights(trainers: Tr
     assert "torn" not in run.output  # `strict` would also raise when a loaded machine has no free slot
     again = trainers.run(**config).check()
     assert "no steps remain" in again.output
+    assert "fresh=True" not in again.output, "an auto-attached script cannot pass it"
     assert again.reports[0]["result"] == trainers.reference(**config)
 
 
@@ -247,7 +248,10 @@ class TestTrainerCheckpoints:
         trainers.run(**self.CONFIG, kill=2).check_killed()
         trainers.run(**self.CONFIG, job=None, kill=7, commit=False).check_killed()
         (trainers.output / "checkpoint-9").mkdir()
-        report = trainers.finish(**self.CONFIG, train={"resume_from_checkpoint": True})
+        run = trainers.run(**self.CONFIG, train={"resume_from_checkpoint": True}).check()
+        assert "which is newer than baftd's step 2" in run.output
+        assert "`extra`" not in run.output, "the script has none"
+        report = run.reports[0]
         assert report["starts"] == [6]
         assert report["result"]["weights"] == trainers.reference(**self.CONFIG)["weights"]
 

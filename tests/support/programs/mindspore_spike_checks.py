@@ -77,6 +77,10 @@ def check_skipped_steps_stay_exact_across_failures() -> None:
     with Logged() as log:
         assert Script("gate", skip_steps=range(6, 7)).train(Mode())
     assert "no_gate" not in log.text, log.text
+    assert "next epochs" not in log.text
+    with Logged() as log:
+        assert Script("across", skip_steps=range(EPOCH - 1, EPOCH + 4)).train(Mode())
+    assert f"steps {EPOCH - 1} to {EPOCH}. The range's other 3 are in the next epochs" in log.text, log.text
     emulate_sink_mode([], build=False)
     compare(SINKS, range(3, 11))
 

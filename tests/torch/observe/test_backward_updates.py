@@ -122,7 +122,8 @@ def decay_in_a_hook(training: Training) -> None:
 
 def ddp_hook(training: Training, optimizer: type = torch.optim.SGD) -> None:
     training.model = nn.parallel.DistributedDataParallel(training.model)
-    training.model._register_fused_optim(optimizer, 0.01)
+    with pytest.warns(DeprecationWarning, match="`TorchScript` support"):  # PyTorch overrides any filter for it
+        training.model._register_fused_optim(optimizer, 0.01)
     training.model.register_forward_pre_hook(lambda model, _: model.zero_grad())
     training.stepped = []
 
