@@ -81,6 +81,7 @@ def measure(report: Report, stack: str, options: argparse.Namespace, *, settle: 
         service = cleanup.enter_context(Service(durable=options.disk, settings={"interval": "auto"}))
         saved = _start_job(cleanup, service.environ, options.disk, method="baftd", **spec)
         saved.run("baftd", settle)
+        plain.run("none", settle)  # Periodic work, such as torchtitan's garbage collection, then falls in one round.
         trace: Trace = {}
 
         def time_saved_block() -> float:

@@ -24,7 +24,7 @@ def main() -> None:
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for checkpoint files")
     parser.add_argument("--only", choices=list(stacks), action="append", help="run only this stack; may be repeated")
     parser.add_argument(
-        "--minutes", type=parse_minutes, default=8.0, help="time for which a program's jobs take turns (default: 8)"
+        "--minutes", type=parse_minutes, default=15.0, help="time for which a program's jobs take turns (default: 15)"
     )
     for stack in stacks.values():
         stack.add_options(parser)
