@@ -85,10 +85,11 @@ class Comparison:
         self.report.add(name, measured, unit=unit, goal=goal, better="lower", how=how)
 
     def compare(self, models: Mapping[str, MethodModel], options: argparse.Namespace) -> None:
-        """Run the arms. baftd and the method that should lose the fewest steps get all failures, the rest half."""
-        counts, seed = (options.failures, options.exceptions, options.drains), options.seed
-        count, exceptions, drains = (min(1, one) if options.quick else one for one in counts)
-        mean_steps, half = self.bench.scale.mean_steps, (count + 1) // 2
+        """Run the arms. baftd alternates with the method that should lose the fewest steps."""
+        counts = (options.failures, options.exceptions, options.drains)
+        count, exceptions, drains = (min(1, wanted) if options.quick else wanted for wanted in counts)
+        seed = options.seed
+        mean_steps = self.bench.scale.mean_steps
         step_seconds = models["baftd"].step
         setups = {
             method: Setup(
@@ -98,37 +99,37 @@ class Comparison:
             for method, model in models.items()
         }  # fmt: skip
 
-        def arm(setup: Setup, count: int, exceptions: int = 0) -> Arm:
+        def arm(setup: Setup, exceptions: int = 0) -> Arm:
             ranks = LAUNCHES[self.launch]
             failures = seeded_failures(self.kind, count, ranks, seed)
-            return Arm(
-                setup, failures + seeded_failures("exception", exceptions * (self.launch != "nodes"), ranks, seed)
-            )
+            if self.launch != "nodes":
+                failures += seeded_failures("exception", exceptions, ranks, seed)
+            return Arm(setup, failures)
 
         peers = sorted(
             models.keys() - {"baftd"}, key=lambda peer: (models[peer].lost_steps(setups[peer].interval), peer)
         )
         main = {"baftd": replace(setups["baftd"], warm=True), **{peer: setups[peer] for peer in peers[:1]}}
-        arms = {name: arm(setup, count, exceptions) for name, setup in main.items()}
+        arms = {name: arm(setup, exceptions) for name, setup in main.items()}
         default = replace(setups["baftd"], interval=0, first_steps=max(WARM_UP_STEPS, self.bench.scale.warm_up))
         groups = [arms]
         if self.launch == "nodes":
             # The first node must also notice that only the other one's rank has died. Twice in a row would evict that.
-            for index, kill in enumerate(seeded_failures("sigkill", half, 2, seed)):
+            for index, kill in enumerate(seeded_failures("sigkill", (count + 1) // 2, 2, seed)):
                 arms["baftd"].failures.insert(2 * index + 1, replace(kill, rank=1))
             arms["baftd"].failures += seeded_failures("drain", drains, 2, seed)
-            arms["baftd_cold"] = arm(setups["baftd"], count)
+            arms["baftd_cold"] = arm(setups["baftd"])
             groups = [{name: one} for name, one in arms.items()]  # three nodes leave no memory for another job
         if not options.brief:
-            groups.append({"baftd_default": arm(default, half)})
+            groups.append({"baftd_default": arm(default)})
         for group in groups:
             if selected := {name: one for name, one in group.items() if name in (*options.arms, *peers)}:
                 self.run(selected)
         for peer in peers[1:]:
-            self.run({peer: arm(setups[peer], half)})
+            self.run({peer: arm(setups[peer])})
         if peers and not options.brief:
             best = self.best_peer(self.kind)
-            self.run({f"{best}_warm": arm(replace(setups[best], warm=True), half)})
+            self.run({f"{best}_warm": arm(replace(setups[best], warm=True))})
         if peers:
             self.add_ratios()
 
@@ -287,11 +288,10 @@ def main() -> None:
     parser = make_parser(__doc__ or "")
     parser.add_argument("--only", choices=LAUNCHES, help="run only this launch command")
     parser.add_argument("--peers", nargs="*", choices=COST_INTERVALS, help="the other methods (default: all)")
+    parser.add_argument("--failures", type=int, default=4, help="kills or node losses per method (default: 4)")
     parser.add_argument(
-        "--failures", type=int, default=4,
-        help="kills or node losses for baftd and its closest peer; the other runs get half (default: 4)",
-    )  # fmt: skip
-    parser.add_argument("--exceptions", type=int, default=2, help="exceptions for those two (default: %(default)s)")
+        "--exceptions", type=int, default=2, help="exceptions for baftd and its closest peer (default: %(default)s)"
+    )
     parser.add_argument("--drains", type=int, default=2, help="drains for baftd on two nodes (default: %(default)s)")
     parser.add_argument(
         "--arms", nargs="*", choices=BAFTD_ARMS, default=BAFTD_ARMS,
