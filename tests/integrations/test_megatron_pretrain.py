@@ -46,13 +46,17 @@ EXPERTS = (
 OWN = "--save own --load own --save-interval 4"
 
 
-def checkout() -> Path:
+def checkout(directory: Path) -> Path:
+    """Return a path from which to import the real loop. A checkout's files are linked into `directory`."""
     wheel = framework_path("megatron")  # it has the compiled dataset helpers
     if WHEEL_HAS_LOOP:
         return wheel
     if "MEGATRON_LM" not in os.environ:
         pytest.skip("set MEGATRON_LM to a checkout of Megatron-LM")
-    return Path(os.environ["MEGATRON_LM"]).resolve()
+    for entry in Path(os.environ["MEGATRON_LM"]).resolve().iterdir():
+        if entry.name not in ("tests", "scripts"):  # they would hide this project's
+            (directory / entry.name).symlink_to(entry)
+    return directory
 
 
 class Pretrain:
@@ -71,9 +75,10 @@ class Pretrain:
 
 
 @pytest.fixture(scope="module", params=["stand-in", pytest.param("real", marks=pytest.mark.full)])
-def loop(request: pytest.FixtureRequest) -> Iterator[tuple[Zygote, bool]]:
+def loop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Zygote, bool]]:
     is_real = request.param == "real"
-    with Zygote(PROGRAM, path=[checkout() if is_real else framework_path("megatron")]) as running:
+    path = checkout(tmp_path_factory.mktemp("megatron-lm")) if is_real else framework_path("megatron")
+    with Zygote(PROGRAM, path=[path]) as running:
         yield running, is_real
 
 
@@ -300,7 +305,9 @@ def test_interrupted_fine_tuning_resumes(pretrain: Pretrain, layout: str, source
 
 @pytest.mark.full
 def test_check_says_exact(tmp_path: Path) -> None:
-    env = {**os.environ, "PYTHONPATH": f"{checkout()}{os.pathsep}{ROOT}", "GLOO_SOCKET_IFNAME": "lo"}
+    links = tmp_path / "megatron-lm"
+    links.mkdir()
+    env = {**os.environ, "PYTHONPATH": f"{checkout(links)}{os.pathsep}{ROOT}", "GLOO_SOCKET_IFNAME": "lo"}
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     command = [*launcher, "-m", "scripts.harness.megatron_lm", *f"{COMMON} {PLAIN}".split()]
     options = ("--auto-attach", "--steps", "7", "--kill-after", "4")
