@@ -34,6 +34,7 @@ def test_marks_survive_the_loss_of_memory_and_history(node_zygote, tmp_path):
     with deploy("single", node_zygote, durable_keep="1") as site:
         run = site.train(until=9, save=[2, 4, 5, 7], poison=(0, 4, 99, "nan", None), end="finish")
         assert "training has diverged" in run.log
+        assert "`baftd run --unattended` restarts the job by itself" in run.log
         site.wait_durable((1, 3), (1, 9))
         site.nodes[0].daemon.terminate()
         assert "step 3 " in site.cli("restore", "--to", tmp_path / "out")

@@ -53,7 +53,8 @@ class Difference:
         more = f" and {len(self.names) - 1} more" if len(self.names) > 1 else ""
         return (
             f"the replicas of {self.tensor!r}{more} differ between ranks {min(self.ranks)} and {max(self.ranks)} at "
-            f"step {self.step}. If that is intended, as in local SGD, {_declaration(self.tensor, framework)}. "
+            f"step {self.step}. A NaN on one rank can cause that. "
+            f"If the difference is intended, as in local SGD, {_declaration(self.tensor, framework)}. "
             "Otherwise, check the gradient synchronization and the devices of these ranks"
         )
 

@@ -120,10 +120,10 @@ class DivergenceMonitor:
         finite = mark.last_finite
         target = f"step {finite.step}" if finite is not None else "the newest finite checkpoint, if there is one"
         return (
-            f"training has diverged: {mark}. A restart resumes from {target}. If that diverges again, select an "
-            f"earlier step with `baftd restore --job {self._machine.job} --step "
-            "N` or use a new job name. If these values "
-            "are intended, restart the daemon with divergence_check = false."
+            f"training has diverged: {mark}. A restart resumes from {target}. The cause can be in any step since "
+            "then. `baftd run --unattended` restarts the job by itself. If it diverges again, select an earlier step "
+            f"with `baftd restore --job {self._machine.job} --step N` or use a new job name. If these values are "
+            "intended, restart the daemon with divergence_check = false."
         )
 
     @property

@@ -99,7 +99,7 @@ def test_a_requested_snapshot_compares_all_bytes(pair, options):
             assert "optim.0.a.momentum" in saved
             assert len(saved & {"model.a", "model.b"}) == 1
         flip(ranks[1], "model.b", UNSAMPLED)
-        with pytest.raises(Degraded, match=r"'model\.b' differ between ranks 0 and 1 at step 2"):
+        with pytest.raises(Degraded, match=r"'model\.b' differ between ranks 0 and 1 at step 2\. A NaN on one"):
             on_both(ranks, save_next_step)
 
 
