@@ -358,8 +358,9 @@ class RedisCoordinator:
             )
             return (*seen, *opened)
 
+        durable = wire.format_checkpoint(plan.checkpoint) if plan.is_durable and plan.checkpoint else None
         async with self._on_confirmed_primary():
-            await self._update_history(job, change)
+            await self._update_history(job, change, durable=durable)
         await self._claim_ownership(job)
         return self._jobs.view(job)
 

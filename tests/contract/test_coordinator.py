@@ -156,6 +156,24 @@ def test_no_fencing_epoch_opens_while_the_disk_is_full(stage: Stage) -> None:
     run(scenario())
 
 
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_an_epoch_can_open_with_a_durable_parent(stage: Stage, is_durable: bool) -> None:
+    async def scenario() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 2)
+        found = inventory_of(*(shard(token, rank, 4, 2) for rank in range(2)), highest=4)
+        plan = replace(await coordinator.plan("gpt", [found], world=2), is_durable=is_durable)
+        view = await coordinator.open_epoch("gpt", "b" * 32, plan, world=2, expected=1)
+        expected = CheckpointId(1, 4) if is_durable else None
+        assert view.durable == expected
+        restarted = await stage.open()
+        assert (await restarted.view("gpt")).durable == expected
+        await restarted.close()
+        await coordinator.close()
+
+    run(scenario())
+
+
 def test_the_plan_uses_the_newest_complete_step_and_falls_back_after_a_bad_source(stage: Stage) -> None:
     async def scenario() -> None:
         coordinator = await stage.open()

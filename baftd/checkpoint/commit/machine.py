@@ -411,6 +411,9 @@ class JobCoordinator:
         records += self.history.open_epoch(
             token, world=world, parent=plan.checkpoint, expected=expected, rollback=plan.rollback
         )
+        if plan.is_durable and plan.checkpoint is not None and plan.checkpoint != self._durable.latest:
+            self._durable.latest = plan.checkpoint
+            records.append({"k": "durable", "checkpoint": checkpoint_record(plan.checkpoint)})
         self._begin_epoch(now)
         return Effects(tuple(records), (PublishView(self.view),))
 

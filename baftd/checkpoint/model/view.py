@@ -26,8 +26,8 @@ class JobView:
         store: The coordinator instance ID.
         lineage: The head epoch and its ancestors, newest first.
         committed: The newest checkpoint committed in memory: a step of the head epoch, or its resume checkpoint.
-        durable: The newest checkpoint in the lineage whose write the coordinator has confirmed. After a rollback, its
-            undoing or a lost history, the durable tier can hold a newer one, which nothing may have verified.
+        durable: The newest checkpoint in the lineage that the coordinator has seen written, or that `baftd restore`
+            has selected in the durable tier. After another rollback or a lost history, that tier can hold a newer one.
         aborted: Aborted steps of the head epoch that some rank still holds.
         persist: The steps to write to the durable tier.
         replicated: The newest checkpoint in the lineage that is replicated to other nodes.

@@ -49,7 +49,9 @@ class RestorePlan:
         sources: One source for each rank that saved the checkpoint.
         passed_over: The reason why each newer step was skipped, newest first.
         incomplete: Those of these reasons where shards are merely absent, with no sign of damage. Not serialized.
+        abandoned: Those of these reasons that are about an abandoned branch. Not serialized.
         rollback: What the epoch that opens with this plan records. Not serialized.
+        is_durable: That epoch takes the checkpoint for the newest durable one. Not serialized.
     """
 
     checkpoint: CheckpointId | None
@@ -61,6 +63,8 @@ class RestorePlan:
     highest_step: int
     incomplete: frozenset[str] = field(default=frozenset(), compare=False)
     rollback: Rollback | None = field(default=None, compare=False)
+    abandoned: frozenset[str] = field(default=frozenset(), compare=False)
+    is_durable: bool = field(default=False, compare=False)
 
     @property
     def step(self) -> int:
@@ -165,7 +169,15 @@ def plan_restore(
             raise _world_size_error(checkpoint, first.world, world)
         passed_over = _reasons_to_report(history, reasons, checkpoint)
         return RestorePlan(
-            checkpoint, first.token, first.updates, first.world, chosen, passed_over, highest, frozenset(incomplete)
+            checkpoint,
+            first.token,
+            first.updates,
+            first.world,
+            chosen,
+            passed_over,
+            highest,
+            incomplete=frozenset(incomplete),
+            abandoned=frozenset(text for skipped, text in reasons.items() if history.is_abandoned(skipped)),
         )
     raise NothingRestorable(
         _nothing_restorable_message(highest, step, at_most, list(reasons.values())),
@@ -476,8 +488,11 @@ def _nothing_restorable_message(highest: int, step: int | None, at_most: int | N
 
 
 def _nothing_restorable_hint(step: int | None, at_most: int | None) -> str:
-    if step is not None or at_most is not None:
-        return "Run `baftd list` to see the available checkpoints."
+    listing = "Run `baftd list` to see the available checkpoints."
+    if step is not None:
+        return f"{listing} `baftd restore --at-most {step}` selects the newest one up to that step."
+    if at_most is not None:
+        return listing
     return (
         "Start the daemons of the missing nodes, and run `baftd doctor` to check that the nodes accept each other's "
         "keys (the `allowed` file). Otherwise, train from step 0 under a new job name."

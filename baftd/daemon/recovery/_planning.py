@@ -135,7 +135,8 @@ class Restorer(Surveyor):
     async def _describe_unqueried_nodes(self, survey: JobSurvey, plan: RestorePlan) -> list[str]:
         """Return notes on the nodes whose shards `plan` could not consider."""
         notes = [f"node {node} could not be queried for its shards: {why}" for node, why in survey.unreachable.items()]
-        if plan.passed_over and (lost := await self.unreachable_nodes(replace(survey, unreachable={}))):
+        skips_wanted_step = not plan.abandoned.issuperset(plan.passed_over)
+        if skips_wanted_step and (lost := await self.unreachable_nodes(replace(survey, unreachable={}))):
             notes.append(
                 f"nodes that were not queried may hold newer steps: {join_limited(lost)}; run `baftd start` there if "
                 "these machines are up"

@@ -14,6 +14,7 @@ because it is unknown where the ranks will run.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 from baftd.checkpoint.model.history import EpochConflict
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -177,6 +178,7 @@ class Selection(Restore):
     # ------------------------------------------------------------------ 5. applying
 
     async def _apply(self, epoch: int) -> FencingToken:
+        self.plan = replace(self.plan, is_durable=await self._is_selected_step_durable())
         self.is_applied = True
         try:
             token = await self.open_epoch(epoch)
@@ -196,6 +198,12 @@ class Selection(Restore):
                 f"command when the tier is writable: {problem}"
             )
         return token
+
+    async def _is_selected_step_durable(self) -> bool:
+        """Ask the survey, because the coordinator remembers only one durable step, which a rollback may abandon."""
+        stored = self.survey.filter_sources(lambda held: held.source.tier == "durable")
+        history = await self._context.coordinator.history(self._job.name)
+        return self.plan.checkpoint in restorable(history, stored.inventories)
 
     async def _hand_over(self, token: FencingToken) -> None:
         """Notify the job's nodes, and have them load what they should hold. The next `resume()` needs neither."""

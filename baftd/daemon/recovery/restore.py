@@ -100,6 +100,8 @@ class Restore:
             self.survey, self.plan = chosen
         self.highest_step = job.highest_step
         """The highest step that the job had reached. The job's own record is reset by the new epoch."""
+        self._branch_step = self.highest_step
+        """The same, without the branches that earlier rollbacks have abandoned."""
         self._context = job.context
         self._job = job
         self._spec = spec
@@ -114,7 +116,7 @@ class Restore:
     @property
     def lost_steps(self) -> int:
         """Return the number of steps that have to be trained again."""
-        return max(0, self.highest_step - self.plan.step)
+        return max(0, self._branch_step - self.plan.step)
 
     async def run(self) -> FencingToken:
         """Restore the job and return the attempt's token.
@@ -156,6 +158,7 @@ class Restore:
                 raise _no_lease_error(name, self._context.node, unasked)
             self.highest_step = max(self.highest_step, self.survey.highest_step)
             history = await self._context.coordinator.history(name)
+            self._branch_step = self._find_branch_step(history)
             epoch, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt
             own = head if head is not None and head.token.incarnation == spec.attempt_id else None
             try:
@@ -164,6 +167,13 @@ class Restore:
             except (NothingRestorable, RestoreRefused):
                 if spec.dry_run or not self.survey.is_partial or not await retry.wait(self.survey.unreachable):
                     raise
+
+    def _find_branch_step(self, history: History) -> int:
+        may_be_abandoned = history.rollback is not None and self.highest_step <= history.rollback.abandoned_step
+        reported = self._job.planner.latest_step + 1 if may_be_abandoned else self.highest_step
+        saved = {held.shard.checkpoint for inventory in self.survey.inventories for held in inventory.shards}
+        steps = [checkpoint.step for checkpoint in saved if not history.is_abandoned(checkpoint)]
+        return max([reported, *steps])
 
     async def _survey(self) -> JobSurvey:
         """Survey the job. A silent node is not awaited if it has no rank and the others have the newest commit."""

@@ -12,17 +12,19 @@ from contextlib import closing
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from baftd.checkpoint.model._rollback import choose_checkpoint
 from baftd.daemon.recovery import _selection, retry
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery._preserve import Abandoned, preserve
 from baftd.daemon.service import Service, ServiceHooks
 from baftd.errors import NothingRestorable, TryAgain
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
-from baftd.wire.messages import RemoveReply, RemoveRequest, RestoreReply, RestoreRequest
+from baftd.wire.messages import RemoveReply, RemoveRequest, RestoreReply, RestoreRequest, StatusReply, StatusRequest
 from scripts.harness.daemon import RunDirs
 from tests.support.fakes.wire_rank import JOB, WireRank, start_of, together, train
 from tests.support.images import make_slot, save
@@ -229,6 +231,62 @@ def test_the_newest_durable_step_cannot_be_removed_after_a_rollback_is_undone(
 
     with_daemon(run_dirs, files, roll_back)
     with_daemon(run_dirs, files, undo_and_remove)  # This daemon's journal has `older` as the newest durable step.
+
+
+def test_a_rollback_to_a_durable_step_shows_it_as_durable(run_dirs: RunDirs, files: WatchedFiles) -> None:
+    def roll_back() -> None:
+        with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
+            operator.request(RestoreRequest(job=JOB, step=2), RestoreReply)
+            with start_of(run_dirs, 2, "a" * 32) as ranks:
+                train(ranks, 3, 4)
+                (job,) = operator.request(StatusRequest(job=JOB), StatusReply).jobs
+        assert job.committed == {"memory": 4, "durable": 2}
+        kept = [found.checkpoint.step for found in DirectoryTier(run_dirs.durable, node="node-a").list(JOB)]
+        assert sorted(kept) == list(range(1, KEPT + 1))
+
+    with_daemon(run_dirs, files, roll_back)
+
+
+def test_lost_steps_leave_out_an_abandoned_branch(run_dirs: RunDirs, files: WatchedFiles) -> None:
+    def roll_back() -> None:
+        with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
+            assert operator.request(RestoreRequest(job=JOB, step=2), RestoreReply).lost_steps == KEPT - 2
+            with start_of(run_dirs, 2, "a" * 32) as ranks:
+                train(ranks, 3, 4)
+                newest = operator.request(RestoreRequest(job=JOB, dry_run=True), RestoreReply)
+                older = operator.request(RestoreRequest(job=JOB, step=1, dry_run=True), RestoreReply)
+        assert (newest.step, newest.lost_steps) == (4, 0)
+        assert (older.step, older.lost_steps) == (1, 3)
+
+    with_daemon(run_dirs, files, roll_back)
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_lost_node_is_named_only_if_a_wanted_step_is_skipped(
+    run_dirs: RunDirs, files: WatchedFiles, monkeypatch: pytest.MonkeyPatch, is_rolled_back: bool
+) -> None:
+    def resume() -> None:
+        if is_rolled_back:
+            with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
+                operator.request(RestoreRequest(job=JOB, step=KEPT - 1), RestoreReply)
+        else:
+            next(run_dirs.durable.rglob(f"step-*{KEPT}.e1/rank-*1.manifest")).write_bytes(b"damaged")
+        monkeypatch.setattr(Restorer, "unreachable_nodes", AsyncMock(return_value=["node-x"]))
+        with start_of(run_dirs, 2, "a" * 32) as ranks:
+            plan = ranks[0].plan
+        assert plan.step == KEPT - 1
+        assert any("may hold newer steps: node-x" in line for line in plan.passed_over) != is_rolled_back
+
+    with_daemon(run_dirs, files, resume)
+
+
+def test_a_step_without_a_checkpoint_points_to_at_most(run_dirs: RunDirs, files: WatchedFiles) -> None:
+    def select() -> None:
+        refused = pytest.raises(NothingRestorable, match="`baftd restore --at-most 99`")
+        with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator, refused:
+            operator.request(RestoreRequest(job=JOB, step=99), RestoreReply)
+
+    with_daemon(run_dirs, files, select)
 
 
 @pytest.mark.parametrize("selection", [{"step": 2}, {"at_most": 2}])
