@@ -166,7 +166,9 @@ def test_the_load_is_kept_only_for_another_layout(pretrain: Pretrain) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("loop", ["real"], indirect=True)
 def test_a_job_that_began_from_megatrons_checkpoint_resumes(pretrain: Pretrain) -> None:
-    layout = "--train-iters 8 --bf16 --use-distributed-optimizer --ckpt-format torch"
+    layout = "--train-iters 8 --bf16 --ckpt-format torch"
+    if WHEEL_HAS_LOOP:  # without Apex, 0.16 cannot load its own file of this optimizer
+        layout += " --use-distributed-optimizer"
     pretrain(f"{layout} {OWN} --exit-interval 4").check()
     arguments = f"{layout} --load own"
     env = {"TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD": "1"}
