@@ -169,11 +169,11 @@ class Restore:
                     raise
 
     def _find_branch_step(self, history: History) -> int:
-        may_be_abandoned = history.rollback is not None and self.highest_step <= history.rollback.abandoned_step
-        reported = self._job.planner.latest_step + 1 if may_be_abandoned else self.highest_step
+        if history.rollback is None or self.highest_step > history.rollback.abandoned_step:
+            return self.highest_step
         saved = {held.shard.checkpoint for inventory in self.survey.inventories for held in inventory.shards}
         steps = [checkpoint.step for checkpoint in saved if not history.is_abandoned(checkpoint)]
-        return max([reported, *steps])
+        return min(self.highest_step, max([self._job.planner.latest_step + 1, *steps]))
 
     async def _survey(self) -> JobSurvey:
         """Survey the job. A silent node is not awaited if it has no rank and the others have the newest commit."""

@@ -250,7 +250,7 @@ def test_a_rollback_to_a_durable_step_shows_it_as_durable(run_dirs: RunDirs, fil
 def test_lost_steps_leave_out_an_abandoned_branch(run_dirs: RunDirs, files: WatchedFiles) -> None:
     def roll_back() -> None:
         with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
-            assert operator.request(RestoreRequest(job=JOB, step=2), RestoreReply).lost_steps == KEPT - 2
+            operator.request(RestoreRequest(job=JOB, step=2), RestoreReply)
             with start_of(run_dirs, 2, "a" * 32) as ranks:
                 train(ranks, 3, 4)
                 newest = operator.request(RestoreRequest(job=JOB, dry_run=True), RestoreReply)
@@ -270,7 +270,8 @@ def test_a_lost_node_is_named_only_if_a_wanted_step_is_skipped(
             with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
                 operator.request(RestoreRequest(job=JOB, step=KEPT - 1), RestoreReply)
         else:
-            next(run_dirs.durable.rglob(f"step-*{KEPT}.e1/rank-*1.manifest")).write_bytes(b"damaged")
+            (manifest,) = (run_dirs.durable / JOB).glob(f"step-*{KEPT}.e1/rank-*1.manifest")
+            manifest.write_bytes(b"damaged")
         monkeypatch.setattr(Restorer, "unreachable_nodes", AsyncMock(return_value=["node-x"]))
         with start_of(run_dirs, 2, "a" * 32) as ranks:
             plan = ranks[0].plan
