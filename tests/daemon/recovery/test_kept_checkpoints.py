@@ -208,10 +208,13 @@ def test_the_durable_step_that_a_running_job_resumed_from_cannot_be_removed(
     with_daemon(run_dirs, files, remove)
 
 
+@pytest.mark.parametrize("tells_coordinator", [True, False], ids=["current", "restored_by_an_earlier_release"])
 def test_the_newest_durable_step_cannot_be_removed_after_a_rollback_is_undone(
-    run_dirs: RunDirs, files: WatchedFiles
+    run_dirs: RunDirs, files: WatchedFiles, monkeypatch: pytest.MonkeyPatch, tells_coordinator: bool
 ) -> None:
     older, newest = KEPT + 1, KEPT + 2
+    if not tells_coordinator:
+        monkeypatch.setattr(_selection.Selection, "_is_selected_step_durable", AsyncMock(return_value=False))
 
     def roll_back() -> None:
         for step, attempt in ((older, "a"), (newest, "b")):
