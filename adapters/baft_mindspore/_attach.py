@@ -141,7 +141,7 @@ def attach_to_session(
         compile_cache.refuse_unconnected_graphs()
     _check_network(network)
     optimizers = _list_optimizers(optimizer)
-    with_parameters, by_value = _split_extra(extra or {})
+    with_parameters, by_value = _split_extra(dict(extra or {}))
     extras = ExtraState(by_value, walker=MindSporeWalker)
 
     is_graph_mode = ms.get_context("mode") == ms.GRAPH_MODE
