@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
-from baftd.checkpoint.model.history import EpochConflict
+from baftd.checkpoint.model.history import EpochConflict, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.recovery.distribution import split_plan
 from baftd.checkpoint.recovery.planner import RestorePlan, restorable
@@ -167,18 +167,24 @@ class Selection(Restore):
         if self._abandoned is not None and not self._abandoned.problem:
             needed.append(self._abandoned.checkpoint)
         self.survey = await self._planner.read_stored(name, await self._survey(), filter(None, needed))
-        complete = restorable(await self._context.coordinator.history(name), self.survey.inventories)
+        history = await self._context.coordinator.history(name)
+        complete = restorable(history, self.survey.inventories)
         for checkpoint in filter(None, needed):
             if checkpoint not in complete:
                 raise TryAgain(
                     f"job {name}: a part of step {checkpoint.step} became unavailable during the restore.",
                     hint=f"Check `baftd status --job {name}`, and repeat the command.",
                 )
+        self.plan = replace(self.plan, is_durable=self._is_selected_step_durable(history))
+
+    def _is_selected_step_durable(self, history: History) -> bool:
+        """Ask the survey, because the coordinator remembers only one durable step, which a rollback may abandon."""
+        stored = self.survey.filter_sources(lambda held: held.source.tier == "durable")
+        return self.plan.checkpoint in restorable(history, stored.inventories)
 
     # ------------------------------------------------------------------ 5. applying
 
     async def _apply(self, epoch: int) -> FencingToken:
-        self.plan = replace(self.plan, is_durable=await self._is_selected_step_durable())
         self.is_applied = True
         try:
             token = await self.open_epoch(epoch)
@@ -198,12 +204,6 @@ class Selection(Restore):
                 f"command when the tier is writable: {problem}"
             )
         return token
-
-    async def _is_selected_step_durable(self) -> bool:
-        """Ask the survey, because the coordinator remembers only one durable step, which a rollback may abandon."""
-        stored = self.survey.filter_sources(lambda held: held.source.tier == "durable")
-        history = await self._context.coordinator.history(self._job.name)
-        return self.plan.checkpoint in restorable(history, stored.inventories)
 
     async def _hand_over(self, token: FencingToken) -> None:
         """Notify the job's nodes, and have them load what they should hold. The next `resume()` needs neither."""

@@ -12,11 +12,12 @@ from contextlib import closing
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from baftd.checkpoint.model._rollback import choose_checkpoint
+from baftd.checkpoint.model.history import BadSource
 from baftd.daemon.recovery import _selection, retry
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery._preserve import Abandoned, preserve
@@ -214,7 +215,7 @@ def test_the_newest_durable_step_cannot_be_removed_after_a_rollback_is_undone(
 ) -> None:
     older, newest = KEPT + 1, KEPT + 2
     if not tells_coordinator:
-        monkeypatch.setattr(_selection.Selection, "_is_selected_step_durable", AsyncMock(return_value=False))
+        monkeypatch.setattr(_selection.Selection, "_is_selected_step_durable", Mock(return_value=False))
 
     def roll_back() -> None:
         for step, attempt in ((older, "a"), (newest, "b")):
@@ -248,6 +249,33 @@ def test_a_rollback_to_a_durable_step_shows_it_as_durable(run_dirs: RunDirs, fil
         assert sorted(kept) == list(range(1, KEPT + 1))
 
     with_daemon(run_dirs, files, roll_back)
+
+
+@pytest.mark.parametrize("is_quarantined", [False, True])
+def test_a_step_selected_in_memory_is_durable_only_if_its_files_are_usable(
+    run_dirs: RunDirs, files: WatchedFiles, monkeypatch: pytest.MonkeyPatch, is_quarantined: bool
+) -> None:
+    confirm = _selection.Selection._confirm
+
+    async def quarantine_and_confirm(selection: _selection.Selection) -> None:
+        coordinator = selection._context.coordinator
+        history = await coordinator.history(JOB)
+        damaged = BadSource(selection.plan.checkpoint, 1, "durable", "", "its checksum differs")
+        await coordinator.source_failed(JOB, history.token, damaged)
+        await confirm(selection)
+
+    def select() -> None:
+        assert resumed_step(run_dirs) == KEPT  # This loads the step into memory.
+        with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
+            assert operator.request(RestoreRequest(job=JOB, step=KEPT, force=True), RestoreReply).step == KEPT
+            with start_of(run_dirs, 2, "b" * 32) as ranks:
+                train(ranks, KEPT + 1, KEPT + 1)
+                (job,) = operator.request(StatusRequest(job=JOB), StatusReply).jobs
+        assert job.committed.get("durable") == (None if is_quarantined else KEPT)
+
+    if is_quarantined:
+        monkeypatch.setattr(_selection.Selection, "_confirm", quarantine_and_confirm)
+    with_daemon(run_dirs, files, select)
 
 
 def test_lost_steps_leave_out_an_abandoned_branch(run_dirs: RunDirs, files: WatchedFiles) -> None:
