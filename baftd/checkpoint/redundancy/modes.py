@@ -245,9 +245,9 @@ class _Estimator:
             return False
         aux = self._ranks_on[node] * self.aux_capacity
         all_copies, one_copy = self._full_ranges.replicated_bytes(node)
-        shards = self._full_ranges.total_bytes(node) + aux
-        reduced = self.layout.unique_bytes + aux if is_only_node else shards - all_copies + one_copy
-        return policy.should_deduplicate(self.memory, shards, shards - all_copies, reduced)
+        unique = self._count_unique_bytes(node)
+        reduced = self.layout.unique_bytes + aux if is_only_node else unique + one_copy
+        return policy.should_deduplicate(self.memory, unique + all_copies, unique, reduced)
 
     def _assign_shards(self, deduplicating: frozenset[str]) -> tuple[Assignment, NodeRanges]:
         if not deduplicating:
