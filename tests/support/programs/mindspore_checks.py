@@ -365,7 +365,7 @@ def check_a_loss_scaler_and_data_of_the_user_are_kept() -> None:
     loop.ckpt.save(durable=False)
     loop.ckpt.close()
     had = extra(8.0)
-    two = again("extra", extra=had)
+    two = again("extra", extra=list(had.items()))  # Earlier releases accept whatever `dict` does.
     assert two.ckpt.resume(takeover=True) == 2
     assert float(had["scaler"].scale_value.asnumpy()) == 256.0
     assert had["mine"]["tokens"] == 1026
