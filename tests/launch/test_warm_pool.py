@@ -145,6 +145,23 @@ def job(tmp_path: Path) -> Iterator[Job]:
     wait_until(lambda: not any(map(find_process, parked)), "the end of the parked processes", timeout=TIMEOUT)
 
 
+def test_a_trainer_that_attaches_before_its_handover_is_reported_as_warm(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hand_over = job.pool._hand_over
+
+    def attach_and_hand_over(role: Any, parked: Any, pid: int, *summary: str) -> None:
+        job.pool.note_trainers([pid])
+        hand_over(role, parked, pid, *summary)
+
+    monkeypatch.setattr(job.pool, "_hand_over", attach_and_hand_over)
+    job.write("import lib_a", lib_a="")
+    job.park()
+    assert job.start()["preloaded"] == ["lib_a"]
+    job.wait_for("starts")
+    assert "cold" not in "".join(job.messages)
+
+
 def test_a_warm_start_sees_what_a_cold_one_does(job: Job) -> None:
     body = """
     import importlib.util, resource, signal, own_model, lib_a

@@ -217,6 +217,8 @@ class WarmPool:
             self._trainers.add(pid)
             with self._lock:
                 served = {_stack_address(role.process.pid) for role in self._roles}
+                # A parked process or its fork runs the script without waiting until the handover is recorded here.
+                served |= {_stack_address(role.worker.pid) for role in self._roles if role.worker is not None}
                 if (address := _stack_address(pid)) is not None:
                     self._is_spawned = address not in served
 
