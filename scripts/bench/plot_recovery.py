@@ -2,7 +2,7 @@
 
 To reproduce docs/images/recovery.svg:
 
-    python scripts/bench/recovery.py --only python --failures 3 --exceptions 0 --json > recovery.json
+    python scripts/bench/recovery.py --only python --failures 10 --exceptions 0 --json > recovery.json
     python scripts/bench/plot_recovery.py recovery.json -o docs/images/recovery.svg
 
 The reports of several runs with --only can be given together.
