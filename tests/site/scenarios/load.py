@@ -29,12 +29,22 @@ def work_takes_time(site):
     assert kernel.now - began > 1
 
 
+def _is_planned_probe(site, step):
+    """Return whether the job has agreed to take no snapshot at `step`, in order to measure the cost of the others."""
+    from baftd.checkpoint.model.cadence import is_probe
+
+    schedules = [event.fields for event in site.log.find("interval") if event.fields["from_step"] <= step]
+    return bool(schedules) and is_probe(step, schedules[-1]["probe"])
+
+
 def _commit_every_step(site, steps):
     site.wait_for_commit("peer")
     first = site.step + 1
     site.wait_until(lambda: site.committed["memory"] >= first + steps, f"{steps} steps")
     committed = {event.fields["step"] for event in site.log.find("committed", tier="memory")}
-    missing = sorted(set(range(first, first + steps)) - committed)
+    sealed = {event.fields["step"] for event in site.log.find("sealed")}
+    due = {step for step in range(first, first + steps) if step in sealed or not _is_planned_probe(site, step)}
+    missing = sorted(due - committed)
     assert not missing, f"steps {missing} were not committed"
 
 
