@@ -131,7 +131,7 @@ def lost_nodes_are_no_crash_loop(site):
     assert [kind for kind, *_ in diagnoses(site.nodes[0])] == ["lost"] * 4
 
 
-def _outage(site, **conditions):
+def _outage(site, *, tries_spares=False, **conditions):
     train(site)
     site.inject("no_data", **conditions)
     if is_unattended(site):
@@ -143,7 +143,11 @@ def _outage(site, **conditions):
         deciding = [node for node in site.nodes if printed(site, node, "Not restarting")]
         assert deciding
         assert all(printed(site, node, "unattended") for node in deciding), "the setting is not named"
-    expect_out(site)
+    if tries_spares:  # The trial during which the outage ends appears to have helped.
+        assert not site.roster.evicted
+        expect_out(site, *site.roster.history.action.set_aside)
+    else:
+        expect_out(site)
 
 
 @variants(*EVERYWHERE, "roster gloo", ci="plain")
@@ -153,7 +157,8 @@ def data_outage(site):
 
 @variants("roster", "plain", "single")
 def data_outage_before_attaching(site):
-    _outage(site, phases=("import", "step"))
+    """These errors have no text, so a broken network card would look the same."""
+    _outage(site, tries_spares=bool(site.spec.nnodes), phases=("import", "step"))
 
 
 @variants("roster", "roster attended", "three wide", "plain")
