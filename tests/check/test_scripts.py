@@ -99,7 +99,9 @@ def test_an_unmodified_script_under_msrun(tmp_path: Path) -> None:
 )
 def test_mindspore_scripts(arguments: str, result: str, causes: list[tuple[str, str]], tmp_path: Path) -> None:
     command = [sys.executable, ROOT / "tests/support/programs/forgetful_mindspore_job.py", *arguments.split()]
-    document = run_check(command, options=("--json", *ONE_KILL), cwd=tmp_path).document
+    # A resume rereads three batches, which after an earlier kill would reproduce the augmentation.
+    kill = ("--steps", "8", "--kill-after", "5") if "augment" in arguments else ONE_KILL
+    document = run_check(command, options=("--json", *kill), cwd=tmp_path).document
     assert (document["result"], [one["kind"] for one in document["causes"]]) == (result, [kind for kind, _ in causes])
     assert all(text in one["text"] for one, (_, text) in zip(document["causes"], causes, strict=True))
 
