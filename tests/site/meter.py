@@ -129,7 +129,9 @@ class Meter:
             def call(path):
                 listing = function(path)
                 self._on_file_operation("list", path, None)
-                self._on_file_operation("entries", path, None, len(real_listdir(path)))
+                # Each rank has at most one unread answer to a probe, depending on the timing of its first steps.
+                entries = [name for name in real_listdir(path) if not name.endswith(".probe")]
+                self._on_file_operation("entries", path, None, len(entries))
                 return listing
 
             return call
