@@ -1,8 +1,10 @@
-"""Test which threads the leak check reports."""
+"""Test which threads and processes the leak check reports."""
 
 from __future__ import annotations
 
+import multiprocessing
 import threading
+import time
 
 from tests.support.leaks import Holdings, leaked
 from tests.support.threads import in_native_thread
@@ -23,4 +25,16 @@ def test_a_thread_is_reported_until_it_ends() -> None:
         assert leaked(before, grace=0) == [f"thread 'forgotten' ({thread.native_id})"]
     finally:
         release.set()
+    assert leaked(before) == []
+
+
+def test_a_worker_is_reported_until_it_is_terminated() -> None:
+    before = Holdings.now()
+    worker = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(60,))
+    worker.start()
+    try:
+        assert any(line.startswith(f"child process {worker.pid}:") for line in leaked(before, grace=0))
+    finally:
+        worker.kill()
+    del worker
     assert leaked(before) == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import os
 import threading
 import time
@@ -56,6 +57,7 @@ def leaked(before: Holdings, *, grace: float = 5.0, clock: Callable[[], float] =
     deadline = clock() + grace
     while (added := Holdings.now().added_since(before)) and clock() < deadline:
         time.sleep(0.02)
+        multiprocessing.active_children()  # A DataLoader terminates a worker that exits slowly, but does not reap it.
     return added
 
 
