@@ -115,7 +115,7 @@ def test_a_custom_trainer_changes_to_background_copies(jobs: Jobs, reference: Re
 @pytest.mark.full
 def test_an_incompatible_manager_is_refused(jobs: Jobs) -> None:
     output = jobs.run(lacks="_should_save").output
-    assert "CheckpointManager lacks _should_save. Install a version from 0.3 to 0.4" in output
+    assert "CheckpointManager lacks _should_save. Install a version from 0.3 to 0.5" in output
     assert "Exception ignored" not in output
 
 
@@ -125,7 +125,7 @@ def test_a_release_with_other_modules_is_refused(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "import baft_torch.integrations.torchtitan"]
     errors = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False).stderr
     assert "torchtitan 0.2.0 is not supported" in errors
-    assert "Install a version from 0.3 to 0.4" in errors
+    assert "Install a version from 0.3 to 0.5" in errors
 
 
 @pytest.mark.full
