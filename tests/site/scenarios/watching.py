@@ -58,10 +58,12 @@ def delegate_is_the_lost_node(site):
     delegate = next(node for node in site.nodes if node.name == leader)
     asked = record_questions(site)
     site.lose(delegate)
-    recover(site, 2, within=60)
+    site.wait_for_resume(within=30)
+    assert 1 <= len(asked) <= 2, sorted(asked)
+    asked.clear()  # The next attempt has a delegate of its own.
+    recover(site, 2, within=30)
     assert diagnoses(site.nodes[0]) == [("lost", leader)]
-    survivors = {node.name for node in site.nodes[: SIZE - 1]}
-    assert len(survivors & asked.keys()) <= 2, sorted(asked)
+    assert len(asked) <= 1, sorted(asked)
 
 
 # ------------------------------------------------------------ nodes that hold back commits
