@@ -560,7 +560,7 @@ def unordered_workers(job: str, edit: str) -> object:
     return train(job, *build(), loader=DataLoader(DATA, 2, num_workers=1, in_order=bool(edit)))
 
 
-@CASES.add("dataloader_inexact", "Derive such state from set_epoch()", at_resume=True)
+@CASES.add("dataloader_inexact", "Derive such state from the set_epoch()", at_resume=True)
 def curriculum(job: str, edit: str) -> object:
     class Curriculum(Dataset[Any]):
         scale = 0.0
