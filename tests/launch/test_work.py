@@ -67,3 +67,10 @@ def test_a_restart_that_ends_in_an_earlier_job_makes_that_the_last():
     record = RunRecord()
     observe(record, "A", "aB", "abC")
     assert "b" not in observe(record, "A", "aB", "ab")
+
+
+@pytest.mark.parametrize("observations", [["aB", "ab"], ["Ba", "ba"]])
+def test_the_last_job_does_not_depend_on_the_order_of_the_rank_files(observations):
+    record = RunRecord()
+    observe(record, *observations)
+    assert record.current_epochs() == {"b": 1}
