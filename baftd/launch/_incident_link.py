@@ -71,7 +71,9 @@ class IncidentLink:
         history = membership.history
         last = None
         interval = INTERVAL
-        incident, self.bad_state = membership.incident or next(reversed(history.incidents), None), None
+        incident = membership.incident or next(reversed(history.incidents), None)
+        earlier_finding = self.bad_state
+        self.bad_state = None
         awaited = {history.interrupted: 0} if history.interrupted else {}  # `baftd restart` follows that name
         for job, epoch in (awaited | self._record.current_epochs()).items():
             asks_nodes = inquiry is not None and epoch > 0
@@ -82,6 +84,7 @@ class IncidentLink:
             reply = jobs.try_request(self._settings, request, timeout)
             if not isinstance(reply, IncidentSyncReply):
                 interval = OUTAGE_INTERVAL
+                self.bad_state = self.bad_state or earlier_finding  # The command may exit before the next reply.
                 break
             last = reply
             self.node = reply.node

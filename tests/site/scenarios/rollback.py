@@ -103,6 +103,17 @@ def job_finishes_without_a_good_step(site):
     assert set(statuses(site)) == {0}
 
 
+@scenario(nodes=[1], **FLOATS, steps=4)
+def daemon_stalls_as_a_diverged_job_exits(site):
+    site.inject("nan", every=3, once=True)
+    site.wait_until(lambda: site.step >= 3, "the bad step")
+    ranks = list(site.ranks.values())
+    site.wait_until(lambda: not any(rank.alive for rank in ranks), "the end of the attempt", 60)
+    site.pause(4, site.nodes[0].daemon)
+    assert (statuses(site), site.attempt) == ([0], 2)
+    assert printed(site, site.nodes[0], "going back to step 2,")
+
+
 @scenario(nnodes=(2, 2), **SLOW_WRITES, full=True)
 def rollback_waits_for_no_write(site):
     assert expect_rollback(site, "nan", 8, within=30) == 7
