@@ -377,7 +377,9 @@ def test_nonsense_is_answered_and_counted(monkeypatch: pytest.MonkeyPatch) -> No
     run(test)
 
 
-def test_strangers_that_do_not_speak_zeromq() -> None:
+def test_strangers_that_do_not_speak_zeromq(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "_MAX_HANDSHAKE_FACTOR", 2)  # The listener must give up well before this test does.
+
     async def test() -> None:
         async with Mesh() as mesh:
             asking, asked = await mesh.add("a"), await mesh.add("b", heartbeat=QUICK)
