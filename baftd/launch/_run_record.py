@@ -76,11 +76,10 @@ class RunRecord:
         return sorted(self.attached or filter(None, [self._job]))
 
     def current_epochs(self) -> dict[str, int]:
-        """Return the jobs that are attached, or else the last that was. The epoch is 0 until a job has resumed."""
+        """Return the jobs that are attached, or else the last that were. The epoch is 0 until a job has resumed."""
         attached = [rank.job for rank in self.ranks if rank.is_attached]
-        # Jobs that first appear in the same observation are recorded in any order.
-        latest = [job for job in self.resumed if job not in self.superseded] or list(self.resumed)
-        jobs = attached or latest[-1:] or self.expected
+        latest = [job for job in self.resumed if job not in self.superseded]
+        jobs = attached or latest or list(self.resumed)[-1:] or self.expected
         return {job: self.epochs[job] if job in self.resumed else 0 for job in jobs}
 
     def reached(self) -> int:

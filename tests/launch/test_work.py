@@ -74,3 +74,9 @@ def test_the_last_job_does_not_depend_on_the_order_of_the_rank_files(observation
     record = RunRecord()
     observe(record, *observations)
     assert record.current_epochs() == {"b": 1}
+
+
+def test_jobs_that_end_together_are_all_current():
+    record = RunRecord()
+    observe(record, "AB", "ab")
+    assert record.current_epochs() == {"a": 1, "b": 1}
