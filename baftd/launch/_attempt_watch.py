@@ -108,9 +108,12 @@ class AttemptWatch:
             self.collector.on_exit(now, outcome.status, outcome.description, has_waited=has_waited)
         if monitor.is_terminating:
             return outcome
-        self._link.sync(self._membership, has_exited=self._limits.unattended)
-        if self._limits.unattended and not outcome.status and (bad := self._bad_state) is not None:
-            outcome = Outcome(Degraded.exit_code, f"the command has succeeded, but job {bad.job} has diverged")
+        if self._limits.unattended and not outcome.status:
+            self._link.await_final_state(self._membership, lambda: monitor.is_terminating)
+            if (bad := self._bad_state) is not None:
+                outcome = Outcome(Degraded.exit_code, f"the command has succeeded, but job {bad.job} has diverged")
+        else:
+            self._link.sync(self._membership, has_exited=self._limits.unattended)
         return self._follow_operator(monitor.read_ranks(), has_succeeded=not outcome.status) or outcome
 
     def _follow_operator(self, ranks: Sequence[RankState], *, has_succeeded: bool = False) -> Outcome | None:

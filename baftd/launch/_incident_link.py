@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Callable
+from functools import partial
 
 from baftd.checkpoint.model._incident import BadState, Evidence, Finding, Inquiry, Request
 from baftd.launch import jobs
@@ -11,14 +13,17 @@ from baftd.launch._membership import Membership
 from baftd.launch._run_record import RunRecord
 from baftd.settings import Settings
 from baftd.supervision._inquiry import answer_inquiry, make_inquiry
+from baftd.wire.messages import Message, Reply
 from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
 
 INTERVAL, OUTAGE_INTERVAL = 2.0, 10.0
 """Seconds between two exchanges, and after one that has failed."""
 
+_Send = Callable[[Message], Reply | None]
+
 
 class IncidentLink:
-    """Sends `IncidentSync` for the jobs that the command is training, or else for the one that it has trained last.
+    """Sends `IncidentSync` for the jobs that the command is training, or else for those that it has trained last.
 
     Attributes:
         node: The name of this node.
@@ -50,7 +55,12 @@ class IncidentLink:
 
     def sync(self, membership: Membership, *, has_exited: bool = False) -> None:
         """Tell the daemon the latest incident, and update the attributes."""
-        self._exchange(membership, None, 1.0, has_exited=has_exited)
+        self._exchange(membership, None, partial(jobs.try_request, self._settings, timeout=1.0), has_exited=has_exited)
+
+    def await_final_state(self, membership: Membership, is_canceled: Callable[[], bool]) -> None:
+        """Like `sync` after the command's exit, but wait for a stalled daemon, because no exchange will follow."""
+        send = partial(jobs.request_despite_stall, self._settings, is_canceled=is_canceled)
+        self._exchange(membership, None, send, has_exited=True)
 
     def inquire(self, membership: Membership, evidence: Evidence, *, has_ended: bool) -> Finding:
         """Return what this evidence shows together with that of the other nodes that answer, if it takes theirs."""
@@ -58,14 +68,15 @@ class IncidentLink:
         inquiry = make_inquiry(membership.history, has_ended=has_ended)
         is_enough = evidence.lost or len(evidence.ranks) >= evidence.world
         timeout = jobs.timeout_for_all_nodes(jobs.PATIENT_TIMEOUT if has_ended else jobs.QUERY_TIMEOUT, evidence.world)
-        reply = None if is_enough else self._exchange(membership, inquiry, timeout)
+        send = partial(jobs.try_request, self._settings, timeout=timeout)
+        reply = None if is_enough else self._exchange(membership, inquiry, send)
         if reply is not None and reply.finding is not None:
             return reply.finding
         others = reply.others if reply is not None else {}  # from a daemon of 0.5.0
         return answer_inquiry(inquiry, {**others, self.node: evidence})
 
     def _exchange(
-        self, membership: Membership, inquiry: Inquiry | None, timeout: float, *, has_exited: bool = False
+        self, membership: Membership, inquiry: Inquiry | None, send: _Send, *, has_exited: bool = False
     ) -> IncidentSyncReply | None:
         """Return the last reply."""
         history = membership.history
@@ -81,10 +92,10 @@ class IncidentLink:
                 job, epoch, incident, history.counts, self.evidence, asks_nodes, membership.own_account,
                 self._instance, self._handled, has_exited, self._settings.unattended, inquiry,
             )  # fmt: skip
-            reply = jobs.try_request(self._settings, request, timeout)
+            reply = send(request)
             if not isinstance(reply, IncidentSyncReply):
                 interval = OUTAGE_INTERVAL
-                self.bad_state = self.bad_state or earlier_finding  # The command may exit before the next reply.
+                self.bad_state = self.bad_state or earlier_finding  # The daemon may never answer again.
                 break
             last = reply
             self.node = reply.node

@@ -139,6 +139,20 @@ def try_request(settings: Settings, message: Message, timeout: float = QUERY_TIM
     return None
 
 
+def request_despite_stall(settings: Settings, message: Message, is_canceled: Callable[[], bool]) -> Reply | None:
+    """Like `try_request`, but repeat the request for up to `connect_timeout` while the daemon is unresponsive."""
+    deadline = time.monotonic() + settings.connect_timeout
+    while True:
+        with Connection(settings.socket, connect_timeout=1.0) as connection:
+            try:
+                return connection.request(message, QUERY_TIMEOUT)
+            except BaftError as error:
+                is_stalled = isinstance(error, Unreachable) and not connection.daemon_absent
+        if not is_stalled or is_canceled() or time.monotonic() >= deadline:
+            return None
+        time.sleep(RETRY_INTERVAL)
+
+
 def committed_step(settings: Settings, job: str) -> int:
     """Return the newest step that a job has committed in any tier, or 0. Raises `Unreachable` without a daemon."""
     status = next(iter(_query_status(settings, job).jobs), None)

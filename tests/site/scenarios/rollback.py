@@ -67,13 +67,18 @@ def nan_leaves_no_slot_for_another_snapshot(site):
     assert statuses(site) == [0]
 
 
-@scenario(nodes=[1], **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, steps=39)
-def script_repairs_its_nan(site):
+def repair_nan(site):
+    """Spoil step 20, and let the script repair it three steps later."""
     from tests.site.trainer import _spoiled
 
     site.inject("nan", every=20)
     site.wait_until(lambda: site.step == 23, "three more steps")
     _spoiled.clear()
+
+
+@scenario(nodes=[1], **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, steps=39)
+def script_repairs_its_nan(site):
+    repair_nan(site)
     assert set(statuses(site)) == {0}
     assert site.log.find("diverged")
     assert site.attempt == 1
@@ -103,15 +108,36 @@ def job_finishes_without_a_good_step(site):
     assert set(statuses(site)) == {0}
 
 
+def stall_daemon_at_exit(site, seconds):
+    ranks = list(site.ranks.values())
+    site.wait_until(lambda: not any(rank.alive for rank in ranks), "the end of the attempt", 120)
+    site.pause(seconds, site.nodes[0].daemon)
+
+
 @scenario(nodes=[1], **FLOATS, steps=4)
 def daemon_stalls_as_a_diverged_job_exits(site):
     site.inject("nan", every=3, once=True)
     site.wait_until(lambda: site.step >= 3, "the bad step")
-    ranks = list(site.ranks.values())
-    site.wait_until(lambda: not any(rank.alive for rank in ranks), "the end of the attempt", 60)
-    site.pause(4, site.nodes[0].daemon)
+    stall_daemon_at_exit(site, 80)  # longer than the run waits for an answer
     assert (statuses(site), site.attempt) == ([0], 2)
     assert printed(site, site.nodes[0], "going back to step 2,")
+
+
+@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01}, step_seconds=0.2, steps=4)
+def daemon_stalls_before_it_reports_a_divergence(site):
+    site.inject("nan", every=4, once=True)
+    site.wait_until(lambda: site.step >= 3, "the last good step")
+    stall_daemon_at_exit(site, 20)
+    assert (statuses(site), site.attempt) == ([0], 2)
+    assert printed(site, site.nodes[0], "going back to step 3,")
+
+
+@scenario(nodes=[1], **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, steps=24)
+def daemon_stalls_as_a_repaired_job_exits(site):
+    """Only the last snapshot shows the repair."""
+    repair_nan(site)
+    stall_daemon_at_exit(site, 20)
+    assert (statuses(site), site.attempt) == ([0], 1)
 
 
 @scenario(nnodes=(2, 2), **SLOW_WRITES, full=True)
