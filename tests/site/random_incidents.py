@@ -12,7 +12,7 @@ from random import Random
 
 from tests.site.kernel import Thread, kernel
 from tests.site.places import EARLY_WAITS
-from tests.site.spec import UNATTENDED, Spec
+from tests.site.spec import JOB, UNATTENDED, Spec
 
 INCIDENTS, SPARES = 10, 2
 OVERLAP = 0.3
@@ -79,7 +79,6 @@ class _Series:
         """Return each kind's weight, how many nodes it breaks, and its start. About one in five is a hang."""
         site, pick = self._site, self._random.choice
         once, always, start_up = self._once, self._break, (pick(["import", "warm_up"]),)
-        # A second divergence at the same step is meant to stop the run.
         may_diverge = not any(fault.effect in DIVERGENCES for fault in site.faults)
         return {
             "crash": (14, 0, lambda: once(pick(["segfault", "illegal_access", "out_of_memory"]))),
@@ -96,9 +95,9 @@ class _Series:
             "outage": (7, 0, lambda: self._outage("no_data", phases=("step", *start_up))),
             "outage in turn": (5, 0, lambda: self._outage("no_data", in_turn=True)),
             "error of a rank": (3, 1, lambda: self._outage("bug", rank=pick(range(site.spec.world)))),
-            "nan": (7 * may_diverge, 0, lambda: site.inject("nan", once=True)),
-            "differ": (6 * may_diverge * site.spec.data_parallel, 0, lambda: site.inject("differ", rank=1, once=True)),
-            "overflow": (5 * may_diverge, 0, lambda: site.inject("overflow", once=True)),
+            "nan": (7 * may_diverge, 0, lambda: self._diverge("nan")),
+            "differ": (6 * may_diverge * site.spec.data_parallel, 0, lambda: self._diverge("differ", rank=1)),
+            "overflow": (5 * may_diverge, 0, lambda: self._diverge("overflow")),
             "long work": (4, 0, self._work),
             "hang": (
                 8,
@@ -125,6 +124,13 @@ class _Series:
     def _once(self, effect, **conditions):
         rank = self._random.randrange(self._site.spec.world)
         self._transients.append(self._site.inject(effect, rank=rank, once=True, **conditions))
+
+    def _diverge(self, effect, **conditions):
+        """Inject a divergence once the job has passed the previous one. An earlier one is meant to stop the run."""
+        site = self._site
+        previous = site.roster.history.bad_steps.get(JOB, 0)
+        site.wait_until(lambda: site.committed["peer"] >= previous or self._has_exited(), "redone steps", DEADLINE)
+        site.inject(effect, once=True, **conditions)
 
     def _break(self, effect, node=None, **conditions):
         node, local_rank = node or self._random.choice(self._healthy(members=True)), self._random.choice([None, 0, 1])
