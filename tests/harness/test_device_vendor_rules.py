@@ -28,3 +28,8 @@ def test_an_ascend_stream_cannot_wait_for_an_event_of_another_device() -> None:
         with pytest.raises(Degraded, match="aclrtStreamWaitEvent"):
             runtime.wait(sim.default_stream(1), event)
         assert "the event belongs to another device" in str(sim.misuses())
+
+
+def test_stream_handles_are_aligned_as_pytorch_expects() -> None:
+    with Simulator() as sim:
+        assert [sim.create_stream() % 2 for _ in range(2)] == [0, 0]

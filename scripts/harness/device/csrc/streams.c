@@ -2,6 +2,8 @@
 #include "internal.h"
 
 #define STREAM_BASE 0x51000000000
+/* Real handles are pointers. PyTorch takes an odd one for the ID of one of its own streams (c10/cuda/CUDAStream.cpp). */
+#define STREAM_ALIGNMENT 16
 #define EVENT_BASE 0x52000000000
 
 static struct vector events; /* struct event *, NULL once destroyed */
@@ -10,7 +12,7 @@ static int64_t marks_made;
 
 struct stream *new_stream(int device, bool runtime_owned) {
     struct stream *stream = calloc(1, sizeof *stream);
-    stream->handle = (void *)(STREAM_BASE + streams_made++);
+    stream->handle = (void *)(STREAM_BASE + STREAM_ALIGNMENT * streams_made++);
     stream->device = device;
     stream->runtime_owned = runtime_owned;
     stream->next = sim.streams;
