@@ -450,9 +450,9 @@ def _name(emitted: CoordinatorEvent) -> str:
 
 
 def content(view: JobView) -> JobView:
-    """Return the view without its version, which the two count differently, and a proposal's transient fields."""
+    """Return the view without its version, which the two count differently, and a proposal's unpublished fields."""
     by = view.cadence_by
-    return replace(view, version=0, cadence_by=by and replace(by, step=0, step_seconds=0.0))
+    return replace(view, version=0, cadence_by=by and replace(by, probe=0, step=0, step_seconds=0.0))
 
 
 KINDS = ("step",) * 8 + ("seal",) * 4 + ("again", "again", "skip", "join", "lose", "open", "load", "load", "load")
@@ -483,6 +483,9 @@ INVALID_WITH_STALE_TOKEN: list[Event] = [("open", 3, 0, 0), ("want", 0, 0, 5), (
 """A request is both invalid and fenced. Both coordinators must report the same one of the two errors."""
 FENCED_AND_ABORTED: list[Event] = [("open", 3, 0, 0), ("again", 0, 1, 1), *[("seal", 0, 1, 0), ("skip", 1, 0, 0)] * 2]
 """A report of the previous attempt is fenced, and one rank skips the steps that another has sealed."""
+ONLY_PROBE_CHANGES: list[Event] = [("propose", 1, 2, 1), ("step", 1, 5, 2), ("wait", 5, 5, 0), ("propose", 1, 2, 0)]
+ONLY_PROBE_CHANGES += [("write", 7, 3, 7)]
+"""The deciding node changes only its probe rate, which publishes nothing. Then only Redis builds a new view."""
 ANOMALY = st.sampled_from((0,) * 10 + (1, 2, 3, 4, 5, 6, 7, 8, 1, 3, 3, 3))
 """Selects an unusual or invalid variant of an event. The most frequent value, 0, selects none."""
 
@@ -526,6 +529,7 @@ def test_redis_and_the_state_machine_make_the_same_decisions(
         @example(INVALID_FROM_STALE_NODE)
         @example(INVALID_WITH_STALE_TOKEN)
         @example(FENCED_AND_ABORTED)
+        @example(ONLY_PROBE_CHANGES)
         @example([("step", 0, 0, 4), ("teach", 0, 0, 7), ("again", 0, 0, 3)])  # invalid, but reported as replicated
         def check(events: list[Event]) -> None:
             async def play() -> None:
