@@ -136,7 +136,12 @@ def test_a_real_flight_recorder_is_understood(bindings):
         pytest.skip("Gloo has no flight recorder in this PyTorch")
     bindings._dump_nccl_trace_json = bindings._dump_fr_trace_json
     _, before = read_queue()
-    group = torch.distributed.ProcessGroupGloo(torch.distributed.HashStore(), 0, 1)
+    gloo = torch.distributed.ProcessGroupGloo
+    options = gloo._Options()
+    options._devices = [gloo.create_device(hostname="127.0.0.1")]
+    # Like NCCL's one watchdog. Two threads can record their completions out of order, which leaves the older number.
+    options._threads = 1
+    group = gloo(torch.distributed.HashStore(), 0, 1, options)
     for _ in range(3):
         group.allreduce([torch.ones(1)]).wait()
     wait_until(lambda: read_queue()[1] == before + 3, "three completed collectives")
