@@ -26,6 +26,7 @@ COSTS = {
     "nan": (120, "the weights turn NaN once"),
     "abort": (25, "an ECC error makes NCCL's watchdog abort a rank in every step"),
     "link": (25, "a node's link gives all ranks a hardware error in every step, and that node's first"),
+    "late_link": (25 + 198, "that node has the error last, so that the two others are tried first"),
     "device_hang": (180, "a device hangs once, after its host has enqueued the step"),
     "overflow": (300, "the gradients overflow for good behind a loss scaler that starts at 65,536"),
 }

@@ -54,7 +54,7 @@ OTHER_EFFECTS = {
     "device_hang": "the rank enqueues its collective, which its device never reaches; needs `Spec.enqueues`",
     "freeze": "it blocks and holds the GIL, so that the process answers no probe and handles no signal",
     "dead_link": "all ranks enter the collective, which never completes",
-    "broken_link": "all ranks get the same hardware error in the collective",
+    "broken_link": "all ranks get the same hardware error in the collective, those of this node `seconds` earlier",
     "evaluation": "the rank works alone for `seconds`",
     "paused_evaluation": "likewise, inside `paused()`",
     "visible_evaluation": "likewise, with a batch each second instead of `paused()`",

@@ -12,6 +12,8 @@ SPEC = Spec(
     health_check=False, polls_slowly=False, settings=UNATTENDED,
 )  # fmt: skip
 SPARES = 2
+LINK_LEAD = 0.05
+"""Seconds between two nodes' errors. Their order would be chance if this were below the error of the shared clock."""
 FAULTS = {
     "crash": lambda site: site.send(signal.SIGKILL, site.ranks[9]),
     "lost": lambda site: site.lose(site.members[1]),
@@ -19,7 +21,8 @@ FAULTS = {
     "hang": lambda site: site.inject("hang", rank=9, once=True),
     "nan": lambda site: site.inject("nan", once=True),
     "abort": lambda site: site.inject("ecc_abort", site.members[1], local_rank=1),
-    "link": lambda site: site.inject("broken_link", site.members[1], local_rank=1),
+    "link": lambda site: site.inject("broken_link", site.members[1], local_rank=1, seconds=LINK_LEAD),
+    "late_link": lambda site: site.inject("broken_link", site.members[1], local_rank=1, seconds=-LINK_LEAD),
     "device_hang": lambda site: site.inject("device_hang", rank=9, once=True),
     "overflow": lambda site: site.inject("overflow", once=True),
 }

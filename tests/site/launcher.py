@@ -33,6 +33,7 @@ class Group:
         self._completed = 0
         self._receiving = set()
         self._link_error = ""
+        self._link_error_delays = {}
         self._broken = self.fresh = self.has_dead_link = False
 
     @cached_property
@@ -44,9 +45,12 @@ class Group:
         self._broken |= process.node.powered
         self.changed.notify()
 
-    def break_link(self):
-        """Let all ranks that use the link get the same hardware error."""
+    def break_link(self, lead):
+        """Give all ranks the same hardware error, and those of the calling node `lead` seconds earlier."""
         self._link_error = LINK_ERROR
+        for process in self.ranks.values():
+            is_own = process.node is kernel.process.node
+            self._link_error_delays[process] = -lead if is_own else lead
         self.changed.notify()
 
     def read_queue(self, rank, recorder):
@@ -106,6 +110,8 @@ class Group:
             reset = self._link_error or (self._broken and library.peer_exited)
             if not reset and kernel.now < deadline:
                 return False
+            if (delay := self._link_error_delays.get(kernel.process, 0.0)) > 0:
+                kernel.sleep(delay)
             if (text := reset or library.timed_out) == ABORT:
                 rank = next(rank for rank, process in self.ranks.items() if process is kernel.process)
                 output.abort(rank, "" if reset else library.printed)

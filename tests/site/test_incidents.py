@@ -21,6 +21,7 @@ GOALS = {
     "broken": 25,
     "abort": 25,
     "link": 25,
+    "late_link": 25 + 198,  # The first trial replaces the two healthy nodes, which costs another restart.
     "hang": 180,
     "device_hang": 180,
     "nan": 120,

@@ -121,7 +121,7 @@ def _meet_faults(site, group, rank, phase, session=None, step=0, steps_made=0):
             case "dead_link":
                 group.has_dead_link = True
             case "broken_link":
-                group.break_link()
+                group.break_link(lead=fault.seconds)
             case "evaluation" | "paused_evaluation":
                 with session.paused() if fault.effect == "paused_evaluation" else nullcontext():
                     _evaluate(kernel.now + fault.seconds)
