@@ -606,7 +606,7 @@ class Settings:
     )  # fmt: skip
 
     connect_timeout: float = _setting(
-        parse_duration, "60 s", "how long `resume()` waits for a daemon before it raises",
+        parse_duration, "60 s", "how long `resume()` and `baftd run` wait for a daemon to answer",
         kind="duration", reader="trainer", show=format_duration,
     )  # fmt: skip
     rendezvous_timeout: float = _setting(
