@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.service import ServiceHooks
 from baftd.storage.io.file_ops import OsFiles
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
@@ -105,6 +106,28 @@ def test_a_manifest_of_which_the_coordinator_could_not_hear(
         wait_until(lambda: "durable_not_told" in caplog.text, "the daemon cannot tell it")
         server.restart()
         wait_until(lambda: "durable  step 1" in cli("status")[1], "the step is durable")
+    assert "task_failed" not in caplog.text
+
+
+def test_the_first_commit_is_recorded_after_an_outage(run_dirs, server, caplog, monkeypatch):
+    annotate = LocalJob.annotate
+    interrupted = []
+
+    async def lose_redis_once(job, epoch):
+        if interrupted or not epoch.has_committed:
+            return await annotate(job, epoch)
+        server.kill()
+        try:
+            return await annotate(job, epoch)
+        finally:
+            interrupted.append(job)
+
+    monkeypatch.setattr(LocalJob, "annotate", lose_redis_once)
+    with own_daemon(run_dirs.settings(redis=server.url), ServiceHooks()), start_of(run_dirs, 1, "1" * 32) as ranks:
+        train(ranks, 1, 1)
+        wait_until(lambda: interrupted, "the first attempt to record the commit")
+        server.restart()
+        wait_until(lambda: interrupted[0].view.lineage[0].has_committed, "the record of the commit")
     assert "task_failed" not in caplog.text
 
 

@@ -62,7 +62,7 @@ from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.margin import slot_margin
 from baftd.daemon.slots.parity_store import ParityStore
 from baftd.daemon.slots.replica_store import ReplicaStore
-from baftd.errors import FormatError
+from baftd.errors import FormatError, Unreachable
 from baftd.memory.arena import JobArena
 from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
@@ -255,8 +255,14 @@ class LocalJob:
         if view is None or not view.has_own_commit or view.lineage[0].has_committed is not False:
             return
         if (task is None or task.done()) and self.context.coordinator.health().serves(self.name):
-            annotation = self.annotate(replace(view.lineage[0], has_committed=True))
+            annotation = self._mark_as_committed(view.lineage[0])
             self._recording_commit = self.context.tasks.start(annotation, f"first commit of {self.name}")
+
+    async def _mark_as_committed(self, epoch: EpochMetadata) -> None:
+        try:
+            await self.annotate(replace(epoch, has_committed=True))
+        except Unreachable as error:  # `_record_first_commit` tries again once the coordinator is back
+            self.log.warning("coordinator_away", why=str(error))
 
     def record_layout(self, rank: int, record: Record) -> None:
         """Store and journal the layout that a rank registered."""
