@@ -47,6 +47,13 @@ def test_marks_survive_the_loss_of_memory_and_history(node_zygote, tmp_path):
         site.wait_durable((1, 3), (4, 11))
 
 
+def test_the_last_finite_step_is_durable_although_another_node_saves_the_next(node_zygote):
+    with deploy("cluster", node_zygote, durable_keep="1") as site:
+        site.train(until=6, save=[2, 4], poison=(0, 4, 99, "nan", None), end="finish")
+        site.wait_durable((1, 3), (1, 6))
+        assert site.train().value == 3
+
+
 def test_durable_write_finds_what_sampling_misses(node_zygote):
     with deploy("single", node_zygote, durable_keep="1") as site:
         site.train(until=9, size=LARGE, save=[2, 6, 8], poison=(0, 5, 99, "nan", 7))

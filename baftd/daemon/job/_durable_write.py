@@ -37,6 +37,7 @@ from baftd.coordination.calls import Finish, ManifestWritten, Submission
 from baftd.coordination.interface import OUTAGE_TIMEOUT
 from baftd.daemon.job._attempt_end import AttemptEnd
 from baftd.daemon.job._durable_requests import Answer, Check, DurableRequests, Outcome, Reason, Repeat, Request
+from baftd.daemon.job._exact_step import request_exact_step
 from baftd.daemon.job._store_wait import StoreWait
 from baftd.daemon.job._write_meter import WriteMeter
 from baftd.daemon.job.finalize import CheckpointFinalizer, spans_directories
@@ -239,8 +240,14 @@ class DurableWriter:
         head, since = self._job.machine.history.head, self.recent[-1].step if self.recent else 0
         replaced = sum(mark.start > since for mark in head.divergences) if head else 0
         self.expedite()
-        call = self.requests.want(token, step)
-        await self._submit(call and replace(call, replace=replaced < MAX_REPLACED))
+        if (call := self.requests.want(token, step)) is None:
+            return
+        has_priority = replaced < MAX_REPLACED
+        await self._submit(replace(call, replace=has_priority))
+        is_own_step = head is not None and head.checkpoint_at(step).epoch == token.epoch
+        if has_priority and is_own_step:
+            # If a rank has already asked for the diverged step, the coordinator has merged the two requests into that.
+            await request_exact_step(self._context, self._job.name, token, step)
 
     def _may_replace(self, token: FencingToken, step: int) -> bool:
         """Return True if this node has much of an older step left to write, and no caller has asked for that one."""

@@ -19,7 +19,7 @@ from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.coordination.calls import WantOlder
+from baftd.daemon.job._exact_step import request_exact_step
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 
@@ -149,10 +149,7 @@ class OverflowMonitor:
         if head is None or mark not in head.divergences or good is None or good.epoch != head.token.epoch:
             return
         if self._context.tier is not None and not self._is_durable(good):
-            try:
-                await self._context.coordinator.submit(self._machine.job, WantOlder(head.token, good.step))
-            except BaftError as error:  # such as an interim coordinator of an earlier release
-                self._log.warning("durable_write_failed", step=good.step, why=str(error), note="it stays in memory")
+            await request_exact_step(self._context, self._machine.job, head.token, good.step)
 
     async def _try_to_mark(self, rank: int) -> None:
         try:

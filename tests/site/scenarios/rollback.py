@@ -10,6 +10,8 @@ TWO_SLOTS = EVERY_STEP | {"slots": "2", "durable_dir": "off"}
 FLOATS = SMALL | {"floats": True, "settings": EVERY_STEP}
 REPLICAS = FLOATS | {"ranks_per_node": 2, "data_parallel": True}
 SLOW_WRITES = FLOATS | {"rates": Rates(disk=0.02), "settings": EVERY_STEP | {"durable_every": "5 steps"}}
+ATTENDED = {"settings": {"interval": "1 step", "durable_every": "5 steps"}}
+LAST_RANK_DIVERGES = {"ranks_per_node": 2, "defect": "nan", "defect_at": 8}
 
 
 def expect_rollback(site, effect, step, within=60, **conditions):
@@ -152,11 +154,18 @@ def nan_recurs_during_a_write(site):
     assert all(printed(site, node, "The last good step, 7, is durable") for node in site.nodes)
 
 
-@scenario(nodes=[1], **SLOW_WRITES | {"settings": {"interval": "1 step", "durable_every": "5 steps"}}, steps=16)
+@scenario(nodes=[1], **SLOW_WRITES | ATTENDED, steps=16)
 def last_finite_step_replaces_an_older_write(site):
     site.inject("nan", every=8)
     assert (statuses(site), site.attempt) == ([5], 1)
     assert printed(site, site.nodes[0], "The last good step, 7, is durable")
+
+
+@scenario(nodes=[1, 2], **SLOW_WRITES | ATTENDED | LAST_RANK_DIVERGES, steps=10, save_at=8)
+def script_saves_the_first_diverged_step_during_a_write(site):
+    """The ranks that are still finite ask for step 8 before the last rank's daemon asks for step 7."""
+    assert (set(statuses(site)), site.attempt) == ({5}, 1)
+    assert site.log.find("durable", step=7)
 
 
 @scenario(**FLOATS, full=True)
