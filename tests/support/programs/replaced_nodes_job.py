@@ -39,7 +39,7 @@ def batches(first: int, rank: int) -> Iterator[np.ndarray]:
             assert time.monotonic() < deadline
             time.sleep(0.05)
         if step >= BROKEN_STEP and Path("broken").exists():
-            raise RuntimeError("uncorrectable ECC error")
+            raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
         time.sleep(0.1)
         yield np.random.default_rng([step, rank]).normal(size=(4, WIDTH)).astype(np.float32)
 
