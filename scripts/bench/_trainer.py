@@ -275,7 +275,8 @@ def measure_restore(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any
     image = resumed.image
     if image is None:
         raise UsageError("nothing to restore: the first trainer left no checkpoint.")
-    view = image._slot.image()  # the same pages that the restore reads
+    view = image._image  # the same pages that the restore reads
+    assert view is not None
     sources = {p.stored_name: view[p.offset : p.offset + p.nbytes] for p in image.parsed.placements}
 
     def ours() -> float:
