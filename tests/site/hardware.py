@@ -15,6 +15,10 @@ from tests.site.system import replace
 PIECE = 16 << 10
 DISK_BLOCK = PIECE // 4
 """Durable writes move less at once, because a canceled write cannot take back the blocks that the disk has queued."""
+FILE_OVERHEAD = 12 << 10
+"""The bytes of a slot that are not tensors."""
+AUX_CAPACITY = 1024
+"""The part of them that is for auxiliary state."""
 
 
 @dataclass(frozen=True)
@@ -121,7 +125,7 @@ def _scaled_constants(scale):
     """Return the sizes and rates in baftd that must shrink with the shards, in the order of import."""
     return {
         "baftd.checkpoint.serialization.shard": {
-            "aux_capacity_for": lambda nbytes: 2048 if 1024 < nbytes < 2048 else 1024
+            "aux_capacity_for": lambda nbytes: 2048 if AUX_CAPACITY < nbytes < 2048 else AUX_CAPACITY
         },
         "baftd.pipeline._final_save": {"ASSUMED_SHARD_RATE": scale},
         "baftd.pipeline.profile": {"ASSUMED_RATE": scale},
@@ -133,6 +137,8 @@ def _scaled_constants(scale):
         "baftd.storage.io.reader": {"MAX_RUN_BYTES": PIECE},
         "baftd.memory._memory_file": {"BATCH_BYTES": PIECE},
         "baftd.checkpoint.redundancy.memory_policy": {"SMALL_POOL_BYTES": 0},
+        # The real bound can be a page too high, which would weigh as much as gigabytes.
+        "baftd.checkpoint.redundancy.memory_estimate": {"slot_overhead": lambda *_: FILE_OVERHEAD - AUX_CAPACITY},
         "baftd.pipeline._turnaround": {"ASSUMED_PIN_RATE": scale},
         "baftd.pipeline.pacing": {"ASSUMED_LINK_RATE": scale},
         "baft_client.connection.health": {"MIN_COMMIT_RATE": scale},

@@ -8,13 +8,12 @@ import sys
 from dataclasses import dataclass, field, replace
 
 from tests.site import observations
+from tests.site.hardware import FILE_OVERHEAD
 from tests.site.kernel import kernel
 from tests.site.spec import REFERENCE, REFERENCE_RATES, Spec
 
 GRACE_SECONDS = 600
 MIN_STEPS = 4
-FILE_OVERHEAD = 12 << 10
-"""The bytes of a slot that are not tensors."""
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import replace
 from functools import partial
 
-from tests.site.measurement import FILE_OVERHEAD
+from tests.site.hardware import FILE_OVERHEAD
 from tests.site.registry import scenario
 from tests.site.spec import JOB, Spec
 

@@ -2,8 +2,7 @@
 
 from signal import SIGKILL, SIGTERM
 
-from tests.site.hardware import Rates
-from tests.site.measurement import FILE_OVERHEAD
+from tests.site.hardware import FILE_OVERHEAD, Rates
 from tests.site.registry import scenario
 from tests.site.spec import JOB, Spec
 

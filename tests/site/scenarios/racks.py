@@ -3,7 +3,7 @@
 import signal
 from dataclasses import replace
 
-from tests.site.measurement import FILE_OVERHEAD
+from tests.site.hardware import FILE_OVERHEAD
 from tests.site.registry import scenario
 from tests.site.scenarios.membership import SMALL, start
 from tests.site.spec import JOB, Spec

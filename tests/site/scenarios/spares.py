@@ -2,9 +2,8 @@
 
 import signal
 
-from tests.site.hardware import PIECE, Rates
+from tests.site.hardware import FILE_OVERHEAD, PIECE, Rates
 from tests.site.kernel import kernel
-from tests.site.measurement import FILE_OVERHEAD
 from tests.site.registry import scenario
 from tests.site.scenarios.membership import SMALL, printed
 from tests.site.spec import REFERENCE
