@@ -277,6 +277,7 @@ def test_a_difference_makes_the_start_cold(job: Job, change: dict[str, Any], rea
                 ("import torch; torch.set_default_dtype(torch.float64)", "", "default dtype"),
                 ("import torch; torch.set_default_device('meta')", "", "or device"),
                 ("random.getstate = len", "", "the state of the process cannot be read"),
+                ("time.sleep(5); os.environ['THREADS'] = '1'", "", "changes THREADS"),
             ]
         ),
         pytest.param("sys.ok = 1", "import sys; sys.ok", "importing lib_b raises AttributeError", marks=full),
@@ -286,7 +287,7 @@ def test_preloading_stops_before_an_unsafe_import(job: Job, line: str, library: 
     body = f"import logging, random, signal, warnings, lib_a; {line}\nimport lib_b, lib_c"
     job.write(body, lib_a="", lib_b=library, lib_c="", own_a="")
     job.park()
-    assert reason in job.messages[0]
+    job.wait_for(reason)  # The parked process can be ready before a slow script reaches the import.
     assert job.start()["preloaded"] == ["lib_a"]
     job.wait_for("scipy")
     assert "preloaded. Later imports are cold: " in "".join(job.messages)
@@ -452,7 +453,7 @@ sys.meta_path.append(Finder)
     python = {"console script": "bin/train", "module": "-m cli"}.get(kind, "train.py")
     job.park(python=python)
     assert job.read("runs") == "x"
-    assert "importing lib_b imports project, which is not a known library" in job.messages[0]
+    job.wait_for("importing lib_b imports project, which is not a known library")
     assert job.start(python=python)["preloaded"] == ["lib_a"]
 
 
@@ -476,7 +477,7 @@ if "_baftd_parked" in sys.modules:
 """
     job.write("import lib_a, lib_b", lib_a="", lib_b=library, own_a="")
     job.park()
-    assert "importing lib_b opens" in job.messages[0]
+    job.wait_for("importing lib_b opens")
     assert job.start()["preloaded"] == ["lib_a"]
 
 
