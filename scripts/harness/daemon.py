@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -208,6 +209,7 @@ class Daemon:
         self.more = dict(settings)
         self.process: subprocess.Popen[bytes] | Forked | None = None
         self.starts = 0
+        self._is_in_container = False
         self.command = ["baftd.cli.main", "start", "--foreground"]
         """The module to run and its arguments."""
         dirs.daemons.append(self)
@@ -246,6 +248,7 @@ class Daemon:
         """Start the process without waiting for it to respond."""
         assert not self.running, "the daemon is already running"
         self.starts += 1
+        self._is_in_container = self.dirs.place is not None and self.dirs.place.container
         environ, cwd = {**self.environ(), **(env or {})}, self.dirs.base
         command, zygote = self.command, self.zygote or self.dirs.zygote_for(environ)
         with self.log_file() as log:
@@ -326,9 +329,20 @@ class Daemon:
 
     def kill(self, *, timeout: float = 10.0) -> None:
         """Send SIGKILL and wait."""
+        from baftd.system.processes import descendants
+
         assert self.process is not None
+        # In a container, the daemon is a child of `process`. It dies later, and holds its lock until then.
+        inside = descendants([self.pid])[:1] if self._is_in_container else []
+        handles = [os.pidfd_open(process.pid) for process in inside]
         self.process.kill()
         self._wait(timeout)
+        for handle in handles:
+            poller = select.poll()
+            poller.register(handle, select.POLLIN)
+            has_exited = poller.poll(1000 * timeout)
+            os.close(handle)
+            assert has_exited, f"the daemon's container did not exit within {timeout:g} s"
 
     def freeze(self) -> None:
         """Stop the daemon with SIGSTOP. Connections stay open, but get no replies."""
