@@ -30,6 +30,8 @@ ALLOWANCES = {
 }
 """What each further node may add to a count. The bytes are those of its entry in one list of members. If every node
 asks all others only once, each further node adds two messages and two connections."""
+HOLDER_SEARCH = ("keeper_request", "keeper_reply")
+"""The messages with which a node finds another holder for its replicas."""
 
 
 def is_comparable(kind, small, large):
@@ -42,6 +44,17 @@ def is_comparable(kind, small, large):
     return True
 
 
+def count_unmatched_search(small, large):
+    """Return the median node's messages for a search for holders that only the larger run has made.
+
+    Timing decides whether a replication fails as the daemons exit. These messages are still checked by kind.
+    """
+    if not small["counts"]["messages"].keys().isdisjoint(HOLDER_SEARCH):
+        return 0
+    kinds = large["counts"]["messages"].keys() & HOLDER_SEARCH
+    return sum(spread(large, "messages", kind).median for kind in kinds)
+
+
 def find_growth(small, large):
     """Return a line for each count of a phase that is too high in the larger of two runs."""
     few, many = len(small["nodes"]), len(large["nodes"])
@@ -52,7 +65,8 @@ def find_growth(small, large):
         kinds = [kind for kind in large["counts"][quantity] if is_comparable(kind, small, large)]
         for kind in (None, *kinds):
             before, after = spread(small, quantity, kind), spread(large, quantity, kind)
-            checks = [("the median node", before.median, after.median, flat)]
+            unmatched = count_unmatched_search(small, large) if (quantity, kind) == ("messages", None) else 0
+            checks = [("the median node", before.median, after.median - unmatched, flat)]
             if kind is None:
                 checks.append(("the busiest node", before.most, after.most, linear))
             if kind is None and quantity.startswith("redis"):
