@@ -330,11 +330,12 @@ class Daemon:
     def kill(self, *, timeout: float = 10.0) -> None:
         """Send SIGKILL and wait."""
         from baftd.system.processes import descendants
+        from baftd.system.syscalls import pidfd_open
 
         assert self.process is not None
         # In a container, the daemon is a child of `process`. It dies later, and holds its lock until then.
         inside = descendants([self.pid])[:1] if self._is_in_container else []
-        handles = [os.pidfd_open(process.pid) for process in inside]
+        handles = [pidfd_open(process.pid) for process in inside]
         self.process.kill()
         self._wait(timeout)
         for handle in handles:
