@@ -63,7 +63,7 @@ class AttemptMonitor:
         signals: The signals to forward.
         grace: Seconds between SIGTERM and SIGKILL.
         report: Prints a message.
-        on_ranks: Called regularly with the state of all ranks, and once after the last process has exited.
+        on_ranks: Called with the state of all ranks: regularly, when the command exits, and when no process is left.
         release: Lets the signaled trainers of a job and epoch exit before their durable write has finished.
         is_replaceable: Tells whether the job can continue without this node, which has been asked to terminate.
         output: Has what the command prints. With it, the state of a rank that has aborted tells why.
@@ -106,7 +106,11 @@ class AttemptMonitor:
         while attempt.pid not in attempt.exits and not attempt.shim_died and self._verdict is None:
             self._tick(judge)
         outcome = self._verdict or Outcome.of_exit("the command", attempt.exits.get(attempt.pid, -signal.SIGKILL))
-        return outcome if outcome.status else self._wait_for_workers(judge) or outcome
+        if not outcome.status:
+            outcome = self._wait_for_workers(judge) or outcome
+        if not self.has_verdict:  # A whole job may have run between the last observation and the exit.
+            self._on_ranks(self.read_ranks())
+        return outcome
 
     @property
     def has_verdict(self) -> bool:

@@ -4,6 +4,7 @@ from tests.site.hardware import Rates
 from tests.site.registry import scenario
 from tests.site.scenarios.membership import SMALL, printed, statuses
 from tests.site.spec import JOB, UNATTENDED
+from tests.site.system import replace
 
 EVERY_STEP = UNATTENDED | {"interval": "1 step"}
 TWO_SLOTS = EVERY_STEP | {"slots": "2", "durable_dir": "off"}
@@ -108,6 +109,17 @@ def nan_in_the_first_step(site):
 def job_finishes_without_a_good_step(site):
     assert expect_rollback(site, "nan", 1) == 0
     assert set(statuses(site)) == {0}
+
+
+@scenario(nodes=[1, 2], **FLOATS | {"shard_gb": 0.01}, step_seconds=0.2, steps=4, polls_slowly=False)
+def job_diverges_between_two_observations(site):
+    """The interval is stretched, so that `baftd run` does not read the ranks' files while the job runs."""
+    from baftd.launch import monitor
+
+    replace(monitor, OBSERVE_INTERVAL=10)
+    site.inject("nan", every=4, once=True)
+    assert (set(statuses(site)), site.attempt) == ({0}, 2)
+    assert all(printed(site, node, "going back to step 3,") for node in site.nodes)
 
 
 def stall_daemon_at_exit(site, seconds):
