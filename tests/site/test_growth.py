@@ -55,7 +55,7 @@ def count_unmatched_search(small, large):
     return sum(spread(large, "messages", kind).median for kind in kinds)
 
 
-def find_growth(small, large):
+def find_growth(phase, small, large):
     """Return a line for each count of a phase that is too high in the larger of two runs."""
     few, many = len(small["nodes"]), len(large["nodes"])
     flat = TOLERANCE * max(1, large["seconds"] / small["seconds"])
@@ -65,7 +65,8 @@ def find_growth(small, large):
         kinds = [kind for kind in large["counts"][quantity] if is_comparable(kind, small, large)]
         for kind in (None, *kinds):
             before, after = spread(small, quantity, kind), spread(large, quantity, kind)
-            unmatched = count_unmatched_search(small, large) if (quantity, kind) == ("messages", None) else 0
+            may_include_search = (phase, quantity, kind) == ("preemption", "messages", None)
+            unmatched = count_unmatched_search(small, large) if may_include_search else 0
             checks = [("the median node", before.median, after.median - unmatched, flat)]
             if kind is None:
                 checks.append(("the busiest node", before.most, after.most, linear))
@@ -92,7 +93,7 @@ def runs(request):
 @pytest.mark.parametrize("phase", PHASES)
 def test_work_does_not_grow(phase, runs):
     small, large = (run["phases"][phase] for run in runs)
-    growth = find_growth(small, large)
+    growth = find_growth(phase, small, large)
     assert not growth, "\n".join(growth)
     assert large["seconds"] <= TOLERANCE * small["seconds"] + SPEC["step_seconds"]
 
