@@ -3,7 +3,7 @@
 import signal
 from dataclasses import replace
 
-from tests.site.hardware import Rates
+from tests.site.hardware import FILE_OVERHEAD, Rates
 from tests.site.kernel import Thread, kernel
 from tests.site.spec import Spec
 
@@ -35,7 +35,7 @@ def random_spec(random):
         spec = replace(spec, rates=Rates(digest=spec.shard_gb / step_seconds / 6))
     if random.random() < 0.4:  # with replicas, 4.1 times the state is the least
         shards = random.choice([6 if settings["redundancy"] == "parity" else 4.1, 6]) * spec.ranks_per_node
-        settings["memory_limit"] = f"{shards * (spec.shard_bytes // 1024 + 12):.0f} KiB"
+        settings["memory_limit"] = f"{shards * ((spec.shard_bytes + FILE_OVERHEAD) // 1024):.0f} KiB"
     return spec
 
 
