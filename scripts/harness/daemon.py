@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import select
 import shutil
 import signal
 import subprocess
@@ -329,21 +328,18 @@ class Daemon:
 
     def kill(self, *, timeout: float = 10.0) -> None:
         """Send SIGKILL and wait."""
+        from baftd.memory.processes import ProcessHandle
         from baftd.system.processes import descendants
-        from baftd.system.syscalls import pidfd_open
 
         assert self.process is not None
         # In a container, the daemon is a child of `process`. It dies later, and holds its lock until then.
-        inside = descendants([self.pid])[:1] if self._is_in_container else []
-        handles = [pidfd_open(process.pid) for process in inside]
+        inside = descendants([self.pid]) if self._is_in_container else []
+        daemon = ProcessHandle.open(inside[0].pid, inside[0].start) if inside else None
         self.process.kill()
         self._wait(timeout)
-        for handle in handles:
-            poller = select.poll()
-            poller.register(handle, select.POLLIN)
-            has_exited = poller.poll(1000 * timeout)
-            os.close(handle)
-            assert has_exited, f"the daemon's container did not exit within {timeout:g} s"
+        if daemon is not None:
+            with contextlib.closing(daemon):
+                wait_until(lambda: not daemon.alive(), "the exit of the daemon's container", timeout=timeout)
 
     def freeze(self) -> None:
         """Stop the daemon with SIGSTOP. Connections stay open, but get no replies."""
