@@ -52,16 +52,16 @@ def training(zygote, mode):
     settings = {"node_lease": "10s", "durable_every": "1h"} | ({"redis": ""} if nodes == 1 else {})
     with Cluster(nodes, zygote=zygote, keys=True, **settings) as cluster, contextlib.ExitStack() as stack:
         (script := cluster.base / "train.py").write_text(SCRIPT)
+        daemon_nodes = list(cluster.nodes.values())
+        # The daemons of a running job would refuse a new key for up to a second, and the spare would answer instead.
+        host = cluster["node-a"] if nodes == 1 else cluster.add()
         runs, flags = [], ["--job=j", *["--nnodes=2"] * (mode == "roster")]
-        for rank, node in enumerate(cluster.nodes.values()):
+        for rank, node in enumerate(daemon_nodes):
             env = {"RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
             runs.append(SupervisedRun(node.dirs, [sys.executable, str(script)], *flags, env=env if nodes == 2 else {}))
             stack.callback(runs[-1].close)
             if rank == min(nodes, 2) - 1:  # The third node is a spare.
                 wait_until(lambda: cluster.committed("node-a", "j") >= 5, lambda: runs[0].output, timeout=90, pause=0.3)
-        host = cluster["node-a"] if nodes == 1 else cluster.add()
-        # The daemons take a moment to read the host's new key.
-        wait_until(lambda: not host.baftd("list", "--job=j").code, "the host is allowed", timeout=30, pause=0.3)
         yield cluster, host, runs
 
 
@@ -116,7 +116,6 @@ def test_what_a_host_without_a_daemon_is_refused(node_zygote):
     with Cluster(2, zygote=node_zygote, keys=True) as cluster:
         host = cluster.add()
         cluster.launch(["node-a"], steps=10**6, pause=0.2).wait_committed(2)
-        wait_until(lambda: host.baftd("list", "--job=job").code == 0, "the new key", timeout=30)
         assert json.loads(run(host, "status --job=job --json"))["node"] == "node-a"
         for job in ("job", "unknown"):
             assert "not running under `baftd run`" in run(host, f"cancel --job={job}", 1)
