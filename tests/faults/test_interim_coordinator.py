@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import signal
 from collections.abc import Callable, Iterator
@@ -193,14 +194,23 @@ def test_daemon_restart_and_crash_flush(zygote: Zygote, restarted: str) -> None:
         assert [node.daemon.terminate() for node in cluster.nodes.values()] == [0, 0]
 
 
+def held_steps(cluster: Cluster, name: str) -> set[int]:
+    """Return the steps in the slots of the node's only rank."""
+    (rank,) = cluster[name].daemon.status().jobs[0].clients
+    return {int(step) for step in re.findall(r"step (\d+) of fencing epoch", "\n".join(rank.slots))}
+
+
 @full
-def test_a_crash_before_the_interim_takeover_still_gets_a_durable_checkpoint(zygote: Zygote) -> None:
-    with make_cluster(zygote) as cluster, train(zygote, cluster) as job:
+@pytest.mark.parametrize("slots", ["auto", "3"])
+def test_a_crash_before_the_interim_takeover_still_gets_a_durable_checkpoint(zygote: Zygote, slots: str) -> None:
+    """The newest step that all ranks hold can be old: they may have run out of slots, or skipped different steps."""
+    with make_cluster(zygote, slots=slots) as cluster, train(zygote, cluster) as job:
         wait_for(cluster, "memory", 3)
         cluster.redis.kill()
-        job.wait_step(reached := job.step + 20)
+        job.wait_step(job.step + 20)
         job.kill()
-        wait_for(cluster, "durable", reached - 2)
+        complete_steps = set.intersection(*(held_steps(cluster, name) for name in NODE_NAMES))
+        wait_for(cluster, "durable", max(complete_steps))
 
 
 @full
