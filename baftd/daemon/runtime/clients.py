@@ -18,7 +18,7 @@ from baftd.checkpoint.model.ids import FencingToken, WriterId
 from baftd.errors import RankError
 from baftd.memory.processes import Liveness, watch
 from baftd.wire._duplicates import DuplicateFilter
-from baftd.wire.messages.training import Stall
+from baftd.wire.messages.keepalive import Stall
 from baftd.wire.server import Peer
 
 __all__ = ["DISCONNECT_TIMEOUT", "POLL_INTERVAL", "Client", "ClientState", "ClientTable"]

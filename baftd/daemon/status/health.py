@@ -12,7 +12,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientState
 from baftd.daemon.runtime.faults import FaultTable
 from baftd.wire.messages import Finish, Saved
-from baftd.wire.messages.training import Problem
+from baftd.wire.messages.keepalive import Problem
 
 __all__ = ["final_problem", "host_problems", "job_problems"]
 

@@ -30,7 +30,7 @@ from baftd.wire.messages import (
     VerifyRequest,
 )
 from baftd.wire.messages._roster import RosterReply
-from baftd.wire.messages.training import Problem
+from baftd.wire.messages.keepalive import Problem
 from baftd.wire.server import Peer
 
 __all__ = ["QueryHandler"]

@@ -48,6 +48,7 @@ from baftd.wire.messages.common import (
     Tier,
     WireToken,
 )
+from baftd.wire.messages.keepalive import Ping, Pong
 from baftd.wire.messages.management import (
     ForkReply,
     ForkRequest,
@@ -126,8 +127,6 @@ from baftd.wire.messages.training import (
     Finish,
     Hello,
     Leave,
-    Ping,
-    Pong,
     ReserveBuffers,
     Restored,
     Resume,

@@ -11,7 +11,7 @@ from math import inf
 
 from baftd.errors import StateTreeError, UnsupportedTensor
 from baftd.telemetry import Logger
-from baftd.wire.messages.training import Problem, Stall
+from baftd.wire.messages.keepalive import Problem, Stall
 
 __all__ = ["PERMANENT", "ProblemReporter", "StallDetector"]
 

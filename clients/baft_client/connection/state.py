@@ -60,7 +60,7 @@ from baftd.wire.messages import (
 )
 from baftd.wire.messages._equality import Comparison, PerRankState
 from baftd.wire.messages._idle import IdleReply, IdleRequest
-from baftd.wire.messages.training import Problem
+from baftd.wire.messages.keepalive import Problem
 
 __all__ = ["Identity", "SessionState"]
 

@@ -8,7 +8,7 @@ from baft_client.adapter.accumulation import UPDATE_TIMEOUT, AccumulationTracker
 from baft_client.connection.health import ProblemReporter, StallDetector
 from baft_client.snapshot.audit import BUDGET_SHARE, AuditPolicy
 from baftd.telemetry import get_logger
-from baftd.wire.messages.training import Problem
+from baftd.wire.messages.keepalive import Problem
 
 
 @pytest.mark.parametrize("interval", [0.001, 1.0, 86400.0])
