@@ -1,3 +1,3 @@
 """baftd, a checkpoint daemon for distributed training. Importing this package is cheap and loads no framework."""
 
-__version__ = "0.6.0.dev0"
+__version__ = "0.7.0.dev0"
