@@ -21,7 +21,7 @@ from tests.compat.interfaces import INTERFACES, describe_interface
 from tests.compat.node import SCENARIOS, Node, States
 from tests.compat.release import RELEASES, Release, releases_since, start_zygote
 
-CASES = SCENARIOS | INTERFACES | DOCUMENTS
+FIRST_RELEASES = INTERFACES | {name: case.since for name, case in (SCENARIOS | DOCUMENTS).items()}
 NEUTRAL_BASE = Path("/tmp/baftd-golden")
 """The state directory records absolute durable paths, so use a fixed one. It does not exist during the tests."""
 
@@ -160,7 +160,7 @@ def main() -> None:
     command = ["git", "-C", str(checkout), "diff", "--quiet", release.commit]
     if subprocess.run(command, timeout=60, check=False).returncode:
         parser.error(f"{checkout} differs from commit {release.commit}")
-    names = [name for name, case in CASES.items() if release in releases_since(case.since)]
+    names = [name for name, first in FIRST_RELEASES.items() if release in releases_since(first)]
     if unknown := set(args.names) - set(names):
         parser.error(f"release {release} has no case {', '.join(sorted(unknown))}; choose from {', '.join(names)}")
     release.golden.mkdir(exist_ok=True)

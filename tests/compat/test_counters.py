@@ -1,4 +1,4 @@
-"""Scripts written for 0.1.0 log their counters as JSON."""
+"""The API reference shows `Counters` as a dataclass of plain values, so a script may log it as JSON."""
 
 import json
 

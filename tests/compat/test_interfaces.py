@@ -1,4 +1,4 @@
-"""Compare the API, flags, settings, messages, metrics, routes and JSON documents with each release. Additions pass."""
+"""Compare the commands, settings, errors, metrics, routes and JSON documents with each release. Additions pass."""
 
 from __future__ import annotations
 
@@ -6,20 +6,16 @@ from collections.abc import Container, Iterator
 from functools import partial
 from typing import Any
 
-import msgpack
 import pytest
 
-from baftd.daemon.interim import codec as interim_codec
-from baftd.wire import codec
 from scripts.harness.zygote import Zygote
 from tests.compat.documents import DOCUMENTS, collect_documents
 from tests.compat.interfaces import INTERFACES, describe_interface
 from tests.compat.node import Node
-from tests.compat.release import RELEASES, V010, V020, V030, Release, releases_since
+from tests.compat.release import RELEASES, V010, Release, releases_since
 
 pytestmark = pytest.mark.timeout(600)
 
-CHANGED_DEFAULTS = {(V010, "setting audit"), (V020, "baftd run --restart-delay")}
 VARYING_KEYS = {"message", "hint", "reason", "lines", "notes", "passed_over", "seconds", "estimate_seconds"}
 REPRODUCIBLE_KINDS = {"checkpoints", "checkpoint", "verification", "restore_plan", "export", "error"}
 
@@ -47,7 +43,7 @@ def _json_type(value: Any) -> type:
 
 
 def api_breaks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
-    """Yield the changes to one entry of `describe_api.py` that can break a caller."""
+    """Yield the changes to one entry of an interface that can break a caller."""
     for key, before in old.items():
         after = new.get(key, type(before)())
         if key == "required":
@@ -64,17 +60,13 @@ def api_breaks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
             yield f"{key} was {before!r}, now {after!r}"
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=case.marks) for name, case in INTERFACES.items() if case.arguments]
-)
-def test_public_api_is_backward_compatible(zygote: Zygote, name: str) -> None:
+@pytest.mark.parametrize("name", INTERFACES)
+def test_interface_is_backward_compatible(zygote: Zygote, name: str) -> None:
     with Node(zygote) as node:
         current = describe_interface(name, node)
     broken = []
-    for release in releases_since(INTERFACES[name].since):
+    for release in releases_since(INTERFACES[name]):
         for path, old in release.read(name).items():
-            if (release, path) in CHANGED_DEFAULTS:
-                del old["default"]
             changes = api_breaks(old, current[path]) if path in current else ["is missing"]
             broken += [f"{path} of {release}: {change}" for change in changes]
     assert not broken, "\n".join(broken)
@@ -111,35 +103,6 @@ def test_api_comparison_accepts_only_additions(change: dict[str, Any], breaks: b
 def test_document_comparison_accepts_only_additions(new: dict[str, Any], breaks: bool) -> None:
     old = {"step": 1, "rows": [{"tier": "memory"}], "why": None}
     assert any(differences(old, new, "status", values=False)) == breaks
-
-
-def test_retired_cost_estimators_give_the_released_results(zygote: Zygote) -> None:
-    with Node(zygote) as node:
-        current = describe_interface("estimators", node)
-    for release in releases_since(V020):
-        cases = release.read("estimators").items()
-        assert current == {case: [pytest.approx(row, rel=1e-6, abs=1e-9) for row in rows] for case, rows in cases}
-
-
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_released_wire_messages_round_trip_with_all_fields(release: Release) -> None:
-    broken = []
-    for name, text in release.read("wire").items():
-        data = bytes.fromhex(text)
-        message = getattr(codec, f"decode_{name.split()[0]}")([data])
-        released, current = (msgpack.unpackb(raw, strict_map_key=False) for raw in (data, codec.encode(message)))
-        broken += differences(released, current, name)
-    assert not broken, "\n".join(broken)
-
-
-@pytest.mark.parametrize("release", releases_since(V030), ids=str)
-def test_released_interim_items_round_trip_with_all_fields(release: Release) -> None:
-    broken = []
-    for name, text in release.read("interim").items():
-        data = bytes.fromhex(text)
-        encoded = interim_codec.encode(interim_codec.decode(data, object))
-        broken += differences(msgpack.unpackb(data), msgpack.unpackb(encoded), name)
-    assert not broken, "\n".join(broken)
 
 
 def document_breaks(source: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:

@@ -50,11 +50,11 @@ SUITES = {
         "client/process/test_signals.py::test_the_last_finished_step_is_saved[SIGUSR1-update-after-0-8-8]",
         "client/snapshot/test_aux_encoding.py",
         "client/test_arrays.py",
-        "compat/test_interfaces.py::test_released_wire_messages_round_trip_with_all_fields",
         f"{GOLDEN}[crashed-0.1.0]",
         "daemon/http/test_server.py",
         "daemon/test_job_lifecycle.py::test_memory_lost_the_durable_step_is_fetched",
         "settings/test_settings.py",
+        "wire/test_codec.py",
     ],
     "launch": [
         "launch/test_auto_attach.py",
