@@ -14,13 +14,13 @@ import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from baftd.deadline import call_with_deadline
 from baftd.launch._relay import OutputRelay
 from baftd.launch._step_clock import RankKey, rank_key
 from baftd.supervision._aborts import Line, Writers, find_abort
 from baftd.supervision.rank_state import RankAbort, RankState
+from baftd.system.procfs import descriptor_info, initial_environment
 
 __all__ = ["AbortReader"]
 
@@ -28,7 +28,7 @@ MAX_LOG_BYTES = 1 << 19
 MAX_POSITIONS = 1024
 TIMEOUT = 1.0
 """Seconds for which a hung file system may delay the supervision."""
-_LAUNCHER_VARIABLES = (b"OMPI_COMM_WORLD_RANK", b"PMI_RANK", b"PMIX_RANK", b"SLURM_STEP_ID")
+_LAUNCHER_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_STEP_ID")
 """These are set by the launchers that also print the output of other nodes."""
 
 
@@ -43,9 +43,9 @@ class _LogFile:
 
     def follow(self, now: float) -> None:
         """Note how much the rank has written."""
-        with contextlib.suppress(OSError, IndexError):  # it has just exited
+        with contextlib.suppress(OSError, KeyError):  # it has just exited
             known = self._positions[-1][1]
-            position = max(known, int(Path(f"/proc/{self._pid}/fdinfo/2").read_text().split()[1]))
+            position = max(known, int(descriptor_info(self._pid, 2)["pos"]))
             if position == known:
                 self._positions.pop()
             self._positions.append((now, position))
@@ -133,8 +133,8 @@ def _find_output(pid: int, now: float) -> _Output:
         path = os.readlink(link)
         if path == os.readlink("/proc/self/fd/2"):
             return output
-        variables = dict(entry.partition(b"=")[::2] for entry in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"))
-        output.is_merged = any(variables.get(name) not in (None, os.environb.get(name)) for name in _LAUNCHER_VARIABLES)
+        variables = initial_environment(pid)
+        output.is_merged = any(variables.get(name) not in (None, os.environ.get(name)) for name in _LAUNCHER_VARIABLES)
         status = call_with_deadline(os.path.dirname(path), lambda: os.stat(link), TIMEOUT)
         if stat.S_ISREG(status.st_mode):
             output.log = _LogFile(pid, path, status.st_size, now)

@@ -12,6 +12,7 @@ from pathlib import Path
 from baftd.errors import BaftError, TryAgain, Unreachable
 from baftd.launch.daemon import PLACEMENT_SETTINGS, DaemonExited, check_placement, log_path, query_daemon, spawn_daemon
 from baftd.settings import SETTINGS, Settings
+from baftd.system.procfs import command_line
 from baftd.wire.client import Connection
 from baftd.wire.messages import Ping, StatusReply, StatusRequest
 
@@ -119,7 +120,7 @@ class DaemonWatch:
             pid = connection.daemon_pid
         actual = reply.settings if isinstance(reply, StatusReply) else {}
         try:
-            self._is_detached = b"--detached" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            self._is_detached = "--detached" in command_line(pid)
             is_ours = Path(f"/proc/{pid}").stat().st_uid == os.geteuid()
         except OSError:  # it runs in another container
             is_ours = False

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from baftd.memory.numa import NODE_DIRECTORY, parse_list
 from baftd.system._cgroups import levels, memberships, read_text
+from baftd.system.procfs import memory_policy, status_fields, status_size
 
 _NO_LIMIT_V1 = 1 << 60
 _COUNTER = re.compile(r"^(?:Node \d+ )?([\w()]+):?[ \t]+(\d+)( kB)?$", re.MULTILINE)
@@ -72,10 +73,17 @@ class Kernel:
 
     def process(self, pid: int) -> ProcessMemory | None:
         """Return the memory of a process, or None if it is hidden or has exited."""
-        status = _counters(f"{self.proc}/{pid}/status")
+        status = self._status(pid)
         if "RssAnon" not in status:
             return None
-        return ProcessMemory(status["RssAnon"], status["RssFile"] + status["RssShmem"], status["VmHWM"])
+        mapped = status_size(status, "RssFile") + status_size(status, "RssShmem")
+        return ProcessMemory(status_size(status, "RssAnon"), mapped, status_size(status, "VmHWM"))
+
+    def _status(self, process: int | str) -> dict[str, str]:
+        try:
+            return status_fields(process, self.proc)
+        except OSError:
+            return {}
 
     def cgroups(self) -> tuple[CgroupLimit, ...]:
         """Return every level of this process's memory cgroup that has a limit, innermost first."""
@@ -109,21 +117,18 @@ class Kernel:
         if len(present) < 2:
             return ()
         allowed = present
-        if cpuset := re.search(r"^Mems_allowed_list:\s*(\S+)", read_text(f"{self.proc}/self/status"), re.MULTILINE):
-            allowed = present & parse_list(cpuset[1])
+        if cpuset := self._status("self").get("Mems_allowed_list"):
+            allowed = present & parse_list(cpuset)
         mode, _, nodes = (policy or self._policy()).partition(":")
         if mode.startswith("bind"):  # The other modes fall back to any node.
             allowed = (allowed & parse_list(nodes)) or allowed
         return () if allowed == present else tuple(sorted(allowed))
 
     def _policy(self) -> str:
-        # Containers may deny get_mempolicy. The read is short because the kernel walks each mapping that it lists.
         try:
-            with open(f"{self.proc}/self/numa_maps", "rb", buffering=0) as file:
-                fields = file.read(128).split()
+            return memory_policy("self", self.proc)
         except OSError:
             return ""
-        return fields[1].decode() if len(fields) > 1 else ""
 
     def node_usage(self, nodes: tuple[int, ...]) -> Counter[str]:
         """Return the fields of the nodes' meminfo files, added up."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from baftd.errors import SettingsError
 from baftd.settings.table import SETTINGS, Settings
-from baftd.system.procfs import SHIM_TITLE, stat_fields
+from baftd.system.procfs import initial_environment, is_shim, stat_fields
 
 __all__ = ["CHECK_VARIABLE", "ISOLATED_SETTINGS", "check_directory", "isolate", "write_isolation"]
 
@@ -31,15 +31,13 @@ def check_directory() -> Path | None:
 
 def _read_from_shim() -> str:
     """Return the variable as the shim has it. A launcher in between may have cleared the environment."""
-    pid, prefix = os.getppid(), f"{CHECK_VARIABLE}=".encode()
+    pid = os.getppid()
     for _ in range(_MAX_ANCESTORS):
         fields = None
         with contextlib.suppress(OSError):  # an ancestor that has exited or belongs to another user
             fields = stat_fields(pid) if pid > 1 else None
-            if fields is not None and Path(f"/proc/{pid}/comm").read_bytes().strip() == SHIM_TITLE:
-                for entry in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
-                    if entry.startswith(prefix):
-                        return os.fsdecode(entry.removeprefix(prefix))
+            if fields is not None and is_shim(pid) and (found := initial_environment(pid).get(CHECK_VARIABLE)):
+                return found
         if fields is None:
             break
         pid = int(fields[1])

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from baftd.errors import Degraded
+from baftd.system.procfs import descriptor_info
 
 __all__ = ["DependencyChanged", "Mount", "mount_of", "mount_table"]
 
@@ -77,9 +78,8 @@ def mount_of(path: str | os.PathLike[str]) -> Mount:
         except (FileNotFoundError, NotADirectoryError, PermissionError):
             real = os.path.dirname(real)
     try:
-        with open(f"/proc/self/fdinfo/{fd}", "rb") as file:
-            found = re.search(rb"^mnt_id:\s*(\d+)", file.read(), re.MULTILINE)
-        return _find_mount(int(found[1]) if found else -1, os.fstat(fd).st_dev, real)
+        mount_id = int(descriptor_info("self", fd).get("mnt_id", -1))
+        return _find_mount(mount_id, os.fstat(fd).st_dev, real)
     finally:
         os.close(fd)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from baftd.deadline import call_with_deadline, reporting_unreadable
 from baftd.errors import UsageError
 from baftd.system import acl
+from baftd.system.procfs import stat_fields
 
 __all__ = [
     "MAX_SOCKET_PATH",
@@ -68,10 +69,10 @@ def is_dying(pid: int) -> bool:
 
 def _state(pid: int) -> str:
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return file.read().rpartition(b")")[2].split()[0].decode()
-    except (OSError, IndexError):
+        fields = stat_fields(pid)
+    except OSError:  # /proc hides the processes of other users
         return ""
+    return fields[0].decode() if fields else ""
 
 
 def check_socket_path(path: Path) -> Path:

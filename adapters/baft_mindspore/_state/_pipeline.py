@@ -65,8 +65,8 @@ class Pipeline:
         """Whether the script's code decides the order of the samples."""
         self.waited = 0.0
         """Seconds that the loop has waited for batches since `ReplayCost` last looked."""
-        self.threads: set[Path] = set()
-        """The directories in /proc of the threads that load the batches."""
+        self.threads: set[str] = set()
+        """The IDs of the threads that load the batches."""
 
     @cached_property
     def user_code(self) -> list[Any]:
@@ -207,9 +207,9 @@ class Pipeline:
     @contextmanager
     def noting_threads(self) -> Iterator[None]:
         """Add the threads that start in this block to `threads`."""
-        before = set(Path("/proc/self/task").glob("*"))
+        before = _thread_ids()
         yield
-        self.threads = set(Path("/proc/self/task").glob("*")) - (before - self.threads)
+        self.threads = _thread_ids() - (before - self.threads)
 
     @contextmanager
     def starting_at(self, step: int, stride: int, passes: int = 1) -> Iterator[None]:
@@ -313,3 +313,7 @@ def _estimate_evenness(source: Any) -> float:
     ]
     is_capped = 0 < source.num_samples <= min(rows) * (len(files) // source.num_shards)
     return 1.0 if is_capped else min(rows) / max(1, *rows)
+
+
+def _thread_ids() -> set[str]:
+    return {task.name for task in Path("/proc/self/task").glob("*")}

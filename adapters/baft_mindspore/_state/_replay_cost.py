@@ -9,11 +9,11 @@ from __future__ import annotations
 import multiprocessing
 import os
 from contextlib import suppress
-from pathlib import Path
 from time import monotonic
 
 from baft_client.process._data_restore import ReplayEstimate
 from baft_mindspore._state._pipeline import Pipeline
+from baftd.system.procfs import stat_fields
 from baftd.telemetry import Logger
 
 SAMPLE_SECONDS = 10.0
@@ -25,7 +25,7 @@ class ReplayCost:
     def __init__(self, log: Logger) -> None:
         self._estimate = ReplayEstimate(lambda event, note: log.warning(event, note=note))
         self._sampled_at, self._pass = monotonic(), 0
-        self._busy: dict[Path, float] = {}
+        self._busy: dict[str, float] = {}
 
     def step(self, pipeline: Pipeline, position: int, *, sinks: bool) -> None:
         """Count the loading up to batch `position`."""
@@ -41,12 +41,13 @@ class ReplayCost:
             self._estimate.reset()
 
 
-def _cpu_seconds(threads: set[Path]) -> dict[Path, float]:
+def _cpu_seconds(threads: set[str]) -> dict[str, float]:
     """Return the CPU time of each of these threads and of each worker process."""
-    workers = [Path(f"/proc/{child.pid}") for child in multiprocessing.active_children()]
+    tasks = [str(child.pid) for child in multiprocessing.active_children()]
+    tasks += [f"self/task/{thread}" for thread in threads]
     seconds = {}
-    for task in (*workers, *threads):
-        with suppress(OSError):  # it has ended
-            _, _, fields = (task / "stat").read_bytes().rpartition(b")")
-            seconds[task] = sum(map(int, fields.split()[11:13])) / os.sysconf("SC_CLK_TCK")
+    for task in tasks:
+        with suppress(OSError):  # /proc hides it, or no descriptor is free
+            if fields := stat_fields(task):
+                seconds[task] = sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
     return seconds

@@ -22,7 +22,14 @@ from baftd.bootstrap._baftd_imports import (
 from baftd.bootstrap._baftd_warm import PARKED_VARIABLE
 from baftd.display import join_limited
 from baftd.launch._launchers import without_assignment
-from baftd.system.procfs import file_id
+from baftd.system.procfs import (
+    command_line,
+    descriptor_info,
+    file_id,
+    initial_environment,
+    memory_policy,
+    status_fields,
+)
 
 __all__ = ["Profile"]
 
@@ -62,18 +69,16 @@ class Profile:
     def read(cls, pid: int) -> Profile:
         """Inspect a process. Raises `OSError` if it has exited or is hidden."""
         root = Path(f"/proc/{pid}")
-        lines = (line.partition(":") for line in os.fsdecode((root / "status").read_bytes()).splitlines())
-        status = {name: value.strip() for name, _, value in lines}
-        variables = (entry.partition("=") for entry in _read_list(root / "environ"))
+        status = status_fields(pid)
         ignored = sorted(int(one) for one in signal.valid_signals() if int(status["SigIgn"], 16) >> (one - 1) & 1)
-        descriptors = _inherited_descriptors(root)
+        descriptors = _inherited_descriptors(pid)
         context: dict[str, Any] = {
             "descriptors": list(descriptors),
             "directory": os.readlink(root / "cwd"),
             "umask": int(status.get("Umask", "22"), 8),
             "nice": os.getpriority(os.PRIO_PROCESS, pid),
             "cpus": sorted(os.sched_getaffinity(pid)),
-            "memory_policy": _numa_policy(root),
+            "memory_policy": memory_policy(pid),
             "limits": [resource.prlimit(pid, number) for number in range(_LIMITS)],
         }
         attributes = {
@@ -90,8 +95,8 @@ class Profile:
         }
         return cls(
             status["Name"],
-            _read_list(root / "cmdline"),
-            {name: value for name, _, value in variables if name and name != PARKED_VARIABLE},
+            command_line(pid),
+            {name: value for name, value in initial_environment(pid).items() if name != PARKED_VARIABLE},
             ignored,
             context,
             attributes,
@@ -163,24 +168,12 @@ class Profile:
         return join_limited(found) if found else None
 
 
-def _read_list(path: Path) -> list[str]:
-    return os.fsdecode(path.read_bytes()).split("\0")[:-1]
-
-
-def _numa_policy(root: Path) -> str:
-    try:
-        with open(root / "numa_maps", "rb", buffering=0) as file:
-            return os.fsdecode(b"".join(file.read(128).split()[1:2]))
-    except FileNotFoundError:  # a kernel without NUMA
-        return ""
-
-
-def _inherited_descriptors(root: Path) -> dict[int, str]:
+def _inherited_descriptors(pid: int) -> dict[int, str]:
     """Return the files other than the standard streams that have survived exec, such as a connection to mpirun."""
     found = {}
-    for number in map(int, os.listdir(root / "fd")):
+    for number in map(int, os.listdir(f"/proc/{pid}/fd")):
         with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-            flags = re.search(rb"flags:\s*(\d+)", (root / f"fdinfo/{number}").read_bytes())
-            if number > 2 and not (flags and int(flags[1], 8) & os.O_CLOEXEC):
-                found[number] = file_id(root / f"fd/{number}")
+            flags = int(descriptor_info(pid, number).get("flags", "0"), 8)
+            if number > 2 and not flags & os.O_CLOEXEC:
+                found[number] = file_id(f"/proc/{pid}/fd/{number}")
     return found
