@@ -38,7 +38,7 @@ SHM_NAMES = pytest.StashKey[set[Path]]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slow", action="store_true", help="run only the slow group (marker: slow)")
     parser.addoption("--full", action="store_true", help="run both groups, the larger matrices and random examples")
-    parser.addoption("--shard", metavar="I/N", default="1/1", help="run only part I of N of the selected tests")
+    parser.addoption("--shard", metavar="I/N", default="1/1", help="run only shard I of N of the test files")
     parser.addoption("--pause-daemons", metavar="SEED", help="pause each test's daemons at moments drawn from SEED")
     parser.addoption("--object-server", choices=SERVERS, default="moto", help="server for the object store tests")
 

@@ -1,4 +1,4 @@
-# Runs .ci/run in four shards, for checks.yml and nightly.yml.
+# Runs .ci/run in four shards, for checks.yml and nightly.yml. A hash of its path assigns each test file to a shard.
 name: Tests
 
 on:

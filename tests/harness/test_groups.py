@@ -81,16 +81,43 @@ def test_a_test_runs_if_the_command_line_has_its_id():
     assert selected == [sampled[0], sampled[2], further[1]]
 
 
-def test_shards_deal_out_short_files_whole_and_from_the_longest():
+def test_the_longest_files_run_first():
     short, first, second, slow = items = [Item("a::x"), Item("b::y"), Item("b::x"), Item("c::x", (pytest.mark.slow,))]
     assert groups.longest_files_first(items) == [slow, first, second, short]
-    assert [groups.shard(items, spec) for spec in ("1/2", "2/2")] == [[short, slow], [first, second]]
 
 
-def test_shards_divide_a_long_file_and_run_each_test_once():
-    items = [Item(f"a::test[{index}]", (pytest.mark.full,)) for index in range(40)]
-    shards = [groups.shard(items, f"{number}/3") for number in (1, 2, 3)]
-    assert shards == [items[:12] + items[36:], items[12:24], items[24:36]]
+def make_suite():
+    return [Item(f"tests/test_{file}.py::test[{case}]") for file in range(40) for case in range(file + 1)]
+
+
+def divide(items, count=4):
+    return [groups.shard(items, f"{number}/{count}") for number in range(1, count + 1)]
+
+
+@pytest.mark.parametrize("count", [1, 3, 4])
+def test_shards_run_each_test_once_and_keep_files_whole(count):
+    items = make_suite()
+    shards = divide(items, count)
+    assert all(shards)
+    assert sum(map(len, shards)) == len(items)
+    for shard in shards:
+        paths = {item.path for item in shard}
+        assert shard == [item for item in items if item.path in paths]
+    assert set().union(*shards) == set(items)
+
+
+@pytest.mark.parametrize("path", ["tests/test_0.py", "tests/test_new.py"])
+def test_new_tests_move_no_other_to_another_shard(path):
+    items = make_suite()
+    added = [Item(f"{path}::test_added[{case}]", (pytest.mark.full,)) for case in range(30)]
+    shards = divide(added + items)
+    assert [[item for item in shard if item not in added] for shard in shards] == divide(items)
+
+
+def test_every_machine_computes_the_same_shards():
+    """Python's own hash of a string differs between processes."""
+    items = [Item(f"tests/test_{name}.py::test") for name in "abcdef"]
+    assert [[item.path.stem[-1] for item in shard] for shard in divide(items)] == [["f"], ["a"], ["c", "e"], ["b", "d"]]
 
 
 @pytest.mark.parametrize("spec", ["0/2", "3/2", "2", "a/b"])

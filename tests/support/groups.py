@@ -7,6 +7,7 @@ import inspect
 import os
 import re
 import subprocess
+import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -20,8 +21,6 @@ EXPLICITLY_MARKED = ROOT / "tests" / "site"
 """Only their own markers decide the group of the tests in this directory."""
 SLOW_WEIGHT = 30
 """The cost of a slow or smoke test, relative to an in-process test."""
-PART_COST = 12 * SLOW_WEIGHT
-"""Shards divide a file that costs more than this. Each of its parts may have to set up the file's fixtures again."""
 
 
 def _names(code: CodeType) -> Iterator[str]:
@@ -147,14 +146,19 @@ def longest_files_first(items: Sequence[pytest.Item]) -> list[pytest.Item]:
 
 
 def shard(items: Sequence[pytest.Item], spec: str) -> list[pytest.Item]:
-    """Return shard I of N for `spec` "I/N". Neighbors stay together, because they share fixtures."""
+    """Return shard I of N for `spec` "I/N".
+
+    A test's shard depends only on the path of its file within the repository. Adding or selecting other tests therefore
+    never moves it, and the tests of a file, which share fixtures, stay together.
+    """
     match = re.fullmatch(r"(\d+)/(\d+)", spec)
     if match is None or not 1 <= int(match[1]) <= int(match[2]):
         raise pytest.UsageError(f"--shard {spec} is not valid. Use I/N with 1 <= I <= N, for example 1/4.")
-    parts: dict[tuple[Path, int], list[pytest.Item]] = {}
-    spent: Counter[Path] = Counter()
-    for item in longest_files_first(items):
-        parts.setdefault((item.path, spent[item.path] // PART_COST), []).append(item)
-        spent[item.path] += _cost(item)
-    own = {item for part in list(parts.values())[int(match[1]) - 1 :: int(match[2])] for item in part}
-    return [item for item in items if item in own]
+    index = int(match[1]) - 1
+    count = int(match[2])
+    return [item for item in items if _hash_file(item) % count == index]
+
+
+def _hash_file(item: pytest.Item) -> int:
+    relative_path = item.nodeid.partition("::")[0]
+    return zlib.crc32(relative_path.encode())
