@@ -105,6 +105,16 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Report contradictory marks as a collection error of their module."""
+    collected = yield
+    if isinstance(collected, list):
+        for item in collected:
+            groups.check_case_marks(item)
+    return collected
+
+
 def pytest_itemcollected(item: pytest.Function) -> None:
     groups.mark_by_need(item)
 

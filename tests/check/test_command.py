@@ -110,7 +110,6 @@ def test_a_mismatch_names_the_step_rank_tensor_and_cause(env: dict[str, str]) ->
     assert "likely cause: The data position differs (data.batch)" in checked.out
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("quirks", "code", "result", "causes"),
     [

@@ -118,7 +118,6 @@ def test_the_script_is_exact_if_it_forgets_nothing() -> None:
     assert_exact([*FORGETFUL, "nothing"])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("forgotten", "result", "kind", "words"),
     [
@@ -141,7 +140,6 @@ def test_forgotten_state_is_named(forgotten: str, result: str, kind: str, words:
         assert "model.0.weight" in document["tensor_difference"]["tensors"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("fenced", [pytest.param(False, marks=slow), pytest.param(True, marks=full)])
 def test_a_manual_update_needs_a_fence(fenced):
     """The check seals each snapshot at once, which must not hide that a real run would drop it."""

@@ -1,5 +1,7 @@
 """Test how tests are divided into groups and shards."""
 
+import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -7,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import RunDirs
+from scripts.harness.daemon import ROOT, RunDirs
 from tests.support import groups
 
 
@@ -79,6 +81,31 @@ def test_a_test_runs_if_the_command_line_has_its_id():
     further = [Item(f"tests/a::further[{index}]", (pytest.mark.full,)) for index in range(2)]
     selected = groups.select(sampled + further, {"default", "slow"}, groups.named_tests(config))
     assert selected == [sampled[0], sampled[2], further[1]]
+
+
+def collect(*arguments):
+    """Run pytest's collection in a new process, and return its output."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-p", "no:cacheprovider", *arguments]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240, check=False).stdout
+
+
+MARKED_MODULE = """
+import pytest
+
+{decorator}
+@pytest.mark.parametrize("case", [pytest.param(0, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.full)])
+def test_cases(case):
+    pass
+"""
+
+
+def test_a_full_mark_must_not_hide_a_case_that_is_marked_for_ci(tmp_path):
+    (tmp_path / "test_hidden.py").write_text(MARKED_MODULE.format(decorator="@pytest.mark.full"))
+    (tmp_path / "test_selected.py").write_text(MARKED_MODULE.format(decorator=""))
+    output = collect("-p", "tests.conftest", tmp_path)
+    assert "test_cases[0] is marked for CI, but its function is marked `full`" in output
+    assert "test_selected.py::test_cases[0]" in output
+    assert "1 error" in output
 
 
 def test_the_longest_files_run_first():

@@ -19,7 +19,6 @@ pytestmark = pytest.mark.timeout(900)
 full = pytest.mark.full
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "launcher", "scenario", "parked"),
     [

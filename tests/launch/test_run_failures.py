@@ -99,7 +99,6 @@ def test_torchruns_own_restart_is_left_alone(launch: Launch, daemon: Daemon) -> 
     assert len(run.events("resumed")) == 4
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "attaches", [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=pytest.mark.full)]
 )
@@ -161,7 +160,6 @@ def test_a_rank_may_outlive_one_that_has_returned(launch: Launch, daemon: Daemon
 # ---------------------------------------------------------------- two nodes
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "fault", [pytest.param("kill", marks=pytest.mark.slow), pytest.param("raise", marks=pytest.mark.full)]
 )

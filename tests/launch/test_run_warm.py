@@ -134,7 +134,6 @@ def wrapped(code: str, command: Sequence[str]) -> list[str]:
     return [command[0], "-c", f"import functools, runpy, sys; del sys.argv[0]; {train}; {code}", *command[1:]]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "method",
     [
@@ -155,7 +154,6 @@ def test_a_trainer_in_a_new_interpreter_is_reported_as_cold(launch: Launch, daem
     assert run.output.count("the trainer always starts cold") == (method != "fork")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("seconds", "flags", "hints"),
     [

@@ -143,7 +143,6 @@ def test_a_trainer_that_run_cannot_watch_is_judged_by_its_daemon(launch, run_dir
     assert "handle" in run.output.splitlines()[-1]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

@@ -43,7 +43,6 @@ SITES = {
 MARKS = {"few_ranks": pytest.mark.slow}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, pytest.mark.full)) for name in SITES])
 def test_the_plan_predicts_the_site(name, redis_server):
     figures = measure(SITES[name], 0, redis_server)

@@ -85,6 +85,17 @@ def group_of(item: pytest.Item) -> str:
     return "slow" if item.get_closest_marker("slow") and not item.get_closest_marker("smoke") else "default"
 
 
+def check_case_marks(item: pytest.Function) -> None:
+    """Fail if a case is marked for CI, but the `full` mark of its function keeps it out."""
+    case_marks = {mark.name for mark in item.callspec.marks} if hasattr(item, "callspec") else set()
+    function_marks = {mark.name for mark in getattr(item.function, "pytestmark", ())}
+    if "full" in function_marks and case_marks & {"slow", "smoke"}:
+        pytest.fail(
+            f"{item.name} is marked for CI, but its function is marked `full`. Remove one of the two marks.",
+            pytrace=False,
+        )
+
+
 def possible_groups(module: Path) -> set[str]:
     """Return the groups that a module's `pytestmark` leaves for its tests, without importing it."""
     source = module.read_text()
