@@ -16,12 +16,17 @@ from typing import Any
 
 from scripts.harness.daemon import look_for, wait_until
 from tests.compat import archive
+from tests.compat.documented_api import Manual
 from tests.compat.documents import DOCUMENTS, collect_documents
 from tests.compat.interfaces import INTERFACES, describe_interface
 from tests.compat.node import SCENARIOS, Node, States
-from tests.compat.release import RELEASES, Release, releases_since, start_zygote
+from tests.compat.release import RELEASES, V060, Release, releases_since, start_zygote
 
-FIRST_RELEASES = INTERFACES | {name: case.since for name, case in (SCENARIOS | DOCUMENTS).items()}
+FIRST_RELEASES = {
+    **{name: case.since for name, case in (SCENARIOS | DOCUMENTS).items()},
+    **INTERFACES,
+    "documented-api": V060,
+}
 NEUTRAL_BASE = Path("/tmp/baftd-golden")
 """The state directory records absolute durable paths, so use a fixed one. It does not exist during the tests."""
 
@@ -50,9 +55,16 @@ def write_tags(node: Node) -> States:
 
     def has_all_kinds() -> bool:
         kinds = {path.name.split("-")[1] for path in look_for(node.dirs.durable, "TAG-*")}
-        return kinds == {"pin", "lineage", "abandoned", "diverged"}
+        return kinds >= {"pin", "lineage", "abandoned", "diverged"}
 
     return crash(node, "--steps 6 --save 5 6 --variant diverging", "durable", has_all_kinds)
+
+
+def overflow(node: Node) -> States:
+    """Crash once the overflows count as a divergence. Steps 6 and 8 are then durable, but must not be resumed."""
+    return crash(
+        node, "--steps 40 --save 5 6 8", "durable", lambda: bool(look_for(node.dirs.durable, "TAG-diverged-*"))
+    )
 
 
 def write_roster(node: Node) -> States:
@@ -99,7 +111,9 @@ def populate(node: Node, name: str) -> States:
         return write_tags(node)
     if name == "roster":
         return write_roster(node)
-    if name.endswith("account"):
+    if name.endswith("overflows"):
+        return overflow(node)
+    if name.endswith(("account", "streaming")):
         return node.train("--steps 5")
     if name.endswith("partial"):
         return fork_partially(node)
@@ -146,7 +160,7 @@ def generate(name: str, make_node: Callable[[str], Node], release: Release) -> d
     if name in DOCUMENTS:
         return collect_documents(name, make_node, release)
     with make_node("numpy") as node:
-        return describe_interface(name, node)
+        return describe_interface(name, node) if name in INTERFACES else Manual(node.checkout).api()
 
 
 def main() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from tests.compat.node import PROGRAMS, Node
-from tests.compat.release import V020
+from tests.compat.release import V020, V060
 
-INTERFACES = {"metrics": V020}
+INTERFACES = {"commands": V060, "settings": V060, "errors": V060, "metrics": V020}
 """The first release that has each golden file."""
 
 

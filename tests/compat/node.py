@@ -21,7 +21,7 @@ from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
 from scripts.harness.redis_server import RedisServer, free_port
 from scripts.harness.zygote import Zygote
 from tests.compat import archive
-from tests.compat.release import V010, V020, V030, V040, V050, Release
+from tests.compat.release import V010, V020, V030, V040, V050, V060, Release
 from tests.support.framework_jobs import framework_path
 
 PROGRAMS = Path(__file__).parent / "programs"
@@ -34,7 +34,9 @@ RUN_OPTIONS = {
     "unattended": "--nnodes 1 --unattended --max-restarts 1 --on-incident cat>>incidents.jsonl",
 }
 """The variants that train under `baftd run`."""
-SEPARATE_FRAMEWORKS = ("deepspeed", "jax", "megatron", "mindformers", "quantization", "torchrec", "torchtitan", "trl")
+SEPARATE_FRAMEWORKS = (
+    "deepspeed", "jax", "megatron", "mindformers", "quantization", "streams", "torchrec", "torchtitan", "trl",
+)  # fmt: skip
 """Frameworks that are installed in directories of their own."""
 
 States = list[dict[str, dict[str, Any]]]
@@ -141,6 +143,13 @@ SCENARIOS = {
     "torchrec-crashed": _torchrec_pipeline(parts=_ALL_PARTS, redis=True, settings={"deduplicate": "never"}),
     "torchrec-partial": _torchrec_pipeline(redis=True, settings={"deduplicate": "never"}, has_exact_tables=False),
     "torchrec-archive": _torchrec_pipeline(parts=("durable", "exported"), has_exact_tables=False),
+    "own-rollback-pending": Scenario(2, parts=("durable", "state"), since=V060, program="own_checkpoint"),
+    "own-redis-rollback-pending": Scenario(2, redis=True, since=V060, program="own_checkpoint"),
+    "own-lineage-rollback-pending": Scenario(2, since=V060, program="own_checkpoint"),
+    "overflows": Scenario(5, "torch", parts=_ALL_PARTS, since=V060, program="torch_scaler"),
+    "lineage-overflows": Scenario(5, "torch", since=V060, program="torch_scaler"),
+    "torch-replay": Scenario(5, "torch", since=V060, program="torch_replay"),
+    "torch-streaming": Scenario(5, "streams", since=V060, program="torch_streaming"),
 }
 
 

@@ -44,8 +44,8 @@ RELEASES = (
     V030 := Release("0.3.0", "9107afa6", "0.3.0.dev0"),
     V040 := Release("0.4.0", "167d723a", "0.4.0.dev0"),
     V050 := Release("0.5.0", "80e10148", "0.5.0.dev0"),
+    V060 := Release("0.6.0", "61363dae", "0.6.0.dev0"),
 )
-V060 = Release("0.6.0", "61363dae", "0.6.0.dev0")
 
 
 def releases_since(first: Release) -> tuple[Release, ...]:

@@ -8,18 +8,19 @@ from safetensors.numpy import load_file
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.compat.node import LAST_STEP, SCENARIOS, Node
-from tests.compat.release import RELEASES, V010, V020, V030, V040, V050, Release, releases_since
+from tests.compat.release import RELEASES, V010, V020, V030, V040, V050, V060, Release, releases_since
 
 pytestmark = pytest.mark.timeout(600)
 
 IN_CI = {
     V010: {"numpy-deduplicated", "crashed", "redis-rollback-pending", "mindspore"},
-    V020: {"rollback", "tags", "accelerate"},
+    V020: {"rollback", "tags"},
     V030: {"adapter", "redis-restarted"},
     V040: {"torch-extra", "roster"},
-    V050: {
-        "finished", "deduplicated-crashed", "rollback", "rollback-pending", "lineage-rollback-pending",
-        "redis-restarted", "redis-rollback-pending", "tags", "incremental", "roster-account", "torch-seek",
+    V050: {"redis-crashed", "roster-account", "torch-seek"},
+    V060: {
+        "finished", "deduplicated-crashed", "rollback", "own-rollback-pending", "own-lineage-rollback-pending",
+        "redis-restarted", "own-redis-rollback-pending", "tags", "incremental", "roster-account", "torch-replay",
         "mindspore-files", "mindspore-auto", "jax-extra", "transformers-auto", "lightning",
     },
 }  # fmt: skip
