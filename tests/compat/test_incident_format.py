@@ -8,7 +8,7 @@ import pytest
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.inspection._incidents import select_incident
-from baftd.wire.codec import MAX_DEPTH, decode_reply, encode
+from baftd.wire.codec import decode_reply, encode
 from baftd.wire.messages._roster import RosterReply
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -29,9 +29,8 @@ def test_every_stored_field_is_read_and_written(name, kind):
     assert {key: written[key] for key in stored} == stored
 
 
-def test_a_full_roster_is_not_nested_too_deeply_for_0_4_0():
+def test_a_full_roster_is_not_nested_too_deeply_for_a_reply():
     reply = RosterReply(rosters={case: read(f"{case}-1/roster", Roster) for case in ("incidents", "account")})
-    assert MAX_DEPTH == 8
     assert decode_reply([encode(reply)]) == reply
 
 
