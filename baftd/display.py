@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from typing import Any, Literal
 
@@ -33,6 +33,15 @@ def join_limited(items: Sequence[str], limit: int = 8, separator: str = ", ") ->
     """Join the first `limit` items and count the rest, as in "a, b and 3 more"."""
     rest = f" and {len(items) - limit} more" if len(items) > limit else ""
     return separator.join(items[:limit]) + rest
+
+
+def format_trainers(pids: Mapping[str, Sequence[int]]) -> str:
+    """Name jobs and their processes, as in "job a (pid 7, 8), job b". A PID of 0 is hidden in another container."""
+    jobs = []
+    for job, processes in pids.items():
+        visible = [str(pid) for pid in processes if pid]
+        jobs.append(f"job {job} (pid {join_limited(visible)})" if visible else f"job {job}")
+    return join_limited(jobs)
 
 
 def format_json(value: object, *, ensure_ascii: bool = False, **options: Any) -> str:

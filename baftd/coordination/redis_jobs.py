@@ -12,7 +12,6 @@ from baftd import __version__
 from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL
 from baftd.checkpoint.model.view import JobView
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_link import RedisLink, Script, parsing_reply
@@ -105,11 +104,10 @@ class RedisJobs:
         if reply == b"moved":
             raise Unreachable(f"job {job}: the server behind {self._link.address} has changed; try again.")
         if reply.startswith(b"incompatible "):
-            _, protocol, release = reply.decode(errors="replace").split(" ", 2)
+            _, layout, release = reply.decode(errors="replace").split(" ", 2)
             raise ProtocolError(
-                f"protocol version mismatch: the state of job {job} in Redis was written by baftd {release[:64]} "
-                f"(cluster protocol {protocol[:16]}), but this daemon runs baftd {__version__} (cluster protocol "
-                f"{CLUSTER_PROTOCOL}).",
+                f"the state of job {job} in Redis was written by baftd {release[:64]} in format {layout[:16]}, which "
+                f"this daemon, baftd {__version__}, cannot read.",
                 field="protocol",
                 hint="Upgrade this daemon.",
             )

@@ -1,7 +1,8 @@
 """The daemon, one process per node. Owns the sockets, the event loop, the timers, and the startup and shutdown order.
 
-Startup takes the lock and the socket first, so that only one daemon runs. It then sets up the arena, the node identity
-and the coordinator, sweeps leftovers, reopens the jobs that have slots here, and only then reads the first message.
+Startup takes the lock and the socket first, so that only one daemon runs, and gives up beside trainers of another
+protocol. It then sets up the arena, the node identity and the coordinator, sweeps leftovers, reopens the jobs that have
+slots here, and only then reads the first message.
 Shutdown makes the last step of preempted jobs durable, waits for running writes and keeps the slots.
 
 When the host has changed under the daemon, for example because `shm_dir` was emptied, it restarts its components in the
@@ -25,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from baftd import __version__
 from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL, NodeInfo
+from baftd.checkpoint.model.membership import NodeInfo
 from baftd.daemon.durable._shutdown import last_steps, save_jobs, until_all_stalled
 from baftd.daemon.durable.crash_flush import CrashFlusher
 from baftd.daemon.gc import GarbageCollector
@@ -68,7 +69,7 @@ from baftd.daemon.runtime.priority import use_batch_scheduling
 from baftd.daemon.runtime.state_store import IDENTITY_FILE, StateStore
 from baftd.daemon.runtime.systemd import SystemdNotifier
 from baftd.daemon.runtime.ticker import CoordinatorTicker
-from baftd.daemon.runtime.versions import check_cluster
+from baftd.daemon.runtime.versions import check_cluster, check_trainers
 from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
 from baftd.daemon.slots import _peak_sampling
 from baftd.daemon.status.queries import QueryHandler
@@ -79,6 +80,7 @@ from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
 from baftd.memory.manifest import node_identity
 from baftd.memory.ownership import JobLocks
+from baftd.protocol import PROTOCOL
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
 from baftd.storage.base.interface import Tier
@@ -211,6 +213,9 @@ class Service:
         with _reporting_fault("run_dir", settings.run_dir):
             server.bind()
         try:
+            check_responsive("shm_dir", settings.shm_dir)
+            with _reporting_fault("shm_dir", settings.shm_dir):
+                check_trainers(ArenaRoot(settings.shm_dir, locks=self._locks))
             self._record_last_steps()
             await self._start_up(server)
             self._systemd.ready(self._describe)
@@ -318,7 +323,7 @@ class Service:
             durable_dir=guard.root if guard is not None else "",
             version=__version__,
             policy=format_policy(settings),
-            protocol=CLUSTER_PROTOCOL,
+            protocol=str(PROTOCOL),
         )
         if settings.redis:
             metadata = await self._open_peer_channels(metadata)

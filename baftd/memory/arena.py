@@ -27,7 +27,7 @@ from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import JobNameError, UsageError
 from baftd.memory import freeing
 from baftd.memory.ownership import JobLocks
-from baftd.memory.processes import is_process_key, is_running, lock_holder
+from baftd.memory.processes import LockHolder, is_process_key, is_running, lock_holder
 from baftd.memory.slot_file import SlotFile
 from baftd.system import acl
 from baftd.system._threads import CALLING_THREAD, ThreadBudget
@@ -289,10 +289,14 @@ class JobArena:
         times = [entry.stat(follow_symlinks=False).st_mtime for entry in _entries(self.path)]
         return max(times, default=0.0)
 
+    def held_locks(self) -> list[tuple[int, LockHolder]]:
+        """Return the rank and the holder of each lock that is held. A rank has several while it is being replaced."""
+        holders = ((rank, lock_holder(path)) for rank, path in self._locks())
+        return [(rank, holder) for rank, holder in holders if holder is not None]
+
     def lock_holders(self) -> dict[int, int]:
         """Map each rank whose lock is held to the holder's PID, which is 0 in another PID namespace."""
-        held = ((rank, lock_holder(path)) for rank, path in self._locks())
-        return {rank: pid for rank, pid in held if pid is not None}
+        return {rank: holder.pid for rank, holder in self.held_locks()}
 
     def is_running(self, pid: int, start: int) -> bool:
         """Return whether a trainer may be running. `start` is its start time or its `process_key`."""

@@ -7,6 +7,9 @@
    would survive in a killed trainer's forked data loader workers. Such a process gets a lock file of its own, so that
    neither its predecessor nor its successor can be mistaken for it.
 3. Heartbeats, until the lock is first seen.
+
+The lock also shows the client's protocol to a daemon that has never talked to it: under protocol n, it covers the file
+from byte n - 1 on. Such ranges all overlap, so clients of different protocols still exclude each other.
 """
 
 from __future__ import annotations
@@ -17,11 +20,12 @@ import os
 import select
 import struct
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import xxhash
 
 from baftd.errors import UsageError
+from baftd.protocol import PROTOCOL
 from baftd.system import syscalls
 from baftd.system.procfs import start_time, stat_fields
 
@@ -29,6 +33,7 @@ __all__ = [
     "Heartbeat",
     "HeldLock",
     "Liveness",
+    "LockHolder",
     "LockWatch",
     "ProcessHandle",
     "RecordLock",
@@ -41,6 +46,8 @@ __all__ = [
 
 # struct flock of 64-bit Linux: short type, short whence, off_t start, off_t len, pid_t pid
 _FLOCK = struct.Struct("@hhqqi4x")
+_TO_END = 0
+"""The length of a lock without an end."""
 
 _KEY_BIT = 1 << 52
 """Set in every process key, and in no start time."""
@@ -173,7 +180,7 @@ class RecordLock:
         if self._fd < 0:
             self._fd = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
-            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, _TO_END, PROTOCOL - 1)
         except OSError as error:
             if error.errno in (errno.EACCES, errno.EAGAIN):
                 self.release()
@@ -192,8 +199,15 @@ class RecordLock:
             self._fd = -1
 
 
-def lock_holder(path: str | os.PathLike[str]) -> int | None:
-    """Return the PID that holds the record lock on `path`, 0 if it is not visible, or None if there is none.
+class LockHolder(NamedTuple):
+    """The process that holds a record lock. `pid` is 0 if it is not visible."""
+
+    pid: int
+    protocol: int
+
+
+def lock_holder(path: str | os.PathLike[str]) -> LockHolder | None:
+    """Return the process that holds the record lock on `path`, or None if there is none.
 
     A missing file counts as unlocked. Call this only for other processes' files: the caller's own lock is not reported,
     and this call would release it.
@@ -202,21 +216,20 @@ def lock_holder(path: str | os.PathLike[str]) -> int | None:
     if lock is None:
         return None
     lock.close()
-    return lock.pid
+    return lock.holder
 
 
-def _query_lock(fd: int) -> int | None:
-    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-    kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, query))
-    return None if kind == fcntl.F_UNLCK else max(int(pid), 0)
+def _query_lock(fd: int) -> LockHolder | None:
+    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, _TO_END, 0)
+    kind, _, start, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, query))
+    return None if kind == fcntl.F_UNLCK else LockHolder(pid=max(pid, 0), protocol=start + 1)
 
 
 class HeldLock:
     """Another process's record lock. The file stays open, so that deleting it does not look like an exit."""
 
-    def __init__(self, fd: int, pid: int) -> None:
-        self.pid = pid
-        """The holder's PID, or 0 if it is not visible."""
+    def __init__(self, fd: int, holder: LockHolder) -> None:
+        self.holder = holder
         self._fd = fd
 
     @classmethod
@@ -226,13 +239,13 @@ class HeldLock:
             fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
         except FileNotFoundError:
             return None
-        pid = None
+        holder = None
         try:
-            pid = _query_lock(fd)
+            holder = _query_lock(fd)
         finally:
-            if pid is None:
+            if holder is None:
                 os.close(fd)
-        return None if pid is None else cls(fd, pid)
+        return None if holder is None else cls(fd, holder)
 
     def is_held(self) -> bool:
         """Return whether the file is still locked."""

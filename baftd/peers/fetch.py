@@ -24,7 +24,6 @@ from typing import TypeAlias
 
 import xxhash
 
-from baftd import __version__
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers import tls
 from baftd.peers._mapped import MappedHasher, map_range, resident
@@ -252,11 +251,6 @@ class _Connection:
             raise Unreachable(
                 f"{self._work.peer}, which has {self._work.peer.what}, accepts only encrypted connections.",
                 hint="Set bulk_tls to the same value on all nodes.",
-            )
-        if self._buffer[0] == Answer.OTHER_VERSION:
-            raise Unreachable(
-                f"{self._work.peer} does not support the bulk protocol of baftd {__version__}.",
-                hint="Run one version on all nodes; `baftd status` lists their versions.",
             )
         if self._buffer[0] != Answer.READY:
             raise Unreachable(

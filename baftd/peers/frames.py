@@ -1,12 +1,14 @@
 """The wire format of bulk connections. All integers are little-endian.
 
-The receiver starts with HELLO: 8 bytes of magic and version, then a ticket. It then pipelines requests, each a 64-bit
+The receiver starts with HELLO: 8 bytes of magic, then a ticket. It then pipelines requests, each a 64-bit
 offset and a 64-bit length within the offered data. The sender answers HELLO with one byte (`Answer`), and each request
 with the raw data, in order and without framing. A zero-length request (HAS_ALL or ABORT) ends the transfer and
 invalidates the ticket.
 
 With `bulk_tls`, the whole exchange runs inside TLS. A plaintext client is then answered with ENCRYPTED. A TLS client of
-a daemon without TLS is answered with NO_TLS. A HELLO of another version is answered with OTHER_VERSION.
+a daemon without TLS is answered with NO_TLS.
+
+The format has no version of its own: only a daemon of the same protocol can get a ticket.
 """
 
 from __future__ import annotations
@@ -25,7 +27,6 @@ __all__ = [
     "TICKET_BYTES",
     "Answer",
     "hello",
-    "hello_version",
     "parse_hello",
 ]
 
@@ -49,19 +50,11 @@ class Answer(IntEnum):
     """The ticket is used, expired or was never issued."""
     ENCRYPTED = 3
     """The server accepts only encrypted connections."""
-    OTHER_VERSION = 4
-    """The server uses another version of this protocol."""
 
 
 def hello(ticket: bytes) -> bytes:
     """Return the HELLO message that opens a connection."""
     return MAGIC + ticket
-
-
-def hello_version(data: bytes) -> str:
-    """Return the protocol version of a HELLO message, or "" if the data is something else."""
-    digit = data[len(MAGIC) - 1 : len(MAGIC)]
-    return digit.decode() if data.startswith(MAGIC[:-1]) and digit.isdigit() else ""
 
 
 def parse_hello(data: bytes) -> bytes | None:

@@ -27,20 +27,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 
-from baftd import __version__
 from baftd.errors import Degraded, ProtocolError, TryAgain
 from baftd.peers import tls
 from baftd.peers.file_range import FileRange, GeneratedRange
 from baftd.peers.frames import (
     HAS_ALL,
     HELLO_BYTES,
-    MAGIC,
     MAX_REQUEST_BYTES,
     NO_TLS,
     REQUEST,
     TICKET_BYTES,
     Answer,
-    hello_version,
     parse_hello,
 )
 from baftd.peers.timeouts import ProgressMonitor, TransferTimeouts
@@ -373,12 +370,6 @@ class BulkServer:
             if caller.received[0] == tls.RECORD:
                 why = "is encrypted, but bulk_tls is off here: it must have the same value on all nodes"
                 self._refuse(selector, caller, why, NO_TLS)
-            elif (version := hello_version(caller.received)) not in ("", hello_version(MAGIC)):
-                why = (
-                    f"uses bulk protocol {version}, but baftd {__version__} uses {hello_version(MAGIC)}: run one "
-                    "version on all nodes (`baftd status` lists them)"
-                )
-                self._refuse(selector, caller, why, bytes([Answer.OTHER_VERSION]))
             else:
                 self._refuse(selector, caller, "does not use the baftd bulk protocol")
             return

@@ -88,12 +88,7 @@ class Connection:
             ProtocolError: The reply is not a valid message.
             BaftError: The daemon replied with an error, which is raised as its original class.
         """
-        message.id = self._next_id
-        self._next_id += 1
-        self._send(codec.encode(message))
-        deadline = time.monotonic() + timeout
-        if timeout > _SLOW_REPLY and not self._wait(self._socket, time.monotonic() + _SLOW_REPLY, self._monitor):
-            on_silence()
+        deadline = self._begin(message, timeout, on_silence)
         while True:
             reply = codec.decode_reply(self._receive(deadline, timeout))
             if reply.id not in (message.id, 0) or (reply.id == 0 and not isinstance(reply, ErrorReply)):
@@ -121,6 +116,27 @@ class Connection:
             field="type",
             hint="Upgrade the daemon: run `baftd stop`, then start it with this version. Training continues.",
         )
+
+    def request_undecoded(
+        self, message: Message, timeout: float, *, on_silence: Callable[[], None]
+    ) -> tuple[codec.Head, bytes]:
+        """Like `request`, but return the head and the bytes of the reply, whatever its protocol and type."""
+        deadline = self._begin(message, timeout, on_silence)
+        while True:
+            data = self._receive(deadline, timeout)[0]
+            head = codec.read_head(data)
+            if head is not None and head.id == message.id:
+                return head, data
+
+    def _begin(self, message: Message, timeout: float, on_silence: Callable[[], None]) -> float:
+        """Send a request, and return the deadline for its reply."""
+        message.id = self._next_id
+        self._next_id += 1
+        self._send(codec.encode(message))
+        deadline = time.monotonic() + timeout
+        if timeout > _SLOW_REPLY and not self._wait(self._socket, time.monotonic() + _SLOW_REPLY, self._monitor):
+            on_silence()
+        return deadline
 
     def _send(self, data: bytes) -> None:
         # An open connection outlives the socket's directory.

@@ -15,7 +15,8 @@ import msgspec
 from baftd import __version__
 from baftd.errors import BaftError, ProtocolError, error_class
 from baftd.limits import LARGEST
-from baftd.wire.messages import PROTOCOL, ErrorReply, Message, Reply, Request
+from baftd.protocol import PROTOCOL
+from baftd.wire.messages import ErrorReply, Message, Reply, Request
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "MAX_DEPTH",
     "MAX_FRAMES",
     "MAX_ITEMS",
+    "Head",
     "decode_node_reply",
     "decode_node_request",
     "decode_reply",
@@ -30,6 +32,7 @@ __all__ = [
     "encode",
     "error_reply",
     "message_id",
+    "read_head",
     "reply_error",
 ]
 
@@ -64,7 +67,7 @@ _TAGS = _tags(Request, Reply)
 _NODE_TAGS = _tags(NodeRequest, NodeReply)
 
 
-class _Head(msgspec.Struct):
+class Head(msgspec.Struct):
     """The fields that every protocol version keeps, which are enough to reply to a message that fails to decode."""
 
     type: str = ""
@@ -74,7 +77,7 @@ class _Head(msgspec.Struct):
     daemon_version: str = ""
 
 
-_heads = msgspec.msgpack.Decoder(_Head)
+_heads = msgspec.msgpack.Decoder(Head)
 
 
 def encode(message: Message) -> bytes:
@@ -131,7 +134,7 @@ def _decode(
             f"message size {len(data)} exceeds the limit of {MAX_BYTES} bytes.", field="size", hint=_FOREIGN_HINT
         )
     _check_depth(data)
-    head = _read_head(data)
+    head = read_head(data)
     if head is not None and head.protocol != PROTOCOL:
         raise _mismatch_error(head, sender, receiver)
     try:
@@ -143,16 +146,16 @@ def _decode(
         raise ProtocolError(f"not a MessagePack message: {error}.", field="message", hint=_FOREIGN_HINT) from error
 
 
-def _mismatch_error(head: _Head, sender: str, receiver: str) -> ProtocolError:
+def _mismatch_error(head: Head, sender: str, receiver: str) -> ProtocolError:
     """Build the error for a message of another protocol version. Requests other than `Hello` name no release."""
     release = (head.client_version or head.daemon_version)[:64]
     theirs = f"baftd {release}" if release else "another version of baftd"
-    older = sender if head.protocol < PROTOCOL else receiver
     return ProtocolError(
         f"protocol version mismatch: {sender} runs {theirs} (protocol {head.protocol}), but {receiver} runs baftd "
         f"{__version__} (protocol {PROTOCOL}).",
         field="protocol",
-        hint=f"Install the newer version for {'that client' if older == 'a client' else older}, and restart it.",
+        hint="Use one version for daemons, trainers and commands. To change the daemon's, end its jobs, and then run "
+        "`baftd stop` and `baftd start`.",
     )
 
 
@@ -220,7 +223,8 @@ _SCALARS: dict[int, tuple[int, int]] = {
 }
 
 
-def _read_head(data: bytes) -> _Head | None:
+def read_head(data: bytes) -> Head | None:
+    """Return the head of a message of any protocol, or None if `data` is not one."""
     try:
         return _heads.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, ValueError):
@@ -235,7 +239,7 @@ def message_id(frames: Sequence[bytes]) -> int:
         _check_depth(frames[0])
     except ProtocolError:
         return 0
-    head = _read_head(frames[0])
+    head = read_head(frames[0])
     return head.id if head is not None and 0 <= head.id <= LARGEST else 0
 
 

@@ -27,6 +27,7 @@ from baftd.memory.processes import (
     process_key,
     watch,
 )
+from baftd.protocol import PROTOCOL
 from baftd.system.procfs import start_time
 
 DEADLINE = 20_000  # milliseconds
@@ -132,7 +133,7 @@ def test_a_lock_is_held_until_its_process_dies(lock_path: Path) -> None:
     assert lock_holder(lock_path) is None
     assert lock_holder(lock_path.with_name("nobody")) is None
     with child(lambda: RecordLock(lock_path).acquire() or os._exit(1)) as pid:
-        assert lock_holder(lock_path) == pid
+        assert lock_holder(lock_path) == (pid, PROTOCOL)
         assert RecordLock(lock_path).acquire() is False
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
@@ -152,7 +153,8 @@ def holder_seen_by_another(path: Path) -> int | None:
     receive, send = os.pipe()
     pid = os.fork()
     if pid == 0:
-        os.write(send, repr(lock_holder(path)).encode())
+        holder = lock_holder(path)
+        os.write(send, repr(holder and holder.pid).encode())
         os._exit(0)
     os.close(send)
     with open(receive, "rb") as pipe:
@@ -176,7 +178,7 @@ def test_a_forked_worker_that_outlives_the_trainer_holds_nothing(lock_path: Path
     with child(train) as pid:
         worker = int.from_bytes(os.read(receive, 4), "little")
         try:
-            assert lock_holder(lock_path) == pid
+            assert lock_holder(lock_path) == (pid, PROTOCOL)
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
             assert start_time(worker) is not None
@@ -214,7 +216,7 @@ def test_a_holder_in_another_pid_namespace_is_seen_without_its_pid(lock_path: Pa
         assert line == "held 1\n"
         assert lock_holder(lock_path) is not None  # from the outer namespace even the PID can be seen
         # Asked from a namespace beside it, where the holder has no PID:
-        ask = "import sys; from baftd.memory.processes import lock_holder; print(lock_holder(sys.argv[1]))"
+        ask = "import sys; from baftd.memory.processes import lock_holder; print(lock_holder(sys.argv[1]).pid)"
         asked = subprocess.run(
             ["unshare", "--pid", "--fork", sys.executable, "-c", ask, str(lock_path)],
             capture_output=True, text=True, timeout=60, check=True,

@@ -65,12 +65,6 @@ def test_garbage_is_hung_up_on_and_counted(offer: Offering, payload: bytes) -> N
     assert refused(offer) == 1
 
 
-def test_another_protocol_version_is_told_so(offer: Offering) -> None:
-    with call(offer, b"BAFTBLK9" + bytes(32)) as line:
-        assert line.recv(1) == bytes([Answer.OTHER_VERSION])
-    assert refused(offer) == 1
-
-
 def test_who_says_nothing_makes_way(offer: Offering, one: Shard) -> None:
     """Half-open connections, as many as are borne and some more, keep nobody out."""
     lines = [call(offer, b"BAFT") for _ in range(MAX_PENDING + 8)]

@@ -104,8 +104,8 @@ def _install_file_locks():
         real_flock(fd, operation)
         kernel.process.resources[fd] = lambda: real_close(fd)
 
-    def lockf(fd, operation):
-        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("@hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+    def lockf(fd, operation, length, start):
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("@hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
         kernel.process.resources[fd] = lambda: real_close(fd)
 
     def close(fd):

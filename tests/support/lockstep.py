@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import secrets
+import signal
 from collections.abc import Sequence
 
 import numpy as np
@@ -73,6 +74,13 @@ class LockstepJob:
         self.wait_step(0)
         (step,) = set(self._read()[:, 0].tolist())
         return int(step)
+
+    def terminate(self) -> None:
+        """Send SIGTERM to all ranks, and wait until they have saved their last step and exited."""
+        for rank in self.ranks:
+            rank.send_signal(signal.SIGTERM)
+        for rank in self.ranks:
+            rank.wait(TIMEOUT)
 
     def kill(self) -> None:
         """Kill all ranks."""

@@ -11,8 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.errors import BaftError, NoRoom, ProtocolError, Unreachable
+from baftd.protocol import PROTOCOL
 from baftd.wire import codec, messages
-from baftd.wire.messages import PROTOCOL, Declare, Entry, ErrorReply, Hello, Message, Seal, WireToken
+from baftd.wire.messages import Declare, Entry, ErrorReply, Hello, Message, Seal, WireToken
 
 TOKEN = WireToken(3, "ab" * 16)
 HELLO = Hello(id=7, job="gpt", rank=0, world=2, incarnation="0" * 32, pid=1, pid_start=2)
@@ -126,8 +127,9 @@ def test_a_field_deep_inside_is_named_by_its_path() -> None:
 
 def test_another_protocol_version_is_told_apart_from_a_wrong_message() -> None:
     """A message of a future version need not make sense here; what is said is the version."""
-    with pytest.raises(ProtocolError, match=r"\(protocol 9\), but the daemon runs baftd \S+ \(protocol 1\)\. Install"):
-        codec.decode_request(packed({"type": "hello", "protocol": 9, "rank": "new meaning"}))
+    expected = rf"\(protocol 999\), but the daemon runs baftd \S+ \(protocol {PROTOCOL}\)\. Use one version"
+    with pytest.raises(ProtocolError, match=expected):
+        codec.decode_request(packed({"type": "hello", "protocol": 999, "rank": "new meaning"}))
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import zmq
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from baftd.protocol import PROTOCOL
 from baftd.wire import codec, messages
 from baftd.wire.client import Connection
 from baftd.wire.messages import ErrorReply, Message, Ping, Pong, StatusReply, StatusRequest
@@ -79,9 +80,7 @@ def message_of(kind: type[Message]) -> st.SearchStrategy[dict[str, Any]]:
     info = msgspec.inspect.type_info(kind)
     assert isinstance(info, msgspec.inspect.StructType)
     fields = {field.name: value_of(field.type) for field in info.fields if field.name != "protocol"}
-    return st.fixed_dictionaries(
-        {**fields, "type": st.just(kind.__struct_config__.tag), "protocol": st.just(messages.PROTOCOL)}
-    )
+    return st.fixed_dictionaries({**fields, "type": st.just(kind.__struct_config__.tag), "protocol": st.just(PROTOCOL)})
 
 
 KINDS: list[type[Message]] = [kind for kind in messages.Request.__args__ if kind is not messages.StopRequest]

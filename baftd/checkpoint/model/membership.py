@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from baftd import __version__
+from baftd.protocol import PROTOCOL
 
 __all__ = [
-    "CLUSTER_PROTOCOL",
     "FIRST_RELEASE",
     "PROTOCOL_HINT",
     "NodeInfo",
@@ -18,13 +18,9 @@ __all__ = [
     "running_nodes",
 ]
 
-CLUSTER_PROTOCOL = "1"
-"""The version of everything that daemons share: control messages, bulk transfers and the state in Redis. Optional
-fields and new requests do not change it.
-"""
 FIRST_RELEASE = "0.1.0"
 """The release without pins, snapshots on demand and incremental checkpoints."""
-PROTOCOL_HINT = "Stop all daemons of the cluster, then start them with one version; training continues meanwhile."
+PROTOCOL_HINT = "End the cluster's jobs and stop all of its daemons, then start them with one version."
 
 
 @dataclass(frozen=True)
@@ -49,7 +45,7 @@ class NodeInfo:
     policy: str = ""
     """The settings that all nodes must share, as text: "interval every step, durable_every 10 min"."""
     protocol: str = "1"
-    """Its `CLUSTER_PROTOCOL`. Release 0.1.0 does not register one."""
+    """Its `PROTOCOL`. Release 0.1.0 does not register one."""
     durable_dir: str = ""
     """The path of its durable directory. Releases before 0.3.0 do not register one."""
 
@@ -77,11 +73,11 @@ def running_nodes(nodes: Iterable[NodeLease]) -> list[NodeInfo]:
 
 def describe_protocol_mismatch(node: str, peer: NodeInfo) -> str:
     """Describe why this daemon, named `node`, cannot work with `peer`. Return an empty string if it can."""
-    if peer.protocol == CLUSTER_PROTOCOL:
+    if peer.protocol == str(PROTOCOL):
         return ""
     return (
-        f"protocol version mismatch: node {peer.name} runs baftd {peer.version[:64]} (cluster protocol "
-        f"{peer.protocol[:16]}), but node {node} runs baftd {__version__} (cluster protocol {CLUSTER_PROTOCOL})."
+        f"protocol version mismatch: node {peer.name} runs baftd {peer.version[:64]} (protocol "
+        f"{peer.protocol[:16]}), but node {node} runs baftd {__version__} (protocol {PROTOCOL})."
     )
 
 

@@ -1,7 +1,8 @@
 """Stop the daemon on this node and wait until it has exited.
 
 Durable writes in progress are completed first, unless --force is given. Slots stay in shared
-memory. Training continues without snapshots until a daemon is started again.
+memory. Training continues without snapshots until a daemon is started again. If the daemon has
+another protocol than this version and still serves trainers, the command exits with 75 instead.
 """
 
 from __future__ import annotations
@@ -11,25 +12,26 @@ import contextlib
 import time
 from typing import TYPE_CHECKING
 
+from baftd import __version__
 from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.options import (
     FixedTimeout,
     add_settings,
     connect,
     duration_argument,
-    request_reply,
     resolve_settings,
 )
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
+from baftd.display import format_trainers
 from baftd.errors import TryAgain, Unreachable
+from baftd.protocol import PROTOCOL
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from baftd.memory.processes import ProcessHandle
-    from baftd.wire.client import Connection
-    from baftd.wire.messages import StatusReply
+    from baftd.wire.stopping import StopClient, StopStatus
 
 _EXIT_TIMEOUT = 3.0
 """Seconds to wait for the process to exit after the daemon has removed its socket."""
@@ -37,7 +39,11 @@ _EXIT_TIMEOUT = 3.0
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd stop`."""
-    parser.add_argument("--force", action="store_true", help="do not wait for durable writes in progress")
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="do not wait for durable writes in progress, or for trainers of another protocol to end",
+    )
     parser.add_argument(
         "--timeout",
         action=FixedTimeout,
@@ -52,18 +58,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Ask the daemon to stop and wait for it to exit."""
-    from baftd.wire.messages import StatusReply, StatusRequest
+    from baftd.wire.stopping import StopClient
 
     settings = resolve_settings(arguments)
     with contextlib.ExitStack() as stack:
         connection = stack.enter_context(connect(settings))
+        daemon = StopClient(connection)
         try:
-            status = request_reply(connection, StatusRequest(), StatusReply, timeout=10)
+            with contextlib.closing(ProgressLine()) as line:
+                status = daemon.status(10, on_silence=line.show_waiting)
         except Unreachable:
             if not connection.daemon_absent:
                 raise
             print_line(f"baftd is not running in {settings.run_dir}.")
             return 0
+        if not arguments.force:
+            _check_no_trainer_is_stranded(status, daemon.protocol)
         process = _open_process(connection.daemon_pid)  # `status.pid` may belong to another PID namespace
         if process is not None:
             stack.callback(process.close)
@@ -74,7 +84,7 @@ def run(arguments: argparse.Namespace) -> int:
             f"The daemon (pid {status.pid}) is still stopping; `baftd stop --force` stops it immediately. "
             "Once it has exited, `baftd start` starts it again."
         ):
-            is_blocked = _stop_and_wait(arguments, settings.socket, connection, process, statuses, progress)
+            is_blocked = _stop_and_wait(arguments, settings.socket, daemon, process, statuses, progress)
     for job in statuses[-1].jobs:
         if job.durable_failure:
             durable = job.committed.get("durable", 0)
@@ -87,12 +97,23 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _check_no_trainer_is_stranded(status: StopStatus, protocol: int) -> None:
+    """Raise `TryAgain` if the daemon has trainers that the next one, of this version, could not serve."""
+    if protocol != PROTOCOL and (pids := status.live_trainers()):
+        raise TryAgain(
+            f"the daemon runs baftd {status.version} (protocol {protocol}), and baftd {__version__} (protocol "
+            f"{PROTOCOL}) could not save its trainers: {format_trainers(pids)}. It was left running.",
+            hint="First end each job with SIGTERM to its `baftd run` or its trainers, which saves its last step. "
+            "`baftd stop --force` stops the daemon anyway, and they train on without checkpoints.",
+        )
+
+
 def _stop_and_wait(
     arguments: argparse.Namespace,
     socket: Path,
-    connection: Connection,
+    daemon: StopClient,
     process: ProcessHandle | None,
-    statuses: list[StatusReply],
+    statuses: list[StopStatus],
     progress: ProgressLine,
 ) -> bool:
     """Ask the daemon to stop, and show what it is waiting for. Status replies are appended to `statuses`.
@@ -103,8 +124,6 @@ def _stop_and_wait(
     Raises:
         TryAgain: The daemon is still running after --timeout.
     """
-    from baftd.wire.messages import Ack, StatusReply, StatusRequest, StopRequest
-
     began = time.monotonic()
     deadline = began + arguments.timeout
     acknowledged, next_poll, socket_removed_at = False, 0.0, 0.0
@@ -113,7 +132,7 @@ def _stop_and_wait(
     def ending() -> str:
         nonlocal deadline
         with contextlib.suppress(Unreachable):
-            statuses.append(request_reply(connection, StatusRequest(), StatusReply, timeout=1.0))
+            statuses.append(daemon.status(1.0))
             if arguments.follows_progress and (statuses[-1].ending or statuses[-1].ending_total):
                 deadline = time.monotonic() + arguments.timeout
         return statuses[-1].ending
@@ -136,11 +155,11 @@ def _stop_and_wait(
         if socket_removed_at and now - socket_removed_at > _EXIT_TIMEOUT:
             return True
         if now > deadline:
-            raise _timeout_error(arguments, deadline - began, statuses[0].pid, connection.daemon_pid, ending())
+            raise _timeout_error(arguments, deadline - began, statuses[0].pid, daemon.connection.daemon_pid, ending())
         if not acknowledged and not socket_removed_at:
             # The daemon may exit before it sends the reply, which is just as good.
             with contextlib.suppress(Unreachable):
-                request_reply(connection, StopRequest(force=arguments.force), Ack, timeout=1.0)
+                daemon.stop(1.0, force=arguments.force)
                 acknowledged, next_poll = True, time.monotonic() + 0.5
         elif now > next_poll and not arguments.force and not socket_removed_at:
             if pending := ending():

@@ -16,7 +16,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the versions."""
-    from baftd.wire.messages import PROTOCOL
+    from baftd.protocol import PROTOCOL
 
     if arguments.json:
         fields = {"baftd": __version__, "protocol": PROTOCOL, "python": platform.python_version()}

@@ -44,7 +44,7 @@ end
 
 local state, dirty = read('state'), {}
 
--- A version that changes this layout incompatibly must store its cluster protocol and its release in these two fields.
+-- A release that changes this layout incompatibly must store the new format's version and its own in these two fields.
 if state.protocol and state.protocol ~= '1' then
   return 'incompatible ' .. state.protocol .. ' ' .. (state.release or 'of an unknown version')
 end

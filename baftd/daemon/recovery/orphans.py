@@ -62,7 +62,7 @@ def _open_lock(job: LocalJob, writer: WriterId) -> HeldLock | None:
                 continue
             started = None
             with contextlib.suppress(OSError):  # /proc hides the holder
-                started = start_time(lock.pid)
+                started = start_time(lock.holder.pid)
             if keyed or started in (None, writer.start):
                 return lock
             lock.close()

@@ -1,4 +1,4 @@
-"""Check that this daemon can work with the other versions of baftd in its cluster."""
+"""Check that this daemon can work with the trainers on its node and the daemons of its cluster."""
 
 from __future__ import annotations
 
@@ -13,10 +13,36 @@ from baftd.checkpoint.model.membership import (
     running_nodes,
 )
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import join_limited
+from baftd.display import format_trainers, join_limited
 from baftd.errors import Unreachable, UsageError
+from baftd.memory.arena import ArenaRoot
+from baftd.protocol import PROTOCOL
 
-__all__ = ["check_cluster", "list_mismatches"]
+__all__ = ["check_cluster", "check_trainers", "list_mismatches"]
+
+
+def check_trainers(root: ArenaRoot) -> None:
+    """Raise `UsageError` if trainers of another protocol are alive. Call it before anything is changed.
+
+    This daemon could never serve them, and would keep the one that can from starting. They would train on unsaved.
+    """
+    if not root.check():
+        return
+    pids: dict[str, list[int]] = {}
+    protocols: set[int] = set()
+    for job in root.jobs():
+        for _, holder in root.job(job).held_locks():
+            if holder.protocol != PROTOCOL:
+                pids.setdefault(job, []).append(holder.pid)
+                protocols.add(holder.protocol)
+    if pids:
+        raise UsageError(
+            f"version {__version__} (protocol {PROTOCOL}) cannot save the trainers of {format_trainers(pids)}, which "
+            f"use protocol {min(protocols)}. They are training without checkpoints.",
+            hint="To lose no step, first run `baftd start` from the installation that they use. Then end each job with "
+            "that version's `baftd cancel --job JOB`, or with SIGTERM, which saves its last step. Then run "
+            "`baftd stop`, and start this version.",
+        )
 
 
 async def check_cluster(context: DaemonContext) -> None:

@@ -43,7 +43,6 @@ from baftd.wire.messages.answers import (
     Welcome,
 )
 from baftd.wire.messages.common import (
-    PROTOCOL,
     Message,
     Tier,
     WireToken,
@@ -138,7 +137,6 @@ from baftd.wire.messages.training import (
 )
 
 __all__ = [
-    "PROTOCOL",
     "Ack",
     "Begin",
     "BubbleRow",

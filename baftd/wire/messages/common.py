@@ -1,4 +1,4 @@
-"""Definitions shared by all messages: protocol version, field limits and the fencing token."""
+"""Definitions shared by all messages: the head, field limits and the fencing token."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from baftd.limits import LARGEST
+from baftd.protocol import PROTOCOL
 
 __all__ = [
-    "PROTOCOL",
     "Count",
     "Digest",
     "Epoch",
@@ -24,8 +24,6 @@ __all__ = [
     "WireToken",
     "World",
 ]
-
-PROTOCOL = 1
 
 Count = Annotated[int, Meta(ge=0, le=LARGEST)]
 Nanoseconds = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]

@@ -176,7 +176,7 @@ def test_the_lock_is_held_and_not_shared_with_a_child(where: Places, daemon: Scr
                 return True
 
         assert in_child(child) is False, "the parent holds it, the child does not"
-        assert in_child(lambda: lock_holder(daemon.lock_path)) == os.getpid()
+        assert in_child(lambda: lock_holder(daemon.lock_path).pid) == os.getpid()
     assert in_child(child) is True
 
 
@@ -208,7 +208,7 @@ def test_death_of_a_trainer_is_seen_while_its_worker_lives_on(where: Places, dae
         try:
             assert trainer.stdout is not None
             worker = int(trainer.stdout.readline())
-            assert lock_holder(daemon.lock_path) == trainer.pid
+            assert lock_holder(daemon.lock_path).pid == trainer.pid
             assert daemon.server is not None
             peer = daemon.peers[0]
             trainer.kill()
