@@ -1,50 +1,34 @@
-"""Daemons are restarted or upgraded one at a time while a job trains, with real processes of both versions."""
+"""Real daemons are restarted and upgraded: while a job trains, or between protocols with one restart of the job."""
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterator
-from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
 from baftd import __version__
+from baftd.protocol import PROTOCOL
 from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import RunDirs, wait_until
-from scripts.harness.namespaces import HostNamespaces, needs_containers
 from scripts.harness.zygote import PRELOAD, Zygote
-from tests.compat.release import RELEASES, V010, V020, Release, releases_since, start_release
+from tests.compat.release import RELEASES, Release, start_release
+from tests.compat.variant import start_variant
 from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 full = pytest.mark.full
+with_releases = pytest.mark.parametrize(
+    "old", [*(pytest.param(old, marks=full) for old in RELEASES[:-1]), RELEASES[-1]], ids=str
+)
+
+LAST_STEP = 12
 
 
 @pytest.fixture(scope="module")
 def current() -> Iterator[Zygote]:
     with Zygote(*PRELOAD, "lockstep_trainer", path=[PROGRAMS]) as running:
         yield running
-
-
-@pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[dict[Release, Zygote]]:
-    """Build the releases that the selected tests need."""
-    tests = [item for item in request.session.items if item.path == request.path and "old" in item.fixturenames]
-    needed = {test.callspec.params["old"] for test in tests}
-    with ExitStack() as stack:
-        yield {old: stack.enter_context(start_release(old, tmp_path_factory.mktemp("release"))) for old in needed}
-
-
-@pytest.fixture
-def release(built: dict[Release, Zygote], old: Release) -> Zygote:
-    """Forks processes of the release in the test's parameter `old`."""
-    return built[old]
-
-
-def with_releases(*, slow: tuple[Release, ...]) -> pytest.MarkDecorator:
-    """Run a test with every release, but only under --full with those that are not in `slow`."""
-    cases = [pytest.param(old, marks=() if old in slow else full) for old in RELEASES]
-    return pytest.mark.parametrize("old", cases, ids=str)
 
 
 def make_cluster(current: Zygote, daemons: list[Zygote], **settings: str) -> Cluster:
@@ -54,6 +38,13 @@ def make_cluster(current: Zygote, daemons: list[Zygote], **settings: str) -> Clu
     for node, zygote in zip(cluster.nodes.values(), daemons, strict=True):
         node.daemon.zygote = zygote
     return cluster
+
+
+def spawn(node: Node, zygote: Zygote) -> None:
+    """Start a daemon that may have another protocol, and so cannot be asked whether it is ready."""
+    node.daemon.zygote = zygote
+    node.daemon.spawn()
+    wait_until(lambda: "event=started" in node.daemon.log, lambda: node.daemon.log, timeout=TIMEOUT)
 
 
 def launch(cluster: Cluster, zygote: Zygote, per_node: int = 1, **options: object) -> LockstepJob:
@@ -138,163 +129,60 @@ def test_the_gate_stays_closed_while_a_daemon_is_down(current: Zygote) -> None:
         assert run(cluster["node-b"], "status", "--wait-protected", "0.1 s")[0] == 6
 
 
-@with_releases(slow=(RELEASES[-1],))
-@pytest.mark.parametrize("containers", [False, pytest.param(True, marks=full)])
-def test_a_released_trainer_works_with_this_daemon(
-    current: Zygote, release: Zygote, old: Release, run_dirs: RunDirs, containers: bool
-) -> None:
-    if containers:
-        needs_containers()
-        run_dirs.place = HostNamespaces(container=True)
-    node = Node("node-a", run_dirs, current)
-    node.daemon.zygote = release
-    node.daemon.start()
-    with LockstepJob(release, [run_dirs], place=run_dirs.place) as job:
-        wait_protected(node, job)
-        code, output = run(node, "save", "--job", "job", "--memory")
-        if old == V010:
-            assert code != 0
-            assert f"the daemon runs baftd 0.1.0, which does not support this command of baftd {__version__}" in output
-        else:
-            assert code == 0, output
-        committed = restart(node, job, current, "stop")
-        assert f"baftd {old.version}" in job.output
-        assert f"trainers run baftd {old.version}" in run(node, "status")[1]
-        assert "_dead" not in node.daemon.log
-    for trainer in (release, current):
-        with LockstepJob(trainer, [run_dirs], place=run_dirs.place) as job:
-            assert job.resumed() >= committed
-            committed = wait_protected(node, job)
-
-
-@pytest.mark.sample(f"2-peer-{RELEASES[-1]}")
-@with_releases(slow=(V010, RELEASES[-1]))
-@pytest.mark.parametrize(("nodes", "redundancy"), [(2, "peer"), pytest.param(3, "parity", marks=full)])
-def test_a_released_cluster_is_upgraded_while_it_trains(
-    current: Zygote, release: Zygote, old: Release, nodes: int, redundancy: str
-) -> None:
-    with make_cluster(current, [release] * nodes, redundancy=redundancy) as cluster:
-        first, *others = cluster.nodes.values()
-        with launch(cluster, release) as job:
+def test_a_cluster_is_upgraded_within_its_protocol_while_it_trains(current: Zygote, tmp_path: Path) -> None:
+    with (
+        start_variant(tmp_path, version="9.0", protocol=PROTOCOL) as newer,
+        make_cluster(current, [current] * 2) as cluster,
+    ):
+        first, second = cluster.nodes.values()
+        with launch(cluster, current) as job:
             wait_protected(first, job)
-            restart(first, job, current)
-            names = ", ".join(node.name for node in others)
-            assert f"versions differ: {old.version} on {names}" in run(first, "status")[1]
-            if old == V010:
-                code, output = run(first, "pin", "--job", "job", "1")
-                assert code != 0
-                assert "its daemon runs baftd 0.1.0" in output
-                assert f"baftd {__version__} on node node-a. Upgrade the daemon of node" in output
-            for node in others:
-                replicated = restart(node, job, current, "stop")
+            restart(first, job, newer)
+            assert f"versions differ: {__version__} on node-b" in run(first, "status")[1]
+            replicated = restart(second, job, newer, "stop")
             assert "versions differ" not in run(first, "status")[1]
         cluster.replace("node-a")
-        with launch(cluster, current) as job:
+        with launch(cluster, newer) as job:
             assert job.resumed() >= replicated
         assert_no_errors(cluster)
 
 
-@full
-@pytest.mark.parametrize("old", [RELEASES[-1]], ids=str)
-@pytest.mark.parametrize("redundancy", ["peer", "parity"])
-@pytest.mark.parametrize("upgraded", [5, 6])
-def test_a_cluster_that_is_large_enough_for_delegates_is_upgraded_while_it_trains(
-    current: Zygote, release: Zygote, redundancy: str, upgraded: int
-) -> None:
-    """The nodes stop asking each other directly once the last older daemon is gone."""
-    with make_cluster(current, [release] * 6, redundancy=redundancy) as cluster:
-        with launch(cluster, release, step_seconds=0.3) as job:
-            wait_protected(cluster["node-a"], job)
-            for node in list(cluster.nodes.values())[:upgraded]:
-                replicated = restart(node, job, current, "stop")
-        cluster.replace("node-b")
-        with launch(cluster, current, step_seconds=0.3) as job:
-            assert job.resumed() >= replicated
-            wait_protected(cluster["node-a"], job)
-        assert_no_errors(cluster)
-
-
-@with_releases(slow=(RELEASES[-1],))
-@pytest.mark.parametrize(
-    ("trainers", "lost", "redundancy"),
-    [
-        ("current", "node-a", "peer"),
-        *(
-            pytest.param(trainers, lost, redundancy, marks=full)
-            for trainers, lost, redundancy in [
-                ("release", "node-b", "peer"),
-                ("current", "node-b", "parity"),
-                ("release", "node-a", "parity"),
-                ("current", "node-b", "auto"),
-            ]
-        ),
-    ],
-)
-def test_a_mixed_cluster_survives_the_loss_of_a_node(
-    current: Zygote, release: Zygote, trainers: str, lost: str, redundancy: str
-) -> None:
-    """The two versions transfer the sparse table and deduplicate the replicated tensor in different ways."""
-    zygote = release if trainers == "release" else current
-    daemons = [current, release, current] if redundancy == "parity" else [current, release]
-    options = {"per_node": 2, "dedup": True, "rows": 24000}
-    with make_cluster(current, daemons, redundancy=redundancy) as cluster:
-        with launch(cluster, zygote, **options) as job:
-            for node in cluster.nodes.values():
-                replicated = wait_protected(node, job)
-            cluster[lost].die()
-        cluster[lost].daemon.start(timeout=TIMEOUT)
-        with launch(cluster, zygote, **options) as job:
-            assert job.resumed() >= replicated
-            wait_protected(cluster["node-a"], job)
-        assert_no_errors(cluster)
-
-
-@with_releases(slow=())
-@pytest.mark.parametrize("shared", [True, False])
-def test_a_mixed_cluster_writes_and_restores_durable_checkpoints(
-    current: Zygote, release: Zygote, shared: bool
-) -> None:
-    with make_cluster(current, [current, release], shared=shared, durable_every="10 steps") as cluster:
-        with launch(cluster, release) as job:
-            wait_until(lambda: cluster.committed("node-a", tier="durable") >= 40, "durable steps", timeout=TIMEOUT)
-            for node in cluster.nodes.values():
-                node.die()
-        for node in cluster.nodes.values():
-            node.daemon.start(timeout=TIMEOUT)
-        with launch(cluster, release) as job:
-            assert job.resumed() >= 40
-        assert_no_errors(cluster)
-
-
-@full
-@pytest.mark.parametrize("old", releases_since(V020), ids=str)
-@pytest.mark.parametrize("name", ["node-a", "node-b"])
-def test_either_daemon_of_a_mixed_cluster_manages_checkpoints(current: Zygote, release: Zygote, name: str) -> None:
-    with make_cluster(current, [current, release], durable_incremental="true") as cluster:
-        node = cluster[name]
-        with launch(cluster, release) as job:
-            wait_protected(node, job)
-            for command in ("save --pin best", "save", "fork --label best --as forked", "verify"):
-                code, output = run(node, *command.split(), "--job", "job")
-                assert code == 0, output
-        for command in ("unpin --job job --label best", "rm --job forked --yes"):
-            code, output = run(node, *command.split())
+@with_releases
+def test_a_released_job_is_upgraded_without_losing_a_step(current: Zygote, old: Release, tmp_path: Path) -> None:
+    """Follow docs/upgrades.md on two nodes with Redis. Each rank compares what it resumes with a run without baftd."""
+    with start_release(old, tmp_path) as release, make_cluster(current, []) as cluster:
+        nodes = [cluster.add(), cluster.add()]
+        for node in nodes:
+            spawn(node, release)
+        with launch(cluster, release, pause_at=LAST_STEP) as job:
+            job.wait_step(LAST_STEP)
+            for node, rank in zip(nodes, job.ranks, strict=True):
+                code, output = run(node, "stop")
+                assert (code, f"could not save its trainers: job job (pid {rank.pid})" in output) == (75, True), output
+            job.terminate()
+        for node in nodes:
+            code, output = run(node, "stop")
             assert code == 0, output
+            assert node.daemon.process.wait(TIMEOUT) == 0
+        for node in nodes:
+            node.daemon.zygote = current
+            node.daemon.start(timeout=TIMEOUT)
+        with launch(cluster, current) as job:
+            assert job.resumed() == LAST_STEP
+            wait_protected(nodes[0], job)
         assert_no_errors(cluster)
 
 
-@pytest.mark.parametrize("old", [V010], ids=str)
-def test_features_that_need_all_daemons_are_refused_in_a_mixed_cluster(current: Zygote, release: Zygote) -> None:
-    with make_cluster(current, [current, release], interval="100000 steps") as cluster:
-        node = cluster["node-a"]
-        with launch(cluster, current, settings={"save_signal": "SIGUSR1"}) as job:
-            job.wait_step(5)
-            code, output = run(node, "save", "--job", "job")
-            assert code == 1, output
-            assert "node node-b: its daemon runs baftd 0.1.0" in output
-            job.ranks[0].send_signal(signal.SIGUSR1)
-            wait_until(lambda: "because of baftd 0.1.0 in rank 1" in node.daemon.log, "a warning", timeout=TIMEOUT)
-        node.daemon.kill()
-        node.daemon.spawn(env={"BAFTD_DURABLE_INCREMENTAL": "true"})
-        assert node.daemon.process.wait(TIMEOUT) == 2
-        assert "baftd 0.1.0 on node-b cannot restore incremental checkpoints" in " ".join(node.daemon.log.split())
+@with_releases
+def test_no_daemon_starts_beside_a_released_trainer(
+    current: Zygote, old: Release, run_dirs: RunDirs, tmp_path: Path
+) -> None:
+    node = Node("node-a", run_dirs, current)
+    with start_release(old, tmp_path) as release:
+        spawn(node, release)
+        with LockstepJob(release, [run_dirs]) as job:
+            job.wait_step(3)
+            assert run(node, "stop", "--force")[0] == 0
+            code, output = run(node, "start")
+            assert code == 2, output
+            assert f"the trainers of job job (pid {job.ranks[0].pid}), which use protocol 1" in output

@@ -8,7 +8,6 @@ import pytest
 from baftd.memory.arena import ArenaRoot
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
-from tests.compat.release import V050, start_release
 from tests.e2e.test_memory_limit import running
 from tests.support.programs.sharded_job import JOB
 
@@ -83,21 +82,3 @@ def test_a_third_slot_is_given_up_if_the_journal_takes_the_memory_of_the_replica
                 Path(f"{arena.journal_path}.damaged").write_bytes(bytes(4 << 20))
             ranks.train_until(lambda: nodes[0].daemon.status().jobs[0].counters["copied"] >= 4)
             assert (node_loss(nodes[0]).tier, node_loss(nodes[0]).why) == ("peer", "")
-
-
-@pytest.mark.full
-@pytest.mark.timeout(600)
-def test_a_small_node_works_with_an_older_daemon(node_zygote, tmp_path):
-    with start_release(V050, tmp_path) as release:
-        cluster = Cluster(2, zygote=node_zygote, **SETTINGS)
-        small, older = nodes = list(cluster.nodes.values())
-        small.dirs.more["memory_limit"] = TIGHT
-        older.daemon.zygote = release
-        with cluster:
-            assert older.daemon.status().version == V050.version
-            with running(node_zygote, nodes, SIZES) as first:
-                first.train_until(lambda: all("of shared memory" in node_loss(node).why for node in nodes))
-                first.commit(3)
-            with running(node_zygote, nodes, SIZES) as second:
-                assert second.resumed >= first.committed
-                second.commit(3)

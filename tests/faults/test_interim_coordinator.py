@@ -14,7 +14,6 @@ from scripts.harness.cluster import DEFAULT_TIMEOUT, Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.redis_server import free_port
 from scripts.harness.zygote import PRELOAD, Zygote
-from tests.compat.release import V020, start_release
 from tests.faults.injection import NODE_NAMES
 from tests.support.lockstep import PROGRAMS, LockstepJob
 from tests.support.object_server import ObjectServer
@@ -247,18 +246,3 @@ def test_restart_during_the_outage_waits_for_redis(zygote: Zygote) -> None:
         cluster.redis.restart()
         with train(zygote, cluster) as job:
             assert job.resumed() >= reached
-
-
-@full
-def test_older_daemon_keeps_the_job_on_redis(zygote: Zygote, tmp_path_factory: pytest.TempPathFactory) -> None:
-    with start_release(V020, tmp_path_factory.mktemp("release")) as release:
-        cluster = make_cluster(zygote)
-        cluster["node-b"].daemon.zygote = release
-        with cluster, train(zygote, cluster) as job:
-            wait_for(cluster, "memory", 3)
-            cluster.redis.kill()
-            saved = cluster["node-a"].baftd("save", "--job", "job")
-            assert (saved.code, "node node-b runs baftd 0.2.0" in " ".join(saved.output.split())) == (6, True), saved
-            cluster.redis.restart()
-            wait_for(cluster, "memory", job.step + 1)
-            assert "event=interim_coordinator" not in cluster["node-a"].daemon.log

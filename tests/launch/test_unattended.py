@@ -9,11 +9,10 @@ from baftd.cli.common.options import resolve_settings
 from baftd.cli.main import build_parser, main
 from baftd.selftest.sandbox import INHERITED_SETTINGS, child_environment
 from baftd.settings import Settings
-from tests.compat.release import V040, start_release
 from tests.support.check import assert_exact
 
 TRANSIENT_NAN = """
-import numpy, baftd, baft_client
+import numpy, baft_client
 weights = numpy.zeros(64)
 with baft_client.attach_arrays("demo", {"w": weights}) as ckpt:
     first = ckpt.resume() + 1
@@ -22,7 +21,7 @@ with baft_client.attach_arrays("demo", {"w": weights}) as ckpt:
             weights += numpy.nan if (first, step) == (1, 4) else 1
         ckpt.step()
         ckpt.save()
-print(baftd.__file__, "from", first, "to", weights[0])
+print("from", first, "to", weights[0])
 """
 CHECKED = """
 import os, numpy, baft_client
@@ -63,25 +62,19 @@ def test_off_differs_from_an_absent_option():
     assert parse("--crash-loop-limit 3 python").given_limit == 3
 
 
-@pytest.fixture(scope="module")
-def old_tree(tmp_path_factory):
-    with start_release(V040, directory := tmp_path_factory.mktemp("release")):
-        return directory
-
-
 @pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("source", [pytest.param("flag", marks=pytest.mark.full), "variable", "init"])
-def test_a_trainer_of_0_4_0_is_rolled_back(launch, run_dirs, old_tree, monkeypatch, source):
+def test_a_transient_nan_is_rolled_back(launch, run_dirs, monkeypatch, source):
     if source == "init":
         monkeypatch.chdir(run_dirs.base)
         assert main(["init", "--redis", "redis://127.0.0.1:1"]) == 0
-    script = f"import sys; sys.path[:0] = {[str(old_tree), str(old_tree / 'clients')]}\n{TRANSIENT_NAN}"
     flags = ["--redis=off", f"--durable-dir={run_dirs.durable}", *["--unattended"] * (source == "flag")]
-    run = launch([sys.executable, "-c", script], *flags, env={"BAFTD_UNATTENDED": "1"} if source == "variable" else {})
+    env = {"BAFTD_UNATTENDED": "1"} if source == "variable" else {}
+    run = launch([sys.executable, "-c", TRANSIENT_NAN], *flags, env=env)
     assert run.wait() == 0, run.output
-    assert f"{old_tree}/baftd/__init__.py from 4 to 4.0" in run.output
+    assert "from 4 to 4.0" in run.output
 
 
 def test_selftest_ignores_it(tmp_path):

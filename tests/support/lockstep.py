@@ -29,14 +29,14 @@ class LockstepJob:
         settings: dict[str, str] | None = None,
         **options: object,
     ) -> None:
-        """Start one rank on each of `nodes`. The options are rows, dedup, takeover, exit_at and step_seconds."""
+        """Start one rank on each of `nodes`. `options` override the trainer's defaults below."""
         attempt = secrets.token_hex(16)
         self._progress = nodes[0].base / f"progress-{attempt}"
         np.full((len(nodes), 2), -1, np.int64).tofile(self._progress)
         self._progress.chmod(0o666)
         self._logs = [dirs.base / f"rank-{rank}-{attempt}.log" for rank, dirs in enumerate(nodes)]
-        options = {"rows": 16, "dedup": False, "takeover": False, "exit_at": -1, "step_seconds": 0.1, **options}
-        arguments = [json.dumps({"progress": str(self._progress), **options})]
+        defaults = {"rows": 16, "dedup": False, "takeover": False, "exit_at": -1, "pause_at": -1, "step_seconds": 0.1}
+        arguments = [json.dumps({"progress": str(self._progress), **defaults, **options})]
         self.ranks: list[Forked] = []
         for rank, dirs in enumerate(nodes):
             env = dirs.environ(incarnation=attempt, **(settings or {}))

@@ -6,14 +6,13 @@ from collections.abc import Sequence
 
 from baftd import __version__
 from baftd.checkpoint.model.membership import (
-    FIRST_RELEASE,
     PROTOCOL_HINT,
     NodeLease,
     describe_protocol_mismatch,
     running_nodes,
 )
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import format_trainers, join_limited
+from baftd.display import format_trainers
 from baftd.errors import Unreachable, UsageError
 from baftd.memory.arena import ArenaRoot
 from baftd.protocol import PROTOCOL
@@ -60,13 +59,6 @@ async def check_cluster(context: DaemonContext) -> None:
     for node in others:
         if mismatch := describe_protocol_mismatch(context.node, node):
             raise UsageError(mismatch, hint=PROTOCOL_HINT)
-    outdated = [node.name for node in others if node.version == FIRST_RELEASE]
-    if outdated and context.settings.durable_incremental:
-        raise UsageError(
-            f"durable_incremental is on in baftd {__version__} on node {context.node}, but baftd {FIRST_RELEASE} on "
-            f"{join_limited(outdated, 8)} cannot restore incremental checkpoints and may delete them.",
-            hint="Upgrade all daemons first, then turn durable_incremental on.",
-        )
 
 
 def list_mismatches(context: DaemonContext, nodes: Sequence[NodeLease]) -> list[str]:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 from typing import Any, get_args
 
 import pytest
@@ -22,8 +20,7 @@ from baftd.daemon.service import Service, ServiceHooks
 from baftd.memory.slot_file import SlotFile
 from baftd.wire import messages as m
 from baftd.wire.server import Server
-from scripts.harness.daemon import ROOT, RunDirs, wait_until
-from tests.compat.release import RELEASES, Release, start_release
+from scripts.harness.daemon import RunDirs, wait_until
 from tests.support.fakes.wire_rank import WireRank, tensors
 from tests.support.own_daemon import own_daemon
 from tests.support.sample_requests import sample_request
@@ -129,25 +126,23 @@ def test_a_new_session_of_the_process_may_reuse_ids(service: Service, rank: Wire
 
 
 TRAINER = """
-import inspect, numpy, baft_client
+import numpy, baft_client
 weights = numpy.zeros(1000)
 with baft_client.attach_arrays("job", {"w": weights}) as ckpt:
     for step in range(ckpt.resume(), 3):
         with ckpt.update():
             weights += 1
         ckpt.step()
-        ckpt.save(**({"pin": "best"} if "pin" in inspect.signature(ckpt.save).parameters else {}))
+        ckpt.save(pin="best")
 """
 
 
 @pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("when", ["during", "after"])
-@pytest.mark.parametrize("release", [None, *(pytest.param(old, marks=pytest.mark.full) for old in RELEASES)], ids=str)
 def test_a_job_finishes_although_each_request_loses_its_connection(
-    service: Service, run_dirs: RunDirs, release: Release | None, when: str, tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+    service: Service, run_dirs: RunDirs, when: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     arrivals: Counter[int] = Counter()
     handled: Counter[str] = Counter()
     dispatch, real_handler, send = service._dispatch, service._handler, Server._send
@@ -177,11 +172,7 @@ def test_a_job_finishes_although_each_request_loses_its_connection(
     service._dispatch, service._handler = count, handler
     monkeypatch.setattr(Server, "_send", lose_first_reply)
     monkeypatch.setattr(provision, "SMALL_POOL_BYTES", 0)
-    root = ROOT
-    if release is not None:
-        with start_release(release, tmp_path):
-            root = tmp_path
-    env = run_dirs.environ() | {"PYTHONPATH": f"{root}{os.pathsep}{root / 'clients'}"}
+    env = run_dirs.environ()
     subprocess.run([sys.executable, "-c", TRAINER], env=env, cwd=run_dirs.base, timeout=100, check=True)
     assert min(arrivals.values()) > 1
     assert (run_dirs.durable / "job" / "step-3.e1" / "MANIFEST").exists()

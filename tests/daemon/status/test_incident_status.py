@@ -17,8 +17,6 @@ from baftd.wire.messages._roster import RosterSync
 from baftd.wire.messages.progress import AttemptFailure, JobReport, RankReport
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
-from tests.compat.release import V040, start_release
-from tests.compat.test_upgrades import make_cluster
 from tests.support.prometheus import get, scrape_until
 
 PAST = Incident(kind="error", reason="KeyError:`<b>`", suspects={"b": 1}, at=100.0)
@@ -129,13 +127,3 @@ def test_evidence_passes_between_nodes_that_answer(node_zygote):
         second.request(IncidentSync("unknown", 1))
         assert not others(1)
         assert not first.status().progress
-
-
-@pytest.mark.full
-@pytest.mark.timeout(400)
-def test_a_daemon_of_0_4_0_has_no_evidence(node_zygote, tmp_path):
-    with start_release(V040, tmp_path) as old, make_cluster(node_zygote, [node_zygote, node_zygote, old]) as cluster:
-        cluster["node-b"].daemon.request(IncidentSync("job", 1, evidence=EVIDENCE))
-        question = IncidentSync("job", 1, ask_nodes=True)
-        wait_until(lambda: cluster["node-a"].daemon.request(question).others == {"node-b": EVIDENCE}, "an answer")
-        assert not cluster["node-c"].daemon.status().incompatible

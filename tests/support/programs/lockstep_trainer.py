@@ -48,6 +48,6 @@ def main():
             ckpt.step()
             step += 1
             progress[rank, STEP] = step
-            while progress[:, STEP].min() < step:
+            while progress[:, STEP].min() < step or step == options["pause_at"]:
                 time.sleep(0.02)
         os._exit(9)
