@@ -49,7 +49,7 @@ class WantDurable:
     token: FencingToken
     step: int
     replace: bool = False
-    """If the step is committed, cancel an unfinished write of an older one. Releases up to 0.3.0 ignore this."""
+    """If the step is committed, cancel an unfinished write of an older one."""
 
 
 @dataclass(frozen=True)

@@ -375,7 +375,7 @@ class RedisCoordinator:
         await self._update_history(job, change, events=[event])
 
     async def source_verified(self, job: str, bad: BadSource) -> None:
-        """See `Coordinator.source_verified`. Its record replaces that of the failure, so older daemons see it too."""
+        """See `Coordinator.source_verified`. Its record replaces that of the failure."""
         await self._update_history(job, lambda history: history.lift_source(bad))
 
     async def reparent(self, job: str, token: FencingToken, plan: RestorePlan) -> JobView:

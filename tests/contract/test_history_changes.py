@@ -1,4 +1,4 @@
-"""Redis sends a daemon only the epoch that has changed, unless an older daemon has changed the history."""
+"""Redis sends a daemon only the epoch that has changed, unless the stored state does not say which one that is."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from tests.contract.test_redis_faults import node
 EPOCHS = make_epochs(5, 2)
 
 
-def test_a_reader_follows_new_and_old_writers(redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reader_gets_the_changed_epoch_or_else_the_whole_history(
+    redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     whole_reads = []
     unpack = redis_wire.unpack_history
 
@@ -40,7 +42,7 @@ def test_a_reader_follows_new_and_old_writers(redis_server: RedisServer, monkeyp
             assert earlier.epochs() == EPOCHS[:2]
             assert 3 not in whole_reads
 
-            with redis_server.client() as client:  # What the script of 0.5.0 does to the history.
+            with redis_server.client() as client:  # A change as release 0.5.0 has stored it.
                 client.hset("baft:{gpt}:history", "epoch.4", msgpack.packb({"k": "epoch", **EPOCHS[3].to_record()}))
                 client.hincrby("baft:{gpt}:state", "lineage")
             assert (await writer.coordinator.history("gpt")).epochs() == EPOCHS[:4]

@@ -1,4 +1,4 @@
-"""Test the view of the nodes and their leases in virtual time: cost, overload, older daemons and data loss."""
+"""Test the view of the nodes and their leases in virtual time: cost, overload, stored entries and data loss."""
 
 from __future__ import annotations
 
@@ -227,20 +227,16 @@ def test_heartbeats_detect_a_hung_server_and_its_return(cluster: VirtualCluster)
     cluster.run(test)
 
 
-# ---------------------------------------------------------------- older daemons and data loss
+# ---------------------------------------------------------------- stored entries and data loss
 
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
-def test_the_view_equals_the_listing_of_an_older_daemon(cluster: VirtualCluster, seed: int) -> None:
-    """Old and new daemons come and go under the same names, while Redis loses all of its data or the latest."""
+def test_the_view_equals_the_stored_entries(cluster: VirtualCluster, seed: int) -> None:
+    """Daemons come and go under the same names, while Redis loses all of its data or the latest."""
     draw = random.Random(seed)
     names = [f"node-with-a-name-that-fills-pages-{number}" for number in range(12)]
     snapshot: dict[bytes, bytes] = {}
-
-    def is_running_old_daemon(name: str) -> bool:
-        entry, seen = cluster.client.hget("baft:nodes", name), cluster.client.zscore("baft:nodes:seen", name)
-        return entry is not None and len(msgpack.unpackb(entry, raw=True)) == 3 and cluster.now - seen < LEASE
 
     async def act() -> None:
         await asyncio.sleep(0.001)
@@ -252,10 +248,9 @@ def test_the_view_equals_the_listing_of_an_older_daemon(cluster: VirtualCluster,
             await cluster.add(name)
         elif action < 0.75:
             incarnation = draw.choice("1112") * 32
-            cluster.call_as_old_daemon("beat", name, incarnation, control=f"tcp://host:{draw.randrange(2)}")
+            cluster.call_registry("beat", name, incarnation, control=f"tcp://host:{draw.randrange(2)}")
         elif action < 0.9:
-            if is_running_old_daemon(name):
-                cluster.call_as_old_daemon("leave", name)
+            cluster.call_registry("leave", name)
         elif action < 0.94:
             snapshot.clear()
             snapshot.update({key: cluster.client.dump(key) for key in cluster.client.scan_iter()})
@@ -273,9 +268,10 @@ def test_the_view_equals_the_listing_of_an_older_daemon(cluster: VirtualCluster,
             cluster.service_time = 0.0
             for reader in readers[: 1 + (step % 10 == 0)]:
                 found = await reader.nodes()
-                listing = sorted(cluster.call_as_old_daemon("nodes", "")[0])
-                assert len(found) == len(listing)
-                for lease, (name, incarnation, metadata, age, _, stopped) in zip(found, listing, strict=True):
+                listing = sorted(cluster.client.hgetall("baft:nodes").items())
+                for lease, (name, entry) in zip(found, listing, strict=True):
+                    incarnation, metadata, _, stopped = msgpack.unpackb(entry, raw=True)
+                    age = cluster.now - cluster.client.zscore("baft:nodes:seen", name)
                     info = lease.info
                     assert (info.name, info.incarnation) == (name.decode(), incarnation.decode())
                     assert info.control == msgpack.unpackb(metadata)["control"]
@@ -286,16 +282,42 @@ def test_the_view_equals_the_listing_of_an_older_daemon(cluster: VirtualCluster,
     cluster.run(test)
 
 
+@pytest.mark.parametrize("has_log", [False, True])
+def test_a_starting_daemon_sees_what_a_release_without_the_log_has_stored(
+    cluster: VirtualCluster, has_log: bool
+) -> None:
+    def store(name: str, *stopped: bool) -> None:
+        entry = ["1" * 32, msgpack.packb({"name": name}), LEASE, *stopped]
+        cluster.client.hset("baft:nodes", name, msgpack.packb(entry, use_bin_type=False))
+        cluster.client.zadd("baft:nodes:seen", {name: cluster.now})
+
+    async def test() -> None:
+        store("stopped")
+        if has_log:  # left by a daemon that has refused to start
+            cluster.call_registry("changes", "")
+        store("stopped", True)
+        store("unknown")
+        await asyncio.sleep(2)
+        node = await cluster.add("new")
+        assert {lease.info.name: lease.stopped for lease in await node.nodes()} == {
+            "new": False,
+            "stopped": True,
+            "unknown": False,
+        }
+
+    cluster.run(test)
+
+
 def test_the_log_stays_short_and_a_node_is_forgotten_after_a_day(cluster: VirtualCluster) -> None:
     async def test() -> None:
         node = await cluster.add("a")
         for port in range(300):
-            cluster.call_as_old_daemon("beat", "b", control=f"tcp://host:{port}")
+            cluster.call_registry("beat", "b", control=f"tcp://host:{port}")
             assert (await node.nodes())[1].info.control == f"tcp://host:{port}"
             await asyncio.sleep(0.001)
         assert int(cluster.client.hget("baft:nodes:log", "rows")) < 100
         cluster.client.zadd("baft:nodes:seen", {"b": cluster.now - 86_400})
-        await asyncio.sleep(1)
+        await asyncio.sleep(LEASE / 2)
         assert [lease.info.name for lease in await node.nodes()] == ["a"]
         assert cluster.client.hkeys("baft:nodes") == cluster.client.zrange("baft:nodes:audits", 0, -1) == [b"a"]
 
@@ -312,6 +334,7 @@ def test_an_entry_that_no_daemon_wrote_is_left_out(cluster: VirtualCluster, entr
         packed = entry if isinstance(entry, bytes) else msgpack.packb(entry, use_bin_type=False)
         cluster.client.hset("baft:nodes", "b", packed)
         cluster.client.zadd("baft:nodes:seen", {"b": cluster.now})
+        cluster.client.delete("baft:nodes:log")
         await asyncio.sleep(2 * LEASE)
         assert [(lease.info.name, lease.alive) for lease in await cluster.nodes["a"].nodes()] == [("a", True)]
 
@@ -326,12 +349,12 @@ def test_a_new_instance_does_not_inherit_the_loss_of_the_old_one(
 
     def register_first(command: tuple[object, ...]) -> object:
         if command[0] == "HMGET":
-            cluster.call_as_old_daemon("register", "b", "2" * 32)
+            cluster.call_registry("register", "b", "2" * 32)
         return execute(command)
 
     async def test() -> None:
         node = await cluster.add("a")
-        cluster.call_as_old_daemon("register", "b")
+        cluster.call_registry("register", "b")
         cluster.client.zadd("baft:nodes:seen", {"b": cluster.now - 2 * LEASE})
         cluster.client.delete("baft:nodes:log")
         monkeypatch.setattr(cluster, "execute", register_first)

@@ -318,8 +318,7 @@ def test_job_that_an_older_release_locked_is_unlocked(own_server: RedisServer) -
                 client.hset("baft:{gpt}:state", mapping={"server": "outdated", "former": current})
                 after = await a.coordinator.view("gpt")
                 assert (after.token, after.store > before.store) == (token, True)
-                # Older daemons are let in again, and those with the outdated identity reconnect.
-                assert client.hmget("baft:{gpt}:state", "server", "former") == [current, b"outdated"]
+                assert client.hget("baft:{gpt}:state", "server") == current
 
     run(scenario)
 

@@ -7,7 +7,7 @@ import contextlib
 import selectors
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from pathlib import Path
+from importlib.resources import files
 from typing import Any
 
 import msgpack
@@ -18,10 +18,11 @@ from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
+from baftd.coordination.redis_nodes import _KEYS
 
 LEASE = 10.0
-_OLD_SCRIPT = Path(__file__).with_name("registry_0_5_0.lua").read_text()
-_OLD_KEYS = ("baft:nodes", "baft:nodes:seen", "baft:nodes:unsure", "baft:nodes:server")
+_LUA = files("baftd.coordination") / "lua"
+_SCRIPT = (_LUA / "registry_log.lua").read_text() + (_LUA / "registry.lua").read_text()
 
 
 class _SkippingSelector(selectors.SelectSelector):
@@ -100,10 +101,10 @@ class VirtualCluster:
             await self.add(f"n{number}", joins=joins)
             await asyncio.sleep(LEASE / 3 / count)
 
-    def call_as_old_daemon(self, command: str, name: str, incarnation: str = "1" * 32, **metadata: str) -> Any:
-        """Run a command of the script that release 0.5.0 has."""
+    def call_registry(self, command: str, name: str, incarnation: str = "1" * 32, **metadata: str) -> Any:
+        """Run a command of the registry's script for a node that is not in `nodes`."""
         arguments = (command, name, incarnation, msgpack.packb(metadata), LEASE, repr(self.now), 0, "")
-        return msgpack.unpackb(self.client.eval(_OLD_SCRIPT, len(_OLD_KEYS), *_OLD_KEYS, *arguments), raw=True)
+        return msgpack.unpackb(self.client.eval(_SCRIPT, len(_KEYS), *_KEYS, *arguments), raw=True)
 
     def count_commands(self) -> int:
         """Return how many commands Redis has run, including those within scripts."""

@@ -22,7 +22,7 @@ local function newest_passed()
 end
 
 -- Return each live node's proposal: {node, instance ID, interval, probe period, rank, reason, step, step seconds,
--- stride}. Daemons up to release 0.2.0 leave out the stride.
+-- stride}. Those that releases up to 0.2.0 have stored lack the stride.
 local function proposals()
   local result = {}
   for _, value in pairs(read('proposals')) do

@@ -14,7 +14,7 @@ end
 
 -- Return true if every rank has loaded, and holds, its own shard of the checkpoint that the epoch resumed from.
 -- A caller that gets true starts a round, so only false is asked for repeatedly. The rank that made it false is checked
--- first, and not trusted, because the scripts of earlier releases may have changed its entries.
+-- first, because it usually still does.
 local function ranks_hold_own_shards()
   local loaded, committed = key('loaded'), key('committed')
   if state.withdrawn or call('HLEN', committed) ~= call('HLEN', loaded) then

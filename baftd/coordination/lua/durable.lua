@@ -6,7 +6,7 @@ local EARLY_SHARE = 0.9
 -- if a write has started.
 function choose_durable(early)
   if state.wanted_older and not state.pending then
-    -- The script of an earlier release may have opened an epoch since the request, without dropping it.
+    -- State that an earlier release has stored can have a request from a previous epoch.
     put('pending', is_own(state.wanted_older) and state.wanted_older or nil)
     put('wanted_older', nil)
     if state.pending then
@@ -28,7 +28,6 @@ function choose_durable(early)
   end
   put('pending', state.committed)
   put('decided_step', step)
-  put('decided_before', state.decided_at) -- Read by the scripts of releases 0.1.0 and 0.2.0.
   put('decided_at', (wanted or due) and now() or number('decided_at') + caller.seconds)
   if wanted then
     put('wanted', nil)

@@ -22,7 +22,7 @@ local is_own = known and known.incarnation == incarnation
 -- Keep the lease running, so that a quick restart of the daemon goes unnoticed.
 if command == 'leave' then
   if is_own then
-    redis.call('HSET', NODES, name, cmsgpack.pack({ incarnation, known.metadata, known.lease, true, true }))
+    redis.call('HSET', NODES, name, cmsgpack.pack({ incarnation, known.metadata, known.lease, true }))
     update_log(now, name)
   end
   return cmsgpack.pack({ 'left' })
@@ -44,7 +44,7 @@ if grace > 0 and (moved or (uncertain <= 0 and overdue)) then
 end
 
 if command == 'changes' then
-  local last = update_log(now)
+  local last = update_log(now, nil, grace == 0)
   local rows, is_whole = read_log(ARGV[4], last)
   return cmsgpack.pack({ last, now, math.max(uncertain, 0), rows, is_whole })
 end
@@ -55,8 +55,9 @@ if known and not is_own and age < known.lease and not known.is_stopped then
 end
 
 redis.call('ZADD', SEEN, now, name)
-local packed = cmsgpack.pack({ incarnation, ARGV[4], lease, false, true })
+local packed = cmsgpack.pack({ incarnation, ARGV[4], lease, false })
 if not known or known.packed ~= packed then
   redis.call('HSET', NODES, name, packed)
 end
-return cmsgpack.pack({ 'lives', update_log(now, name), now, known ~= nil and age >= lease, known == nil })
+local last = update_log(now, name, grace == 0)
+return cmsgpack.pack({ 'lives', last, now, known ~= nil and age >= lease, known == nil })

@@ -3,8 +3,7 @@
 -- A row is {name, a digest of the node's entry, the time of its last heartbeat or false}, or {name} for a removed node.
 -- The time is given only for a node that is stopped or overdue, so a punctual heartbeat adds no row.
 --
--- Releases up to 0.5.0 write the registry without logging. Every call therefore first audits the nodes that were seen
--- since the previous call, and those whose audit is due. Over all calls, that is one audit per heartbeat.
+-- Every call audits the node whose entry it has written, and those that have become overdue or have expired.
 --
 -- The rows are stored in pages, each of which begins with the digest of the previous one. A cursor is a page, a length
 -- and the digest of that much of the page. It thus identifies everything that its holder has read, and stays valid
@@ -18,9 +17,9 @@ local AUDITS = KEYS[6]
 
 local NODE_TTL = 86400
 local PAGE_BYTES = 2048
--- An older daemon leaves without touching SEEN, so its entry is polled.
-local UNLOGGED_AUDIT_INTERVAL = 0.25
 local EXPIRED_AUDIT_INTERVAL = 30
+-- Seconds without a call after which a newcomer does not trust the log to be complete.
+local IDLE_TIME = 1
 
 local new_rows = {}
 
@@ -39,7 +38,6 @@ local function read_node(node)
     metadata = fields[2],
     lease = lease,
     is_stopped = fields[4] == true,
-    logs_changes = fields[5] == true,
   }, seen
 end
 
@@ -48,8 +46,7 @@ local function next_audit(entry, seen, now)
     return now + EXPIRED_AUDIT_INTERVAL
   end
   local overdue_at = seen + entry.lease / 2
-  local at = now < overdue_at and overdue_at or seen + entry.lease
-  return entry.logs_changes and at or math.min(at, now + UNLOGGED_AUDIT_INTERVAL)
+  return now < overdue_at and overdue_at or seen + entry.lease
 end
 
 -- Log a node's state if it has changed. `entry` and `seen` are the results of `read_node`.
@@ -104,15 +101,18 @@ local function append_rows(cursor, count)
 end
 
 -- Bring the log up to date, and return the cursor of its end. `writer` is the node whose entry this call has written.
-local function update_log(now, writer)
+-- `is_newcomer` is true if the caller has not registered.
+local function update_log(now, writer, is_newcomer)
   local state = redis.call('HMGET', LOG, 'end', 'rows', 'audited')
   local cursor, count, audited = state[1] or '', tonumber(state[2]) or 0, state[3]
+  if audited and is_newcomer and now - tonumber(audited) > IDLE_TIME then
+    -- Releases up to 0.5.0 keep no log, and may have written the registry last. A daemon refuses to start beside them.
+    audit_all(redis.call('ZRANGE', SEEN, 0, -1), now)
+  end
   if audited then
-    local changed = redis.call('ZRANGEBYSCORE', SEEN, '(' .. audited, '+inf')
-    if writer and changed[#changed] ~= writer then
-      changed[#changed + 1] = writer
+    if writer then
+      audit(writer, now, read_node(writer))
     end
-    audit_all(changed, now)
     audit_all(redis.call('ZRANGEBYSCORE', AUDITS, '-inf', now), now)
   end
   -- An outage adds two rows per node, which should not make everyone read the log again.

@@ -5,7 +5,7 @@
 -- and then the command's own arguments.
 --
 -- A caller whose roster is outdated gets the patches since its version, and checks that they lead to the stored tag.
--- They may not, because daemons up to 0.5.0 write none. The caller then asks for the whole roster.
+-- They may not, if its version was lost in a failover. It then asks for the whole roster.
 
 local command, server, known, known_version = ARGV[1], ARGV[3], ARGV[4], tonumber(ARGV[5])
 local now = tonumber(ARGV[2])

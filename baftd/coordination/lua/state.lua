@@ -186,8 +186,8 @@ local function write_back(name, dirty_fields, pack)
   end
 end
 
--- Return the record of one epoch if that is all that the caller's history lacks. Scripts of 0.5.0 and earlier change
--- the lineage without setting `changed_epoch`, which then no longer matches.
+-- Return the record of one epoch if that is all that the caller's history lacks. `changed_epoch` counts only if it
+-- names the current lineage, which state that releases up to 0.5.0 have stored does not.
 local function changed_epoch()
   local lineage, name = string.match(state.changed_epoch or '', '^(%d+) (.+)$')
   local is_last_change = lineage ~= nil and lineage == state.lineage

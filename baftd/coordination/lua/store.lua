@@ -39,7 +39,6 @@ local function new_store()
     tonumber(string.sub(caller.store ~= '' and caller.store or '0', 1, 16), 16)
   )
   put('store', string.format('%016x', before + 1) .. caller.random)
-  put('former', state.server) -- Read by the scripts of releases 0.1.0 and 0.2.0.
   put('server', caller.server)
   if not state.epoch then
     put('epoch', 0)
