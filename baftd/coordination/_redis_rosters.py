@@ -17,6 +17,7 @@ from baftd.checkpoint.model._roster_patch import apply_patch, make_patch
 from baftd.checkpoint.model.ids import check_job_name, is_job_name
 from baftd.coordination._roster import UNRESPONSIVE, Observation
 from baftd.coordination.redis_link import RedisLink, Script, Text, parsing_reply
+from baftd.coordination.stored_roster import decode_roster
 from baftd.errors import FormatError
 
 _JOBS = "baft:rosters"
@@ -38,7 +39,8 @@ class Stored:
 class _Copy(NamedTuple):
     """A roster, and the digest of the stored bytes that it stands for.
 
-    Its tag does not identify those, because an older release that restores a roster drops the fields that it lacks.
+    `decode_roster` may have migrated it, so encoding it again need not give those bytes. Every node migrates them in
+    the same way, so a patch applies wherever the digest matches.
     """
 
     roster: Roster
@@ -114,7 +116,7 @@ class RedisRosters:
             if isinstance(update, list):
                 current = _follow_patches(known, update, tag)
             elif update:
-                current = _Copy(msgpack.decode(update, type=Roster), _digest(update))
+                current = _Copy(decode_roster(update), _digest(update))
             else:
                 current = next((copy for copy in (known, written) if copy and copy.roster.tag.encode() == tag), None)
             if current is not None and current.roster.format > ROSTER_FORMAT:

@@ -18,8 +18,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._account import END, Exit
-from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, Failure, Incident, Request
-from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Roster, RunReport
+from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, Incident, Request
+from baftd.checkpoint.model._roster import SAVING, Eviction, Roster, RunReport
 from baftd.coordination._roster_cache import plan_cache
 from baftd.coordination._roster_notifiers import name_notifiers
 from baftd.coordination._roster_size import growth, observe_size, reconsider_size, undo_resize
@@ -29,7 +29,6 @@ from baftd.errors import Degraded, TryAgain, UsageError
 from baftd.supervision import _account
 from baftd.supervision._actions import learn, on_operator_restart, respond, unproven_evictions
 from baftd.supervision._diagnosis import diagnose, diagnose_ongoing
-from baftd.supervision._errors import classify, signature
 from baftd.supervision._failures import failures_in_order
 from baftd.supervision._text import name_nodes
 
@@ -122,23 +121,6 @@ def _match(ranks: Iterable[int], nodes: list[str], preferred: Iterable[tuple[str
     return pairs | dict(zip(free, vacant, strict=False))
 
 
-def _evidence_of(report: RunReport) -> Evidence:
-    """Return a report's evidence. A `baftd run` of 0.4.0 has only its first failure."""
-    if report.evidence is not None or report.failed_at is None:
-        return report.evidence or Evidence(steps=report.steps)
-    source = classify(report.detail, "") if " raised " in report.detail else ""
-    return Evidence(steps=report.steps, failure=Failure(at=report.failed_at, summary=report.detail, source=source))
-
-
-def _migrate_blame(roster: Roster) -> None:
-    """Turn the evictions that a daemon of 0.4.0 might still have undone into incidents."""
-    for node in sorted(roster.blame.unconfirmed.keys() & roster.evicted.keys()):
-        error, suspects = roster.evicted[node].reason.partition("(")[2][:-1], {node: roster.blame.unconfirmed[node]}
-        incident = Incident(kind="error", reason=error, suspects=suspects, repeated=(node,), signature=signature(error))
-        roster.history.incidents.append(incident)
-    roster.blame = Blame()
-
-
 class _Ending(NamedTuple):
     """The `Roster.cause` and the `Roster.plan` with which an attempt ends."""
 
@@ -166,7 +148,6 @@ class _Turn:
     def run(self) -> None:
         roster = self._roster
         roster.status = 0 if roster.status == SAVING else roster.status
-        _migrate_blame(roster)
         self._find_lost()
         if roster.phase == "running":
             self._watch()
@@ -349,15 +330,14 @@ class _Turn:
         if any(map(self._is_saving, roster.members)):
             roster.status = SAVING
             return
-        # Up to 0.4.0, a report that is "done" can have the status of an earlier attempt, but no detail.
-        results = [report for report in self._attempt_reports().values() if report.detail]
+        results = self._attempt_reports().values()
         if losses := [report.detail for report in results if report.status == Degraded.exit_code]:
             roster.cause = "the command has succeeded, but its last step is not safe"
             self._log(f"{roster.cause}.")
             self._record_end(Exit(status=Degraded.exit_code, reason=roster.cause, saved=losses[0], is_safe=False))
             self._finish(Degraded.exit_code, losses[0])
         else:
-            saved = next((report.detail for report in results if report.command), "")
+            saved = next((report.detail for report in results if report.detail), "")
             self._record_end(Exit(status=0, reason="the command has succeeded", saved=saved))
             self._finish(0, "")
 
@@ -378,7 +358,7 @@ class _Turn:
         if self._may_have_processes():
             return
         reports = self._attempt_reports()
-        evidence = {node: _evidence_of(report) for node, report in reports.items()}
+        evidence = {node: report.evidence or Evidence() for node, report in reports.items()}
         if not roster.has_end_entry:
             self._close_costs()
         request = self._request(evidence)
@@ -455,7 +435,6 @@ class _Turn:
 
     def _act(self, incident: Incident, action: Action) -> None:
         roster = self._roster
-        roster.is_excused = action.is_excused
         self._readmit(action.readmit)
         for node in action.evict:
             if node not in roster.evicted:
@@ -583,7 +562,7 @@ class _Turn:
         _account.complete_action(roster.account, f"restarted on {size}{details}")
         if len(ranks) < roster.nnodes[1]:
             self._log(f"the job is shrunken: it has {len(ranks)} of {roster.nnodes[1]} nodes.")
-        commands = {reports[node].command for node in ranks} - {""}
+        commands = {reports[node].command for node in ranks}
         if len(commands) > 1 and commands - {roster.launch.commands.get(one) for one in roster.launch.members}:
             self._log("the commands of these nodes differ. If that is a mistake, cancel the job and launch it again.")
 
@@ -620,7 +599,7 @@ class _Turn:
         roster = self._roster
         assert roster.request is not None
         roster.status = CANCELED_STATUS
-        savers = [one for node, one in self._reports().items() if node in self._members and one.command]
+        savers = [one for node, one in self._reports().items() if node in self._members]
         if all(one.state in ("quit", "left") for one in savers):
             self._record_end(Exit(status=CANCELED_STATUS, reason=roster.request.reason, outcome="canceled"))
             self._finish(CANCELED_STATUS, roster.request.reason)

@@ -12,10 +12,8 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._incident import Request
 from baftd.checkpoint.model._roster import Roster
-from baftd.checkpoint.model.membership import NodeInfo
 from baftd.coordination._roster import drain, readmit, submit
-from baftd.display import join_limited
-from baftd.errors import BaftError, TryAgain, UsageError
+from baftd.errors import TryAgain, UsageError
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 
 if TYPE_CHECKING:
@@ -23,18 +21,6 @@ if TYPE_CHECKING:
     from baftd.coordination.redis_coordinator import RedisCoordinator
 
 MAX_WRITE_ATTEMPTS = 20
-UPGRADE_HINT = "Upgrade the daemons to baftd 0.5.0 or later; training continues meanwhile."
-
-
-def is_outdated(node: NodeInfo) -> bool:
-    """Return whether a daemon predates operators' requests. It would drop them from a roster."""
-    return node.version.startswith(("0.1.", "0.2.", "0.3.", "0.4."))
-
-
-def refuse_outdated(nodes: list[str]) -> None:
-    """Raise if there are any such nodes, because only a part of the job would follow a request."""
-    if nodes:
-        raise BaftError(f"the daemon on {join_limited(nodes, 8)} is too old for this command.", hint=UPGRADE_HINT)
 
 
 class RosterAccess:
@@ -103,8 +89,6 @@ class RosterAccess:
     async def _submit(self, job: str | None, request: Request | None) -> RosterReply:
         if not job or request is None or job not in (reply := await self.read(job)).rosters:
             raise UsageError("a request needs a job that runs with --nnodes.", hint="`baftd nodes` lists them.")
-        nodes = [one.info for one in await self._coordinator.nodes() if one.alive]
-        refuse_outdated([one.name for one in nodes if one.name in reply.rosters[job].nodes and is_outdated(one)])
         await self._change(job, partial(submit, request=request, now=reply.now))
         return await self.read(job)
 

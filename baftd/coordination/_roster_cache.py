@@ -15,8 +15,6 @@ def plan_cache(roster: Roster, members: Mapping[str, RunReport]) -> CachePlan:
     run_id = roster.cache.run_id
     if not run_id or _is_new_launch(roster, members) or _has_operator_acted(roster, members):
         run_id = roster.attempt_id
-    if any(report.cache_problem is None for report in members.values()):
-        return CachePlan(run_id=run_id)  # an older node would not follow the plan
     for node, report in members.items():
         if report.cache_problem:
             return CachePlan(run_id=run_id, problem=f"on node {node}, {report.cache_problem}")

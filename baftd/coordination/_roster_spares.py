@@ -73,7 +73,7 @@ def _other_launch(roster: Roster, reports: Mapping[str, RunReport], now: float) 
     accepted = _nodes_running(launch.accepted, reports)
     old = _nodes_running(launch.commands, reports) - excluded
     new = reports.keys() - old - excluded
-    has_new_command = bool({reports[node].command for node in new} - {"", *launch.commands.values()})
+    has_new_command = bool({reports[node].command for node in new} - set(launch.commands.values()))
     have_members_exited = bool(launch.members) and instances.isdisjoint(launch.members)
     if have_members_exited and has_new_command:
         usable = set(roster.usable())

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import get_args
 
+from baftd.checkpoint.model._account import END, Entry
 from baftd.checkpoint.model._roster import Role, Roster
 from baftd.display import format_age, pluralize
-from baftd.inspection._account import final_entry
 from baftd.wire.messages.progress import NodeRole, RunStatus
 
 ROLES: tuple[str, ...] = (*get_args(Role), "unavailable")
@@ -14,13 +14,17 @@ RUN_STATES = ("waiting", "starting", "running", "restarting", "stopping", "faile
 
 
 def run_outcome(roster: Roster) -> str:
-    """Return `JobProgress.outcome`. A daemon of 0.4.0 stores only the result."""
+    """Return `JobProgress.outcome`."""
     if roster.phase != "over" or not roster.run:
         return ""
-    (run, status, _), end = roster.result, final_entry(roster.account)
-    if end is not None and roster.has_end_entry:
-        return end.outcome
-    return "vanished" if run != roster.run else "failed" if status else "finished"
+    end = _end_entry(roster)
+    return end.outcome if end is not None else "vanished"
+
+
+def _end_entry(roster: Roster) -> Entry | None:
+    """Return the entry that ends the newest run, if its end has been recorded."""
+    ends = [entry for entry in roster.account.entries if entry.kind == END]
+    return ends[-1] if ends and roster.has_end_entry else None
 
 
 def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
@@ -37,9 +41,9 @@ def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
     ]
     nodes.sort(key=lambda one: (ROLES.index(one.label), one.node_rank or 0, one.name))
     missing, deadline = roster.sizes[0] - len(roster.usable()), None
-    if run_outcome(roster) == "failed":
-        reason = end.reason if (end := final_entry(roster.account)) else roster.result[2]
-        state, detail = "failed", "; ".join(filter(None, (roster.cause, reason)))
+    end = _end_entry(roster)
+    if roster.phase == "over" and end is not None and end.outcome == "failed":
+        state, detail = "failed", "; ".join(filter(None, (roster.cause, end.reason)))
     elif roster.phase != "over" and (roster.is_canceled or roster.has_end_entry):
         state, detail = "stopping", roster.request.reason if roster.request else "all nodes are leaving"
     elif roster.phase in ("running", "over"):

@@ -18,8 +18,7 @@ _WITH_RANKS = ("training", "paused", "starting", "stalled")
 def with_roster(progress: JobProgress, roster: Roster, now: float) -> JobProgress:
     """Add what only `baftd run --nnodes` knows: the roles, the account, and the state of a job without ranks."""
     run, state = describe_run(roster, now), progress.state
-    # A daemon of 0.4.0 keeps no account.
-    account = roster.account if roster.account.entries or not (roster.failures or run.state == "failed") else None
+    account = roster.account
     if roster.phase == "over":
         end = final_entry(account)
         ended_at = end.at if end else max((at for _, at, _ in roster.events), default=inf)
@@ -41,13 +40,13 @@ def with_account(progress: JobProgress, account: Account, now: float, *, is_supe
     return replace(progress, account=account, state="restarting" if is_supervised and has_ended else progress.state)
 
 
-def _with_outcome(progress: JobProgress, account: Account | None, outcome: str, age: float) -> JobProgress:
+def _with_outcome(progress: JobProgress, account: Account, outcome: str, age: float) -> JobProgress:
     """Add how a run has ended `age` seconds ago, unless the job has since run without `baftd run`."""
     has_run_since = progress.state == "finished" if outcome == "vanished" else _idle_seconds(progress) + 1 < age
     if has_run_since or progress.state in _WITH_RANKS:
         return progress
     state = {"terminated": "stopped", "failed": "failed", "canceled": "canceled"}.get(outcome, progress.state)
-    step = progress.step or (account.entries[-1].step if account and account.entries else 0)
+    step = progress.step or (account.entries[-1].step if account.entries else 0)
     return replace(progress, state=state, step=step, account=account, outcome=outcome)
 
 

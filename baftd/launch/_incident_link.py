@@ -72,8 +72,7 @@ class IncidentLink:
         reply = None if is_enough else self._exchange(membership, inquiry, send)
         if reply is not None and reply.finding is not None:
             return reply.finding
-        others = reply.others if reply is not None else {}  # from a daemon of 0.5.0
-        return answer_inquiry(inquiry, {**others, self.node: evidence})
+        return answer_inquiry(inquiry, {self.node: evidence})
 
     def _exchange(
         self, membership: Membership, inquiry: Inquiry | None, send: _Send, *, has_exited: bool = False
@@ -87,10 +86,9 @@ class IncidentLink:
         self.bad_state = None
         awaited = {history.interrupted: 0} if history.interrupted else {}  # `baftd restart` follows that name
         for job, epoch in (awaited | self._record.current_epochs()).items():
-            asks_nodes = inquiry is not None and epoch > 0
             request = IncidentSync(
-                job, epoch, incident, history.counts, self.evidence, asks_nodes, membership.own_account,
-                self._instance, self._handled, has_exited, self._settings.unattended, inquiry,
+                job, epoch, incident, history.counts, self.evidence, membership.own_account, self._instance,
+                self._handled, has_exited, self._settings.unattended, inquiry if epoch else None,
             )  # fmt: skip
             reply = send(request)
             if not isinstance(reply, IncidentSyncReply):

@@ -28,7 +28,7 @@ class Assignment:
     attempt_id: str
     hosts: Sequence[str] = ()
     nodes: Sequence[str] = ()
-    """The members' addresses and names, by node rank. A daemon of 0.4.0 records no addresses."""
+    """The members' addresses and names, by node rank."""
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from math import inf
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._account import END, Exit
-from baftd.checkpoint.model._incident import Action, Evidence, History, Incident, Progress
+from baftd.checkpoint.model._incident import Evidence, History, Incident, Progress
 from baftd.checkpoint.model._roster import SAVING, Roster, RunReport
 from baftd.display import format_age, join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, Unreachable, UsageError
@@ -26,8 +26,6 @@ from baftd.launch.restart_policy import AttemptResult
 from baftd.launch.signals import SignalInbox
 from baftd.settings import Settings, format_duration
 from baftd.supervision._account import add_end
-from baftd.supervision._diagnosis import diagnose
-from baftd.supervision._failures import failures_in_order
 
 POLL_INTERVAL = 0.05
 RECHECK_INTERVAL = 30.0
@@ -190,8 +188,8 @@ class Member(Membership):
         # A running attempt may list this node for an earlier process, whose node rank this one must not take.
         state = "unhealthy" if problem else "checking" if roster.phase == "running" else "ready"
         link.update(
-            state=state, generation=ended[1], detail=problem, host=host, port=port, epoch=0, steps=0, failed_at=None,
-            evidence=None, progress=None, cache_problem=cache_problem,
+            state=state, generation=ended[1], detail=problem, host=host, port=port, epoch=0, evidence=None,
+            progress=None, cache_problem=cache_problem,
         )  # fmt: skip
 
     def _check_health(self, is_outdated: Callable[[], bool] = lambda: False) -> str:
@@ -227,7 +225,7 @@ class Member(Membership):
 
     def on_outcome(self, status: int, evidence: Evidence) -> None:
         if status or self._signals.termination is not None:
-            self._link.update(state="stopping", status=status, steps=evidence.steps, evidence=evidence)
+            self._link.update(state="stopping", status=status, evidence=evidence)
 
     def conclude(self, status: int, evidence: Evidence, save: Save) -> AttemptResult | None:
         """Wait for the attempt to end on all nodes.
@@ -250,10 +248,7 @@ class Member(Membership):
             return None
         if roster.is_planned or roster.request or self.was_replaced or self.node in roster.evicted:
             return None
-        if roster.incident is None:
-            self._report("warning: the attempt was not diagnosed. Upgrade the daemons of all nodes.")
-            return AttemptResult(roster.status, action=Action(is_excused=roster.is_excused))
-        is_node_at_fault = roster.incident.kind == "error" and len(roster.nodes) > 1
+        is_node_at_fault = roster.incident is not None and roster.incident.kind == "error" and len(roster.nodes) > 1
         return AttemptResult(roster.status, action=roster.history.action, is_node_at_fault=is_node_at_fault)
 
     def _report_end(self, evidence: Evidence) -> None:
@@ -261,11 +256,6 @@ class Member(Membership):
         if not self._is_over() and self.roster is not None:
             evidence = replace(evidence, health=self._check_health())
             self._health = (self.roster.created_at, self._link.report.generation), evidence.health
-        # A daemon of 0.4.0 ignores the evidence, and blames the node with the earliest `failed_at`.
-        own = {self.node: replace(evidence, health="")}
-        if diagnose(own, {}, History(), 0.0).kind in ("error", "hardware"):
-            first = failures_in_order(own)[0].failure
-            self._link.update(failed_at=first.at, detail=first.summary)
         self._link.update(state="ended", evidence=evidence)
 
     def exit_status(self) -> Exit:

@@ -99,7 +99,7 @@ class RosterLink:
         if (end := self._signals.describe_exit()) is not None:
             report = replace(report, is_leaving=True, exit=report.exit or end)
         copy = known if self._wants_copy else None
-        request = RosterSync(self._job, report, known.revision if known else None, copy, accepts_patch=True)
+        request = RosterSync(self._job, report, known.revision if known else None, copy)
         try:
             reply = connection.request(request, REQUEST_TIMEOUT)
         except BaftError as error:

@@ -74,7 +74,7 @@ def _query_status(settings: Settings, job: str) -> StatusReply:
 
 def request_prefetch(settings: Settings, job: str) -> None:
     """Have the daemon fetch or verify the job's checkpoint while the command starts."""
-    # Only an optimization, which an older daemon refuses. `resume()` fetches what is missing and reports any fault.
+    # Only an optimization. `resume()` fetches what is missing and reports any fault.
     try_request(settings, PrefetchRequest(job=job), 1.0)
 
 
@@ -133,7 +133,7 @@ def announce_termination(settings: Settings, ranks: Sequence[RankState]) -> None
 
 def try_request(settings: Settings, message: Message, timeout: float = QUERY_TIMEOUT) -> Reply | None:
     """Return the daemon's reply, or None if the request fails."""
-    # An outage of the daemon or of Redis is reported elsewhere, and an older daemon may not know the request.
+    # An outage of the daemon or of Redis is reported elsewhere.
     with contextlib.suppress(BaftError), Connection(settings.socket, connect_timeout=1.0) as connection:
         return connection.request(message, timeout)
     return None

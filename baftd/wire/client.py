@@ -12,12 +12,11 @@ from types import TracebackType
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from baftd import __version__
-from baftd.errors import BaftError, ProtocolError, Unreachable
+from baftd.errors import Unreachable
 from baftd.wire import codec
 from baftd.wire._interrupts import call_uninterrupted
 from baftd.wire.credentials import check_socket_access, check_socket_path, is_dying, is_stopped, listener_pid
-from baftd.wire.messages import ErrorReply, Message, Progress, Reply, ResumeProgress, StatusReply, StatusRequest
+from baftd.wire.messages import ErrorReply, Message, Progress, Reply, ResumeProgress
 
 __all__ = ["Connection"]
 
@@ -99,23 +98,8 @@ class Connection:
                     on_progress(reply)
                 continue
             if isinstance(reply, ErrorReply):
-                raise self._reply_error(message, reply)
+                raise codec.reply_error(reply)
             return reply
-
-    def _reply_error(self, message: Message, reply: ErrorReply) -> BaftError:
-        """Convert an error reply. If the daemon does not know the request, name both versions."""
-        if reply.field != "type" or isinstance(message, StatusRequest):
-            return codec.reply_error(reply)
-        version = reply.daemon_version
-        if not version and isinstance(status := self.request(StatusRequest()), StatusReply):  # release 0.1.0
-            version = status.version
-        if version == __version__:
-            return codec.reply_error(reply)
-        return ProtocolError(
-            f"the daemon runs baftd {version}, which does not support this command of baftd {__version__}.",
-            field="type",
-            hint="Upgrade the daemon: run `baftd stop`, then start it with this version. Training continues.",
-        )
 
     def request_undecoded(
         self, message: Message, timeout: float, *, on_silence: Callable[[], None]

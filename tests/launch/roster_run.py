@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from baftd.checkpoint.model._incident import Evidence, Failure, RankEvidence
 from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.coordination._roster import Observation, advance
+from baftd.coordination.stored_roster import decode_roster
 
 LEASE = 10
 
@@ -37,7 +38,9 @@ class Run:
         self.now += seconds
         lost = self.lost & set(self.roster.members) & set(self.roster.nodes)
         advance(self.roster, Observation(self.now, self.reports, self.silent, lost, is_self_contained), LEASE)
-        self.roster = msgpack.decode(msgpack.encode(self.roster), type=Roster)
+        stored = decode_roster(msgpack.encode(self.roster))
+        assert stored == self.roster, "a node that reads the whole roster must agree with one that applies a patch"
+        self.roster = stored
 
     def report(self, nodes, state, **fields):
         fields = {"run": self.roster.run, "generation": self.roster.generation, "evidence": None, **fields}

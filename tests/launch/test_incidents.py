@@ -3,10 +3,12 @@
 import signal
 
 import pytest
+from msgspec import msgpack, to_builtins
 
 from baftd.checkpoint.model._incident import BadState, Evidence, Failure, History, Progress
-from baftd.checkpoint.model._roster import Blame, Eviction
+from baftd.checkpoint.model._roster import Eviction
 from baftd.coordination._roster import SECOND_CHANCE, drain
+from baftd.coordination.stored_roster import decode_roster
 from baftd.supervision._actions import on_operator_restart
 from baftd.supervision._diagnosis import diagnose, is_left_to_script
 from tests.launch.roster_run import ERROR, FOLLOWS, Run, failed
@@ -319,20 +321,11 @@ def test_long_work_of_rank_0_in_two_places_does_not_evict_its_node():
     assert [run.fail("a", STALLS | {"place": (n,)}, WAITS, steps=50, expired="learned") for n in (1, 2)] == ["ab", "ab"]
 
 
-def test_a_supervisor_of_0_4_0_still_gets_a_broken_node_replaced():
-    run = Run("abc", 2)
-    for _ in range(2):
-        run.report("a", "ended", status=1)
-        run.report("b", "ended", status=7, failed_at=run.now, detail="rank 1 raised ValueError: bad")
-        run.turn()
-        members = run.start()
-    assert (members, run.roster.status, run.roster.is_excused) == ("ac", 7, True)
-
-
-def test_an_eviction_by_a_daemon_of_0_4_0_can_still_be_undone():
+def test_an_eviction_that_0_4_0_has_stored_can_still_be_undone():
     run = Run("abc", 2)
     reason = f"it was the first to fail in two attempts in a row ({ERROR['failure'].summary})"
-    run.roster.evicted["c"], run.roster.blame = Eviction(reason=reason, generation=0), Blame(unconfirmed={"c": 1})
+    run.roster.evicted["c"] = Eviction(reason=reason, generation=0)
+    run.roster = decode_roster(msgpack.encode(to_builtins(run.roster) | {"blame": {"unconfirmed": {"c": 1}}}))
     assert (run.end("b").cleared, run.roster.evicted) == (("c",), {})
 
 

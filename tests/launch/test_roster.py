@@ -36,13 +36,6 @@ def test_a_run_ends_with_the_result_of_the_final_saves(is_lost):
     assert (run.roster.result, run.roster.status) == ((1, 5, "the disk is full"), 0)
 
 
-def test_an_older_member_that_is_done_may_keep_the_status_of_a_failed_attempt():
-    run = Run("ab", 2)
-    run.report("ab", "done", status=5)
-    run.turn()
-    assert run.roster.result == (1, 0, "")
-
-
 def test_only_the_last_node_moves_when_the_job_shrinks():
     run = Run("abcd", 2, 4)
     run.lose("b")

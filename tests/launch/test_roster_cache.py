@@ -3,7 +3,6 @@
 import pytest
 
 from baftd.checkpoint.model._incident import Request
-from baftd.checkpoint.model._roster import CachePlan
 from baftd.coordination._roster import drain, submit
 from tests.launch.roster_run import LEASE, Run
 
@@ -66,11 +65,6 @@ def launch_one_node_again(run):
     run.join("a")
 
 
-def let_an_older_daemon_decide(run):
-    crash(run)
-    run.roster.cache = CachePlan()
-
-
 @pytest.mark.parametrize(
     ("nodes", "event", "is_shared"),
     [
@@ -86,7 +80,6 @@ def let_an_older_daemon_decide(run):
         ("ab", launch_again, False),
         ("abc", launch_again, False),
         ("ab", launch_one_node_again, False),
-        ("ab", let_an_older_daemon_decide, False),
     ],
 )
 def test_graphs_are_shared_until_the_user_expects_an_edit_to_apply(nodes, event, is_shared):
@@ -108,9 +101,8 @@ def test_graphs_are_shared_until_the_user_expects_an_edit_to_apply(nodes, event,
     [
         ({"a": "", "b": "", "c": "it is hung"}, ""),
         ({"a": "", "b": "it is hung", "c": ""}, "on node b, it is hung"),
-        ({"a": "it is hung", "b": None, "c": ""}, None),
     ],
-    ids=["spare", "member", "older-member"],
+    ids=["spare", "member"],
 )
 def test_all_members_use_the_cache_or_none(problems, expected):
     run = running("abc", 2)

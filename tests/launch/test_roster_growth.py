@@ -8,7 +8,7 @@ import msgpack
 import pytest
 from msgspec.msgpack import decode, encode
 
-from baftd.checkpoint.model._roster import CachePlan, Roster
+from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model._roster_patch import apply_patch, make_patch
 from scripts.harness.redis_server import RedisServer
 from tests.launch.roster_cluster import JOB, Cluster
@@ -61,37 +61,24 @@ def test_only_the_start_costs_a_node_more_in_a_larger_job(server):
     assert (large_start - small_start) / (40 - 8) < 250, "bytes per member"
 
 
-def write_as_older_release(server, change):
-    with server.client() as client:
-        fields = msgpack.unpackb(client.hget(KEY, "roster"), strict_map_key=False)
-        change(fields)
-        client.hset(KEY, mapping={"tag": fields["tag"], "roster": msgpack.packb(fields)})
-
-
-@pytest.mark.parametrize("is_patch_next", [False, True])
-def test_a_version_without_a_patch_reaches_all_nodes(server, is_patch_next):
+def test_patches_start_from_a_roster_that_was_migrated(server):
     async def story(cluster):
-        def reorder(fields):
-            fields.update(version=fields["version"] + 1, tag="old", nodes=dict(reversed(fields["nodes"].items())))
+        with server.client() as client:
+            fields = msgpack.unpackb(client.hget(KEY, "roster"), strict_map_key=False)
+            fields["evicted"] = {"gone": {"reason": "it failed (badly)", "generation": 0, "has_moved": True}}
+            fields["blame"] = {"unconfirmed": {"gone": 1}}
+            client.hset(KEY, "roster", msgpack.packb(fields))
+        writer, reader, outdated = cluster.nodes
+        for node in (writer, reader):
+            node.store._cache.clear()
+            await node.store.read(JOB)
+        await writer.access._change(JOB, lambda roster: roster.log(cluster.now, "something has happened."))
 
-        write_as_older_release(server, reorder)
-        if is_patch_next:
-            await cluster.nodes[0].access._change(JOB, lambda roster: roster.nodes.update(spare="f00d"))
-        for node in cluster.nodes:
+        members = reader.store._cache[JOB].roster.members
+        for node in (writer, reader, outdated):
             node.roster = (await node.store.read(JOB)).roster
-        assert_all_have_the_stored_roster(server, cluster)
-
-    play(server, 3, story)
-
-
-def test_no_patch_is_applied_to_another_roster_with_the_same_tag(server):
-    async def story(cluster):
-        first = cluster.nodes[0]
-        assert first.roster.cache != CachePlan()
-        write_as_older_release(server, lambda fields: fields.pop("cache"))
-        first.store._cache.clear()
-        await first.access._change(JOB, lambda roster: roster.log(cluster.now, "something has happened."))
-        await cluster.round()
+        assert reader.roster.members is members, "it has applied a patch"
+        assert [incident.suspects for incident in reader.roster.history.incidents] == [{"gone": 1}]
         assert_all_have_the_stored_roster(server, cluster)
 
     play(server, 3, story)

@@ -1,6 +1,7 @@
 """The roster of a job under `baftd run --nnodes`, and the reports from which it is decided.
 
-`Roster` and `RunReport` are stored in Redis, so a new field needs a default. Times are on the server's clock.
+`Roster` and `RunReport` are stored in Redis, so a new field needs a default. What a default cannot supply is added
+by `baftd.coordination.stored_roster`. Times are on the server's clock.
 """
 
 from __future__ import annotations
@@ -40,10 +41,6 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     job: str = ""
     epoch: int = 0
     """The job and the fencing epoch of its ranks, once they have resumed. A script may not use the roster's name."""
-    steps: int = 0
-    """The number of steps that they had made when the attempt ended."""
-    failed_at: float | None = None
-    """When it had an error of its own. 0.4.0 uses this, `steps` and `detail` instead of `evidence`."""
     is_leaving: bool = False
     status: int = 0
     detail: str = ""
@@ -55,7 +52,7 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     progress: Progress | None = None
     """Only node rank 0 reports it while the attempt runs."""
     command: str = ""
-    """A digest of its command. Empty up to 0.4.0."""
+    """A digest of its command."""
     unattended: bool = False
     deadline: float = 0.0
     """When its join timeout ends, while that is running."""
@@ -69,14 +66,14 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The other jobs on those devices, if it trains on them too, and if it does not. The daemon adds these."""
     reshards: bool | None = None
     """Whether its ranks have resumed with `reshard=True`. The daemon adds this."""
-    cache_problem: str | None = None
-    """Why it cannot use the compile cache in the next attempt, or "". None up to 0.5.0."""
+    cache_problem: str = ""
+    """Why it cannot use the compile cache in the next attempt, or ""."""
     is_restored: bool = False
     """Whether no attempt has resumed since `baftd restore`. The daemon adds this."""
 
 
 class CachePlan(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How an attempt uses the compile cache. A daemon up to 0.5.0 resets it to the defaults, which are safe."""
+    """How an attempt uses the compile cache."""
 
     run_id: str = ""
     """Attempts with the same ID share MindSpore's graphs, unless it is empty. It changes whenever the user expects an
@@ -106,16 +103,6 @@ class Eviction(Struct, kw_only=True):
     is_drain: bool = False
     has_moved: bool = False
     """Whether the job no longer needs the shards in its memory."""
-
-
-class Blame(Struct, kw_only=True):
-    """What a daemon of 0.4.0 has stored instead of a `History`. It is only read, to be migrated."""
-
-    suspect: str = ""
-    unconfirmed: dict[str, int] = {}
-    """The nodes whose eviction has not helped yet, with their former node ranks."""
-    is_script: bool = False
-    horizon: int = 0
 
 
 class Unavailability(Struct, frozen=True):
@@ -167,9 +154,6 @@ class Roster(Struct, kw_only=True):
     """Why the newest attempt has ended, and the exit status of the command that has caused that."""
     is_planned: bool = False
     """Whether it was ended on purpose."""
-    is_excused: bool = False
-    """`Action.is_excused`, for a `baftd run` of 0.4.0."""
-    blame: Blame = field(default_factory=Blame)
     incident: Incident | None = None
     """What is wrong with the newest attempt, or why it has failed."""
     history: History = field(default_factory=History)

@@ -44,7 +44,7 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         what = "was canceled" if end.status else "had finished by itself"
         print_line(f"Job {job} {what}: {end.action.rstrip('.') or '`baftd list` shows its checkpoints'}.")
-    if not end.action:  # A `baftd run` of 0.4.0 saves only after the end of its run.
+    if not end.action:  # Its members were lost before they could report.
         print_stderr(f"no `baftd run` of job {job} has reported its last save, which may be unfinished. {keep_nodes}")
     return 0
 

@@ -19,9 +19,8 @@ from baftd.cli.common._supervision import Supervision
 from baftd.cli.common.options import resolve_settings
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
-from baftd.coordination._roster_access import UPGRADE_HINT, refuse_outdated
 from baftd.display import encodable, format_age, join_limited
-from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
+from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
 from baftd.inspection._account import final_entry
 from baftd.inspection._roles import describe_run
 from baftd.supervision._account import LEFT_OUT, RESTARTING
@@ -106,10 +105,6 @@ class JobRequest:
                 ask(RosterRequest(job, "submit", request=self._request), RosterReply)
             except UsageError as error:  # The job is ending, which has the same exit status without a roster.
                 raise BaftError(error.message, hint=error.hint) from error
-            except ProtocolError as error:
-                if error.field.endswith("action"):
-                    error.message, error.hint = "this node's daemon is too old for this command.", UPGRADE_HINT
-                raise
             return
         accounts = [stored.accounts.get(job), roster.account if roster else None]
         try:
@@ -118,7 +113,6 @@ class JobRequest:
             if not final_entry(next(filter(None, accounts), None)):
                 raise
             found = RunsReply()
-        refuse_outdated(found.outdated)
         supervision = Supervision(job, found).check(self._route, self._request.kind)
         found = supervision.found
         if not (runs := {node: one for node, one in found.runs.items() if one.is_running}):
@@ -127,7 +121,7 @@ class JobRequest:
             accounts += [one.account for one in found.runs.values()]
             ends = sorted(filter(None, map(final_entry, accounts)), key=lambda e: e.at)
             how = f" Its last run ended with status {ends[-1].status}: {ends[-1].reason.rstrip('.')}." if ends else ""
-            hint = "`baftd status` lists the jobs. Stop other trainers, or a `baftd run` before 0.5.0, with SIGTERM."
+            hint = "`baftd status` lists the jobs. Stop other trainers with SIGTERM."
             raise BaftError(f"job {job} is not running under `baftd run`.{how}", hint=hint)
         for node, one in runs.items():
             if one.account is None:

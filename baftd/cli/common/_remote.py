@@ -13,7 +13,7 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.cli.common.options import NoDaemon
 from baftd.cli.common.progress import ProgressLine
 from baftd.coordination._roster import MIN_LEASE
-from baftd.coordination._roster_access import UPGRADE_HINT, RosterAccess, is_outdated
+from baftd.coordination._roster_access import RosterAccess
 from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
@@ -87,11 +87,7 @@ class RemoteCluster:
         restoring = asyncio.ensure_future(_relay(links, self.via, message, MAX_RESTORE_SECONDS))
         try:
             while not (await asyncio.wait([restoring], timeout=QUERY_INTERVAL))[0]:
-                try:
-                    state = await _relay(links, self.via, RestoreQuery(message.command), timeout)
-                except ProtocolError:  # A daemon before 0.6.0 reports no progress.
-                    progress.show(f"waiting for the daemon of {self.via}", 0, 0)
-                    break
+                state = await _relay(links, self.via, RestoreQuery(message.command), timeout)
                 if isinstance(state, RestoreState) and state.progress is not None:
                     progress(state.progress)
             return await restoring
@@ -128,12 +124,9 @@ class RemoteCluster:
     async def _choose_daemon(self, links: Links, preferred: list[str]) -> None:
         """Set `via` to a daemon that answers. Only the probe is repeated, because a restore must not run twice."""
         live = [one for one in self.nodes.values() if one.alive and not one.stopped]
-        usable = [one for one in live if not is_outdated(one.info)]
-        usable.sort(key=lambda one: (one.info.name not in preferred, one.info.name != self.via, one.silent))
+        live.sort(key=lambda one: (one.info.name not in preferred, one.info.name != self.via, one.silent))
         self.via, why, hint = "", "none is running in the cluster.", "Run `baftd start` on a training node."
-        if live and not usable:
-            why, hint = f"those of baftd {live[0].info.version} answer only their own node.", UPGRADE_HINT
-        for one in usable[:MAX_CANDIDATES]:
+        for one in live[:MAX_CANDIDATES]:
             try:
                 await _relay(links, one.info.name, Ping(), PROBE_TIMEOUT)
             except (Unreachable, ProtocolError) as error:

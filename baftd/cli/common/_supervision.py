@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from baftd.checkpoint.model._roster import SAVING, Roster
 from baftd.cli.common._route import Route
 from baftd.display import join_limited
-from baftd.errors import BaftError, ProtocolError
+from baftd.errors import BaftError
 from baftd.wire.messages._operating import RunsReply, RunsRequest, TrainerState
 from baftd.wire.messages._roster import RosterReply, RosterRequest
 
@@ -39,20 +39,12 @@ class Supervision:
         try:
             roster = route.ask(RosterRequest(job), RosterReply).rosters.get(job)
             found = route.ask(RunsRequest(job), RunsReply)
-        except ProtocolError:
-            found = RunsReply(outdated=[THIS_DAEMON])
         except BaftError as error:
             found = RunsReply(errors={THIS_DAEMON: error.message})
         return cls(job, found, roster if roster is not None and roster.phase != "over" else None)
 
     def check(self, route: Route, command: str) -> Supervision:
         """Return the state once all runs would follow "restore", "restart" or "cancel", or raise `BaftError`."""
-        if self._needs_upgrade(command):
-            raise BaftError(
-                f"job {self.job} has daemons that are too old to take its `baftd run` through `baftd {command}`. "
-                "Nothing was changed.",
-                hint="Upgrade the daemons of all of its nodes; training continues meanwhile.",
-            )
         current = self
         deadline = time.monotonic() + REPORT_TIMEOUT
         while obstacle := current._find_obstacle(command):
@@ -65,34 +57,23 @@ class Supervision:
             current = Supervision(self.job, route.ask(RunsRequest(self.job), RunsReply), self.roster)
         return current
 
-    def _needs_upgrade(self, command: str) -> bool:
-        if (roster := self.roster) is None or roster.phase != "running" or command == "cancel":
-            return False
-        if not {THIS_DAEMON, *roster.members}.isdisjoint(self.found.outdated):
-            return True
-        # Any member can report a rollback, but only the first one reports that the job has resumed.
-        reporters = roster.members if command == "restore" else roster.members[:1]
-        older_runs = {node for node, instance in roster.nodes.items() if roster.launch.commands.get(instance) == ""}
-        older_daemons = {node for node, run in self.found.runs.items() if run.trainers is None}
-        return set(reporters) <= older_runs & older_daemons
-
     def _find_obstacle(self, command: str) -> str:
         trainers = self._trainers()
         if self.roster is not None and any(state.is_watched for state in trainers.values()):
             return ""  # One member ends the attempt for all.
         unwatched = [node for node, state in trainers.items() if state.has_run and not state.is_watched]
         if silent := [node for node in unwatched if not self.found.runs[node].is_running]:
-            return f"its `baftd run` on {join_limited(silent, 8)} is older than 0.5.0, or does not respond"
+            return f"its `baftd run` on {join_limited(silent, 8)} does not respond"
         if unwatched and command != "cancel":
             return (
-                f"the trainers on {join_limited(unwatched, 8)} do not report to their `baftd run`, because they are "
-                "of 0.1.0 or do not share its environment and directories"
+                f"the trainers on {join_limited(unwatched, 8)} do not report to their `baftd run`, because they do "
+                "not share its environment and directories"
             )
         return ""
 
     def _trainers(self) -> dict[str, TrainerState]:
         """Return the nodes on which ranks of the newest attempt are training."""
-        states = {node: run.trainers for node, run in sorted(self.found.runs.items()) if run.trainers is not None}
+        states = {node: run.trainers for node, run in sorted(self.found.runs.items())}
         newest = max((state.epoch for state in states.values()), default=0)
         return {node: state for node, state in states.items() if state.epoch == newest > 0}
 
@@ -111,12 +92,12 @@ class Supervision:
     @property
     def restarts(self) -> bool | None:
         """Whether a rollback makes the job restart by itself, or None if that is unknown."""
-        if self.is_ending or self._needs_upgrade("restore"):
+        if self.is_ending:
             return False
         watched = [state.is_watched for state in self._trainers().values()]
         if self.roster is not None:
             return any(watched) or None
-        if self.found.outdated or self.found.errors:
+        if self.found.errors:
             return None
         if watched and all(watched):
             return True

@@ -65,7 +65,7 @@ class OperatorHandler:
         if message.request is not None:
             board.submit(job, message.request)
         run = self._runs.describe(job)
-        has_ranks = run.trainers is not None and run.trainers.epoch > 0
+        has_ranks = run.trainers.epoch > 0
         return RunsReply({context.node: run} if run.is_running or run.account or has_ranks else {})
 
     async def _ask_runs(self, message: RunsRequest) -> RunsReply:
@@ -75,7 +75,6 @@ class OperatorHandler:
         reply = self.on_run_request(request)
         answers = await ask_nodes(context, peers, request, RunsReply)
         reply.runs |= {node: run for one in answers.replies.values() for node, run in one.runs.items()}
-        reply.outdated = [node for node, error in answers.errors.items() if isinstance(error, ProtocolError)]
         reply.id, reply.errors = message.id, {node: error.message[:4000] for node, error in answers.errors.items()}
         return reply
 

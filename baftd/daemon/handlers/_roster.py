@@ -70,8 +70,6 @@ class RosterHandler:
         self._lease = max(context.settings.node_lease, MIN_LEASE)
         self._clients, self._claims = clients, DeviceClaims(context.node, context.clock)
         self._local_runs = local_runs
-        self._clock_offset: float | None = None
-        """How far the clock of Redis is ahead of this daemon's."""
         self._runs: dict[str, _LocalRun] = {}
         self._has_synced = asyncio.Event()
         self._host, self._started_at = "", inf
@@ -131,7 +129,6 @@ class RosterHandler:
         context, store, job = self._context, self._access.store, message.job
         run = await self._local_run(message)
         stored = await store.sync(job, context.node, self._complete(job, message.report, run), self._lease)
-        self._clock_offset = stored.now - context.clock()
         is_behind = message.known is not None and (stored.roster is None or stored.roster.revision < message.known)
         if is_behind and message.copy is not None:
             stored = await store.write(job, stored.roster, message.copy)
@@ -151,7 +148,7 @@ class RosterHandler:
                 is_withheld = True
         if is_withheld or roster.revision == message.known:
             return reply
-        if message.accepts_patch and run.sent is not None and run.sent.revision == message.known:
+        if run.sent is not None and run.sent.revision == message.known:
             reply.patch = make_patch(run.sent, roster)
         else:
             reply.roster = roster
@@ -167,8 +164,6 @@ class RosterHandler:
         ranks = [one for one in self._clients.of_job(report.job) if one.is_training and one.resume.requested_at]
         reshards = any(one.resume.options[2] for one in ranks) if ranks else None
         report = self._claims.annotate(job, report, self._training_jobs())
-        if self._clock_offset is not None:
-            report = self._local_runs.complete(job, report, self._context.clock() + self._clock_offset)
         is_restored = self._local_runs.is_restored(report.job or job)
         return replace(report, holds=run.holds, reshards=reshards, is_restored=is_restored, devices={})
 

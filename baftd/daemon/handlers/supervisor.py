@@ -15,8 +15,7 @@ from baftd.daemon.job._bad_state import BadStateWatch
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime._fanout import live_peers
-from baftd.daemon.runtime._gatherer import ask_for_evidence, ask_gatherer
+from baftd.daemon.runtime._gatherer import ask_gatherer
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.status.peers import PeerReports
@@ -58,7 +57,6 @@ class SupervisorHandler:
         self._jobs = jobs
         self._notifier = notifier
         self._bad_states = BadStateWatch(requester)
-        self._peers: list[str] = []
 
     async def handle(self, peer: Peer, message: SupervisorRequest) -> None:
         """Answer one request."""
@@ -92,16 +90,10 @@ class SupervisorHandler:
         context.incidents.post(message)
         bad_state = await self._bad_state(name, message.epoch, may_wait=message.has_exited)
         reply = IncidentSyncReply(node=context.node, bad_state=bad_state, request=self._request(message))
-        if not (message.ask_nodes and context.coordinator.is_multi_node):
-            return reply
-        if message.inquiry is not None and message.evidence is not None:
+        if context.coordinator.is_multi_node and message.inquiry is not None and message.evidence is not None:
             query = EvidenceQuery(message.epoch, message.evidence, message.inquiry)
             with contextlib.suppress(Unreachable):  # `baftd run` then has only its own evidence.
                 reply.finding = (await ask_gatherer(context, name, query, EvidenceSummary)).finding
-        else:  # a `baftd run` of 0.5.0 makes its own diagnosis
-            with contextlib.suppress(Unreachable, asyncio.TimeoutError):  # The last known nodes will do.
-                self._peers = await asyncio.wait_for(live_peers(context), REQUEST_TIMEOUT / 4)
-            reply.others = await ask_for_evidence(context, self._peers, name, message.epoch)
         return reply
 
     def _request(self, message: IncidentSync) -> Request | None:

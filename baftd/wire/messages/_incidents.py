@@ -19,7 +19,6 @@ class IncidentSync(Message, tag="incident_sync"):
     """See `History.counts`."""
     evidence: Evidence | None = None
     """Without a roster, what other nodes get if they ask about this epoch. None withdraws that of the same epoch."""
-    ask_nodes: bool = False
     account: Account | None = None
     """That of a run without a roster. Its last message has an account that ends with `END`."""
     instance: str = ""
@@ -31,7 +30,7 @@ class IncidentSync(Message, tag="incident_sync"):
     unattended: bool = False
     """The run's setting. It makes normalization statistics that turn NaN a divergence."""
     inquiry: Inquiry | None = None
-    """With `ask_nodes` and `evidence`, asks for a `finding` instead of `others`. Ignored before 0.6.0."""
+    """Asks what `evidence` shows together with that of the other nodes."""
 
 
 class IncidentSyncReply(Message, tag="incident_sync_reply"):
@@ -39,8 +38,7 @@ class IncidentSyncReply(Message, tag="incident_sync_reply"):
 
     node: Name
     bad_state: BadState | None = None
-    others: dict[Name, Evidence] = {}
-    """With `ask_nodes`, the evidence about the same epoch from the other nodes that have answered in time."""
     request: Request | None = None
     """What an operator has asked for, once the attempt may end for it."""
     finding: Finding | None = None
+    """The answer to `IncidentSync.inquiry`, unless there are no other nodes or they cannot be asked."""

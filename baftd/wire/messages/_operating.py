@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._incident import Request
@@ -23,7 +23,7 @@ class TrainerState(Struct, kw_only=True):
     epoch: Count = 0
     """Their fencing epoch, or 0 if there are none."""
     has_run: bool = False
-    """Whether the node has a `baftd run` of any release for them."""
+    """Whether the node has a `baftd run` for them."""
     is_watched: bool = False
     """Whether that would notice a rollback, and that the next attempt has resumed."""
 
@@ -34,13 +34,11 @@ class RunState(Struct):
     is_running: bool
     account: Account | None
     pending: Request | None
-    trainers: TrainerState | None = None
-    """None from a daemon of 0.5.0."""
+    trainers: TrainerState = field(default_factory=TrainerState)
 
 
 class RunsReply(Message, tag="runs_reply"):
-    """The nodes that have a run or ranks, those whose daemon is too old to tell, and why others have not answered."""
+    """The nodes that have a run or ranks, and why others have not answered."""
 
     runs: dict[Name, RunState] = {}
-    outdated: list[Name] = []
     errors: dict[Name, Text] = {}

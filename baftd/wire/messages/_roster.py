@@ -19,7 +19,6 @@ class RosterSync(Message, tag="roster_sync"):
     """The revision of the sender's copy."""
     copy: Roster | None = None
     """That copy, if the previous reply has asked for it."""
-    accepts_patch: bool = False
 
 
 class RosterSyncReply(Message, tag="roster_sync_reply"):

@@ -56,7 +56,6 @@ def test_result(cli, answer, command, accounts, code, text):
 @pytest.mark.parametrize(
     ("reply", "code", "text"),
     [
-        (RunsReply({"a": RUNNING}, outdated=["b"]), 1, "the daemon on b is too old"),
         (RunsReply(errors={"b": "b does not answer."}), 6, "not found, but b does not answer"),
         (RunsReply({"a": RunState(True, Account(), Request(kind="cancel"))}), 1, "is ending"),
         (RunsReply({"a": RunState(True, None, None)}), 1, "under another name"),

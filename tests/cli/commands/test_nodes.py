@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._account import Account, Entry, Total
+from baftd.checkpoint.model._account import END, Account, Entry, Total
 from baftd.checkpoint.model._roster import Eviction, Roster, Unavailability
 from baftd.daemon.status.progress import with_roster
 from baftd.wire.messages import NodeStatus, StatusRequest
@@ -19,6 +19,8 @@ ROSTER = Roster(
     created_at=0, started_at=90, run=1, nnodes=(2, 2), phase="running", generation=2, attempts=2, members=["c", "a"],
     nodes=dict.fromkeys("abcd", "id"), evicted={"b": EVICTION}, events=[(1, 90, "node b is evicted.")],
 )  # fmt: skip
+FAILURE = Entry(number=1, at=90, kind=END, reason="crash loop", status=1, outcome="failed")
+FAILED = {"phase": "over", "result": (1, 1, "crash loop"), "has_end_entry": True, "account": Account(entries=[FAILURE])}
 
 
 def reply(**changes):
@@ -72,8 +74,8 @@ def test_an_invalid_node_name(cli, command, name):
         ("finished", 1, {}, "finished"),
         ("training", 1, {"phase": "ending"}, "restarting"),
         ("stopped", 20, {"phase": "forming", "nnodes": (4, 4)}, "waiting"),
-        ("inactive", None, {"phase": "over", "result": (1, 1, "crash loop")}, "failed"),
-        ("finished", 1, {"phase": "over", "result": (1, 1, "crash loop")}, "finished"),
+        ("inactive", None, FAILED, "failed"),
+        ("finished", 1, FAILED, "finished"),
     ],
 )
 def test_the_roster_corrects_the_state(ranks, step_age, changes, expected):

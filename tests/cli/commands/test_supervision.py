@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._incident import Request
-from baftd.checkpoint.model._roster import SAVING, Launch, Roster
+from baftd.checkpoint.model._roster import SAVING, Roster
 from baftd.cli.common import _supervision
 from baftd.cli.common._route import Route
 from baftd.wire.messages import RestoreReply, RestoreRequest
@@ -16,12 +16,10 @@ WATCHING = RunState(True, Account(), None, TrainerState(epoch=2, has_run=True, i
 UNAWARE = replace(WATCHING, trainers=TrainerState(epoch=2, has_run=True))
 WITHOUT_RANKS = replace(WATCHING, trainers=TrainerState())
 CANCELED = replace(WATCHING, pending=Request(kind="cancel"))
-OLD_RUN = RunState(False, None, None, TrainerState(epoch=2, has_run=True))
-LEFT_OVER = replace(OLD_RUN, trainers=TrainerState(epoch=1, has_run=True))
+SILENT = RunState(False, None, None, TrainerState(epoch=2, has_run=True))
+LEFT_OVER = replace(SILENT, trainers=TrainerState(epoch=1, has_run=True))
 NO_RUN = RunState(False, None, None, TrainerState(epoch=2))
-OLD_DAEMON = RunState(True, None, None)
 ROSTER = Roster(created_at=0, phase="running", attempts=1, members=["a", "b"], nodes={"a": "1", "b": "2"})
-OLD_ROSTER = replace(ROSTER, launch=Launch(commands={"1": "", "2": ""}))
 ADVICE = {True: "next: `baftd run` restarts", False: "next: restart the job", None: "If none does, restart the job"}
 
 
@@ -57,7 +55,7 @@ def answer(monkeypatch):
     [
         pytest.param(None, [runs(WATCHING), runs(WITHOUT_RANKS)], True, "", id="already restarting"),
         pytest.param(None, [runs(WATCHING), runs(UNAWARE)], True, "", id="already resumed"),
-        pytest.param(None, [runs(OLD_RUN), runs(WATCHING)], True, "", id="reports late"),
+        pytest.param(None, [runs(SILENT), runs(WATCHING)], True, "", id="reports late"),
         pytest.param(None, [runs(WATCHING, LEFT_OVER)], True, "", id="ranks of an earlier attempt"),
         pytest.param(None, [runs(WATCHING), runs()], False, "Stop them now", id="exits meanwhile"),
         pytest.param(None, [runs(WITHOUT_RANKS)], None, "if the fenced ranks", id="perhaps no restarts left"),
@@ -65,7 +63,7 @@ def answer(monkeypatch):
         pytest.param(None, [runs(NO_RUN)], False, "nothing that they train is saved", id="no run"),
         pytest.param(None, [runs(WATCHING, NO_RUN)], None, "on b have no `baftd run`", id="no run on one node"),
         pytest.param(None, [runs(WATCHING, errors={"b": "down"})], None, "if the fenced", id="silent node"),
-        pytest.param(ROSTER, [runs(WATCHING, UNAWARE, outdated=["c"])], True, "", id="one member suffices"),
+        pytest.param(ROSTER, [runs(WATCHING, UNAWARE)], True, "", id="one member suffices"),
         pytest.param(replace(ROSTER, status=SAVING), [runs(WITHOUT_RANKS)], False, "", id="finishing"),
         pytest.param(replace(ROSTER, request=CANCELED.pending), [runs(WATCHING)], False, "", id="canceled roster"),
     ],
@@ -84,13 +82,10 @@ def test_restore_says_what_follows(cli, answer, roster, replies, restarts, warni
 @pytest.mark.parametrize(
     ("roster", "reply", "commands", "text"),
     [
-        (None, runs(OLD_RUN), ["restore --force", "restart", "cancel"], "on a is older than 0.5.0"),
-        (None, runs(WATCHING, OLD_RUN), ["restore --force", "restart", "cancel"], "on b is older than 0.5.0"),
+        (None, runs(SILENT), ["restore --force", "restart", "cancel"], "on a does not respond"),
+        (None, runs(WATCHING, SILENT), ["restore --force", "restart", "cancel"], "on b does not respond"),
         (None, runs(UNAWARE), ["restore --force", "restart"], "do not report to their `baftd run`"),
         (ROSTER, runs(UNAWARE, UNAWARE), ["restore --force", "restart"], "do not report to their `baftd run`"),
-        (ROSTER, runs(WATCHING, outdated=["b"]), ["restore --force", "restart"], "Upgrade the daemons"),
-        (OLD_ROSTER, runs(OLD_DAEMON, OLD_DAEMON), ["restore --force", "restart"], "Upgrade the daemons"),
-        (OLD_ROSTER, runs(OLD_DAEMON, WATCHING), ["restart"], "Upgrade the daemons"),
     ],
 )
 def test_a_command_that_a_run_would_ignore_changes_nothing(cli, answer, monkeypatch, roster, reply, commands, text):

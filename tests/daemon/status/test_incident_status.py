@@ -12,6 +12,7 @@ from baftd.daemon.runtime._incidents import RUN_TIMEOUT, IncidentBoard
 from baftd.daemon.status.progress import summarize_job
 from baftd.inspection._incidents import incident_status, select_incident
 from baftd.inspection._roles import describe_run
+from baftd.supervision._inquiry import make_inquiry
 from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages._roster import RosterSync
 from baftd.wire.messages.progress import AttemptFailure, JobReport, RankReport
@@ -115,15 +116,18 @@ def test_evidence_passes_between_nodes_that_answer(node_zygote):
     with Cluster(3, zygote=node_zygote) as cluster:
         first, second = cluster["node-a"].daemon, cluster["node-b"].daemon
 
-        def others(epoch):
-            return first.request(IncidentSync("unknown", epoch, ask_nodes=True)).others
+        def count_nodes(epoch):
+            own = replace(EVIDENCE, ranks=(RankEvidence(rank=0),))
+            question = IncidentSync("unknown", epoch, evidence=own, inquiry=make_inquiry(History(), has_ended=False))
+            finding = first.request(question).finding
+            return finding and finding.nodes
 
         second.request(IncidentSync("unknown", 1, evidence=EVIDENCE))
         second.request(IncidentSync("unknown", 0))
         cluster["node-c"].freeze()
-        wait_until(lambda: others(1) == {"node-b": EVIDENCE}, "the evidence arrives")
+        wait_until(lambda: count_nodes(1) == 2, "the evidence arrives", timeout=60)
         cluster["node-c"].thaw()
-        assert not others(2)
+        assert count_nodes(2) == 1
         second.request(IncidentSync("unknown", 1))
-        assert not others(1)
+        wait_until(lambda: count_nodes(1) == 1, "the evidence is withdrawn")
         assert not first.status().progress
