@@ -1,4 +1,4 @@
-"""Test step profiles, cost estimates and hysteresis."""
+"""Test step profiles and hysteresis."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.pipeline.costs import CostEstimate, Paired, estimate_costs
 from baftd.pipeline.events import Event, EventKind, unpack_events
-from baftd.pipeline.interference import SecondCost
 from baftd.pipeline.profile import KEPT, WAKE, Basis, Measurement, Profile, low_percentile
 from baftd.pipeline.steady import MOST_PATIENCE, PATIENCE, Hysteresis
 from baftd.pipeline.timeline import Step
@@ -119,70 +117,6 @@ def test_low_is_what_nine_in_ten_exceed() -> None:
     assert low_percentile([3.0]) == 3.0
     assert low_percentile(range(100)) == 10
     assert low_percentile([5.0, 1.0, 2.0]) == 1.0
-
-
-# ---------------------------------------------------------------- beliefs
-
-
-def test_a_handful_of_steps_overrules_the_guess() -> None:
-    found = estimate_costs(CostEstimate(), SecondCost(2.4, 0.02, 8), None, None, 0.5)
-    assert found.inside == pytest.approx(2.4, rel=0.1)
-    assert found.inside_error >= 0.3 * found.inside, "but not what operations cannot see"
-    assert (found.outside, found.outside_error) == (CostEstimate().outside, CostEstimate().outside_error)
-
-
-def test_pairs_overrule_operations() -> None:
-    found = estimate_costs(CostEstimate(), SecondCost(0.1, 0.01, 60), None, Paired(0.03, 0.001, 0.1, 0.0), 0.5)
-    assert 0.1 * found.inside + found.fixed == pytest.approx(0.03, rel=0.05)
-    assert found.inside > 0.2, "most of it is copying, which may cost more than operations show"
-
-
-def test_what_a_small_snapshot_costs_is_no_copying() -> None:
-    """Half a millisecond of copying cannot explain five."""
-    found = estimate_costs(CostEstimate(), SecondCost(0.1, 0.01, 60), None, Paired(0.005, 0.0005, 0.0005, 0.0), 0.035)
-    assert found.costs.fixed == pytest.approx(0.005, rel=0.1)
-    assert found.inside == pytest.approx(0.1, rel=0.2)
-
-
-def test_what_was_believed_of_another_rung_fades() -> None:
-    dear = CostEstimate(outside=4.0, fixed=0.1)
-    assert dear.faded(0) == dear
-    assert dear.faded(256).outside == pytest.approx((4.0 + CostEstimate().outside) / 2)
-    assert dear.faded(10_000).costs.outside == pytest.approx(CostEstimate().outside)
-    assert dear.faded(10_000).costs.fixed == pytest.approx(0.0, abs=1e-9)
-
-
-def test_what_pairs_say_goes_to_what_is_less_known() -> None:
-    found = estimate_costs(CostEstimate(), SecondCost(0.1, 0.001, 60), None, Paired(0.05, 0.0005, 0.1, 0.1), 0.1)
-    assert abs(found.inside - 0.1) < abs(found.outside - 0.15)
-    assert 0.1 * (found.inside + found.outside) == pytest.approx(0.05, rel=0.05)
-
-
-@settings(deadline=None)
-@given(
-    inside=st.floats(-1, 5), outside=st.floats(-1, 5), error=st.floats(0, 1), seconds=st.floats(-1, 5),
-    noise=st.floats(0, 1), times=st.tuples(st.floats(0, 1), st.floats(0, 1)), step=st.floats(0, 10),
-)  # fmt: skip
-def test_measuring_makes_no_belief_less_certain_than_the_model_and_no_cost_negative(
-    inside: float, outside: float, error: float, seconds: float, noise: float, times: tuple[float, float], step: float
-) -> None:
-    seen = estimate_costs(CostEstimate(), SecondCost(inside, error, 5), SecondCost(outside, error, 5), None, step)
-    paired = estimate_costs(
-        CostEstimate(),
-        SecondCost(inside, error, 5),
-        SecondCost(outside, error, 5),
-        Paired(seconds, noise, *times),
-        step,
-    )
-    assert paired.inside_error <= seen.inside_error * (1 + 1e-9)
-    assert paired.outside_error <= seen.outside_error * (1 + 1e-9)
-    assert min(paired.costs.inside, paired.costs.outside, seen.costs.inside) >= 0
-
-
-def test_another_rung_begins_with_what_was_learnt_but_no_surer_than_at_first() -> None:
-    carried = CostEstimate(1.0, 0.01, 2.0, 0.6).carried()
-    assert (carried.inside, carried.outside) == (1.0, 2.0)
-    assert (carried.inside_error, carried.outside_error) == (CostEstimate().inside_error, 0.6)
 
 
 # ---------------------------------------------------------------- patience
