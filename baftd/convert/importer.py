@@ -10,8 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from functools import partial
 
 from baftd.checkpoint.commit.events import plan_digest
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -31,9 +30,6 @@ from baftd.storage.base.tags import inexact_tag
 from baftd.storage.io.writer import run_niced
 
 __all__ = ["ForeignShard", "ImportPlan", "import_checkpoint"]
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -140,18 +136,6 @@ def _split(data: bytes) -> Iterator[memoryview]:
     return (memoryview(data)[start : start + CHUNK] for start in range(0, len(data), CHUNK))
 
 
-def _ignoring_root(function: Callable[_P, _T]) -> Callable[_P, _T]:
-    """Also accept the tier's directory after `tier`, where releases up to 0.5.0 staged each shard."""
-
-    @wraps(function)
-    def call(*args: Any, root: object = None, **kwargs: Any) -> _T:
-        positional = len(args) + len(kwargs.keys() & {"tier", "job", "checkpoint", "shards"})
-        return function(*(args[:1] + args[2:] if positional > 4 else args), **kwargs)
-
-    return cast("Callable[_P, _T]", call)
-
-
-@_ignoring_root
 def import_checkpoint(
     tier: Tier,
     job: str,

@@ -14,7 +14,7 @@ from baftd.pipeline.operations import Operation, Schedule, StageTimes, Timeline,
 from baftd.pipeline.simulate import simulate
 from baftd.pipeline.timeline import Step
 
-__all__ = ["cap_windows", "capped", "clock_gaps", "foretold", "predict_timeline", "times_of"]
+__all__ = ["cap_windows", "clock_gaps", "predict_timeline", "times_of"]
 
 MAX_OPERATIONS = 20_000
 """Largest schedule, in operations, that is simulated. Larger ones would block the caller for too long."""
@@ -90,8 +90,3 @@ def clock_gaps(
         end, scaled_end = gap.end, begin + gap.seconds * (rest_scale if gap.before is None else wait_scale)
         spans.append((begin, scaled_end))
     return tuple(spans)
-
-
-# Names from release 0.1.0, kept for compatibility.
-foretold = predict_timeline
-capped = cap_windows

@@ -20,7 +20,6 @@ __all__ = [
     "ASSUMED_RATE",
     "BLOCK",
     "NO_LIMIT",
-    "RankFacts",
     "RankPlan",
     "RankStats",
     "copy_plan",
@@ -223,7 +222,3 @@ def timed_plan(
             windows.append((_clamp((begin + margin) * 1e9), _clamp((end - margin) * 1e9), granted))
             nbytes -= granted
     return tuple(windows)
-
-
-# Names from release 0.1.0, kept for compatibility.
-RankFacts = RankStats

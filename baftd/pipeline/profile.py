@@ -19,7 +19,7 @@ from baftd.pipeline.overhead import median_and_error
 from baftd.pipeline.recent import Recent
 from baftd.pipeline.timeline import Step, covered
 
-__all__ = ["KEPT", "WAKE", "Basis", "GapSum", "Known", "Measurement", "Profile", "low", "low_percentile"]
+__all__ = ["KEPT", "WAKE", "Basis", "GapSum", "Measurement", "Profile", "low_percentile"]
 
 KEPT = 17
 """Number of steps in each median. A lasting change shows after nine."""
@@ -395,8 +395,3 @@ def _median(values: Sequence[float]) -> float:
 
 def _measure(values: Sequence[float]) -> Measurement:
     return Measurement(*median_and_error(values)) if len(values) > 1 else Measurement(_median(values), 0.0)
-
-
-# Names from release 0.1.0, kept for compatibility.
-Known = Measurement
-low = low_percentile

@@ -6,7 +6,7 @@ each time an improvement is undone.
 
 from __future__ import annotations
 
-__all__ = ["MOST_PATIENCE", "PATIENCE", "Hysteresis", "Steady"]
+__all__ = ["MOST_PATIENCE", "PATIENCE", "Hysteresis"]
 
 PATIENCE = 32
 """Initial number of steps for which a level is held before a better one is tried."""
@@ -40,7 +40,3 @@ class Hysteresis:
         else:
             self._since = step
         self.level = level
-
-
-# Names from release 0.1.0, kept for compatibility.
-Steady = Hysteresis

@@ -116,8 +116,8 @@ def test_more_shards_are_resharded_than_there_are_descriptors(run_dirs: RunDirs,
         entry = TensorEntry("w", "I64", (1,), 8, global_shape=(world,), ranges=((rank, rank + 1),))
         return ForeignShard([entry], fill, state_tree.encode({}))
 
-    import_checkpoint(  # with the arguments of 0.5.0
-        DirectoryTier(run_dirs.durable, node="a"), run_dirs.durable, "job", CheckpointId(1, 1),
+    import_checkpoint(
+        DirectoryTier(run_dirs.durable, node="a"), "job", CheckpointId(1, 1),
         [shard(rank) for rank in range(world)], token=FencingToken(1, "ab" * 16), parent=None, progress=lambda _: None,
     )  # fmt: skip
     array = np.zeros(world, np.int64)

@@ -73,7 +73,7 @@ def test_open_store_picks_up_a_renewed_token(server: TokenServer, tmp_path: Path
     uploads = S3Uploads.for_url(URL, server.endpoint)
     assert uploads is not None
     store.put("small", b"x")
-    obstore.put(store.bulk, "shard", b"x")
+    obstore.put(store.backend("brief"), "shard", b"x")
     server.token = "second"
     with pytest.raises(Degraded, match="session token has expired"):
         store.put("small", b"x")
@@ -82,7 +82,7 @@ def test_open_store_picks_up_a_renewed_token(server: TokenServer, tmp_path: Path
     for _ in ("renewed", "truncated by the next rewrite"):
         time.sleep(CACHE_SECONDS)
         assert store.create("small", b"x")
-        assert obstore.put(store.bulk, "shard", b"x")["e_tag"] == '"1"'
+        assert obstore.put(store.backend("brief"), "shard", b"x")["e_tag"] == '"1"'
         assert uploads.list_pending("job/") == []
         (tmp_path / "credentials").write_text("")
 

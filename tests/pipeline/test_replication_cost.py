@@ -6,7 +6,7 @@ import pytest
 
 from baftd.inspection._node_loss import node_loss_line
 from baftd.pipeline._cost.replication import replication_spacing
-from baftd.pipeline.replication_cost import ReplicationCostEstimator
+from baftd.pipeline._cost.rounds import ReplicationCostEstimator
 from baftd.wire.messages import NodeLossStatus
 
 

@@ -136,11 +136,6 @@ class ObjectStoreClient:
         self._policy = WaitPolicy(SHORT_WAIT)
         self._check_fence: Callable[[], object] | None = None
 
-    @property
-    def bulk(self) -> ObjectStore:
-        """The store for large transfers, whose callers enforce their own timeouts."""
-        return self.backend("brief")
-
     def backend(self, retries: Retries) -> ObjectStore:
         """Return the obstore store that makes these retries. The caller enforces a timeout."""
         stores = self._connection.stores

@@ -23,12 +23,12 @@ from math import inf
 from baftd.errors import BaftError, Degraded
 from baftd.storage.base.interface import ShardWrite
 from baftd.storage.io.writer import SequentialReader, TransferControl
-from baftd.storage.objectstore._parts import MAX_CONCURRENT_PARTS, PART_BYTES, buffer_budget, plan_parts
+from baftd.storage.objectstore._parts import buffer_budget, plan_parts
 from baftd.storage.objectstore._retry import Retrier
 from baftd.storage.objectstore.client import ObjectStoreClient, Retries, run_abortable
 from baftd.storage.objectstore.errors import translate_store_error
 
-__all__ = ["MAX_CONCURRENT_PARTS", "PART_BYTES", "STALL_TIMEOUT", "TransferWatchdog", "Upload", "part_size"]
+__all__ = ["STALL_TIMEOUT", "TransferWatchdog", "Upload"]
 
 STALL_TIMEOUT = 60.0
 """Seconds without a completed part after which a transfer is aborted, unless it is throttled."""
@@ -36,13 +36,11 @@ _CANCEL_GRACE = 5.0
 """Seconds that a canceled upload gets to delete its parts."""
 
 
-def part_size(length: int) -> int:
-    """Return the part size for an object of `length` bytes in a small job. Larger jobs use larger parts."""
-    return plan_parts(length, world=1).size
-
-
 class TransferWatchdog:
-    """Decides when to abort a transfer: on cancellation, at its deadline, or after a stall."""
+    """Decides when to abort a transfer: on cancellation, at its deadline, or after a stall.
+
+    The transfer reports its progress to `retrier`.
+    """
 
     def __init__(
         self,
@@ -50,7 +48,7 @@ class TransferWatchdog:
         bounds: TransferControl,
         stall_timeout: float = STALL_TIMEOUT,
         *,
-        retrier: Retrier | None = None,
+        retrier: Retrier,
     ) -> None:
         self._retrier = retrier
         self._operation = operation
@@ -59,10 +57,6 @@ class TransferWatchdog:
         self._last_progress = bounds.clock()
         self._cancelled: float | None = None
 
-    def record_progress(self) -> None:
-        """Record that the transfer made progress. Requests that `retrier` sends count by themselves."""
-        self._last_progress = self._bounds.clock()
-
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Count a block as progress. It must have its own timeout, and may itself wait for a throttled store."""
@@ -70,7 +64,7 @@ class TransferWatchdog:
         try:
             yield
         finally:
-            self.record_progress()
+            self._last_progress = self._bounds.clock()
 
     def abort_reason(self) -> BaftError | None:
         """Return the error to abort the transfer with, or None to continue."""
@@ -84,8 +78,7 @@ class TransferWatchdog:
                 f"{self._operation} did not finish before its deadline.",
                 hint="The store is too slow: raise durable_timeout, durable_every or durable_rate.",
             )
-        responsive_at = -inf if self._retrier is None else self._retrier.responsive_at
-        if now - max(self._last_progress, responsive_at) > self._stall_timeout:
+        if now - max(self._last_progress, self._retrier.responsive_at) > self._stall_timeout:
             return Degraded(
                 f"{self._operation} was aborted: no part was transferred for {self._stall_timeout:g} s.",
                 hint="Run `baftd doctor` to test the store.",

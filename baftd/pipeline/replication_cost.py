@@ -1,5 +1,0 @@
-"""The public name of the estimator in `_cost/rounds.py`."""
-
-from baftd.pipeline._cost.rounds import ReplicationCostEstimator
-
-__all__ = ["ReplicationCostEstimator"]
