@@ -6,6 +6,8 @@ errors never reach the training loop, except in strict mode, where the next call
 do: state that can never be saved (`_refuse`), and the script's failed operations (`baft_client.device.script_errors`).
 """
 
+# ruff: noqa: B027 - the optional hooks are empty
+
 from __future__ import annotations
 
 import traceback
@@ -19,7 +21,6 @@ from typing import Any, Literal, Protocol, TypeVar
 from baft_client._counts import to_count
 from baft_client.adapter._large_tensors import LargeTensors, LiveState, with_items
 from baft_client.adapter._last_step import LastStep, SaveRequest, StateChanged
-from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter._unsaved.live import ArrayObjects, LiveObjects
 from baft_client.adapter.accumulation import AccumulationTracker
@@ -112,7 +113,7 @@ class StepUpdates:
         self.updates = updates
 
 
-class LoopCheckpointer(LegacyHooks, ABC):
+class LoopCheckpointer(ABC):
     """Base class of the PyTorch, MindSpore and JAX checkpointers.
 
     Call `resume()` once, then `step()` at the end of every training step. Snapshot errors are logged and never reach
