@@ -25,7 +25,6 @@ from typing import Any, Literal, NamedTuple, NoReturn, Protocol, runtime_checkab
 import msgspec
 import numpy as np
 
-from baft_client.device.copier import StreamLayoutCopier
 from baft_client.loop import LoopCheckpointer
 from baft_client.session import Session
 from baft_client.snapshot.skips import MUTATION_HINT
@@ -280,7 +279,7 @@ class Monitor:
         """Time a read during a copy, if this device copies in the background."""
         process = self._process
         copier = self._session._layout.device_copier
-        if not isinstance(copier, StreamLayoutCopier) or not copier.tensors or copier.memory.kind == "pageable":
+        if copier is None or not copier.tensors or copier.memory.kind == "pageable":
             return
 
         def compute_and_read() -> None:
@@ -326,7 +325,7 @@ def _keep_window_plan(session: Session) -> None:
 def _staged_bytes(session: Session) -> int:
     """Return the size of the staging buffers, which the first snapshot that uses them allocates."""
     copier = session._layout.device_copier
-    return sum(each.staging_bytes for each in copier.tensors) if isinstance(copier, StreamLayoutCopier) else 0
+    return sum(each.staging_bytes for each in copier.tensors) if copier is not None else 0
 
 
 class _Process:

@@ -11,7 +11,6 @@ from baft_client._step import StepRunner
 from baft_client.connection.auto_attach_report import record_no_checkpoint
 from baft_client.connection.handshake import Handshake
 from baft_client.connection.io_thread import LinkState
-from baft_client.device.copier import StreamCopier
 from baft_client.process import fork_hooks, sigterm
 from baft_client.process.exit_reason import UNFINISHED_EXIT
 from baft_client.saving import StepSaver
@@ -191,7 +190,7 @@ class Shutdown:
     def _release_layout(self) -> None:
         """Unmap the slots and free the copier's resources, waiting at most `exit_wait` for the device."""
         copier = self.rank_info.device
-        if not (isinstance(copier, StreamCopier) and copier.in_use):
+        if copier is None or not copier.in_use:
             self.runner.layout.close()
             return
 

@@ -38,7 +38,6 @@ from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread
 from baft_client.connection.pins import check_pin
 from baft_client.connection.state import Identity, SessionState
-from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
@@ -106,7 +105,7 @@ class Session:
     with `recorder`.
     """
 
-    device = _RankField[StreamCopier | DeviceCopier | None]()
+    device = _RankField[StreamCopier | None]()
     """Copier for tensors in accelerator memory, or None if all tensors are in host memory."""
     stages = _RankField[tuple[int, ...]]()
     """Pipeline stages that this rank holds."""

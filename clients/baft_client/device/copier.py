@@ -115,9 +115,7 @@ class StreamCopier:
 
 
 class StreamLayoutCopier:
-    """Implements `LayoutCopier`. `tensors` has one item per device."""
-
-    can_skip = True
+    """Copies the device tensors of one registered layout into its slots. `tensors` has one item per device."""
 
     def __init__(
         self, owner: StreamCopier, tensors: list[DeviceTensors], memory: HostMemory, runs: Runs, staging_bytes: int
@@ -134,16 +132,16 @@ class StreamLayoutCopier:
         self.standby = StandbyBuffer(tensors[0]) if len(tensors) == 1 else None
 
     def holds(self, sources: Sequence[Source]) -> bool:
-        """See `LayoutCopier`."""
+        """Return whether each device tensor is still on the same device."""
         streams_of, table = self._owner.streams_of, SourceTable.of(sources)
         return all(streams_of(source) is each.streams for each in self.tensors for source in each.moved(table))
 
     def pin(self, slot: SlotMemory, *, replaced: bool) -> None:
-        """See `LayoutCopier`."""
+        """Make a granted slot a target for copies. If `replaced`, pages that were pinned earlier may be gone."""
         self.memory.pin(slot, replaced=replaced)
 
     def prepare(self, sources: Sequence[Source], slot: SlotMemory, options: CopyOptions) -> StreamCopy:
-        """See `LayoutCopier`."""
+        """Return a copy of the layout's device tensors at their current addresses. Nothing is enqueued yet."""
         base, transfers, staged = self.memory.acquire(slot), [], options.staged
         if self.memory.kind == "pageable":
             staged = 0
@@ -209,7 +207,7 @@ class StreamLayoutCopier:
             self.warnings.warn("no_staging", error, "the update waits for the whole copy. Lower `device_staging`")
 
     def close(self) -> None:
-        """See `LayoutCopier`."""
+        """Release the slots and all buffers. Every copy must be idle."""
         for tensors in self.tensors:
             self.warnings.release(tensors.free_staging)
         for gaps in self._gaps:

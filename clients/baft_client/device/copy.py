@@ -36,9 +36,11 @@ class Runs(NamedTuple):
 
 
 class StreamCopy:
-    """Implements `DeviceCopy` with one `Transfer` per device."""
+    """The copy of one snapshot's device tensors into a slot, with one `Transfer` per device.
 
-    synchronous = False
+    The training thread calls `start` and `fence`. Any thread may call the other methods. Device errors raise
+    `Degraded`, after which the copy must be abandoned. Windows use it as a `DeviceGate`.
+    """
 
     def __init__(
         self,
@@ -55,6 +57,7 @@ class StreamCopy:
         self.transfers = transfers
         self.options = options
         self.host_wait_ns = 0
+        """Time for which `fence` blocked the host."""
         self.abandoned = False
         self.memory_kind = memory.kind
         self._slot = slot
@@ -71,7 +74,7 @@ class StreamCopy:
         """Held while enqueuing, which can block for as long as the device's launch queue is full."""
 
     def start(self) -> None:
-        """See `DeviceCopy`."""
+        """Enqueue the work of the step boundary."""
         with self._lock:
             for transfer in self.transfers:
                 transfer.start()
@@ -106,7 +109,7 @@ class StreamCopy:
         self._warnings.warn("no_windows", error, "the rest of this snapshot is copied just before the optimizer update")
 
     def fence(self, timeout: float) -> None:
-        """See `DeviceCopy`."""
+        """Enqueue the remaining bytes, and order later computation after all reads of the state. Idempotent."""
         self._windows_open = False
         if self._fenced or self.abandoned or self._idle:
             return
@@ -122,14 +125,14 @@ class StreamCopy:
             self.host_wait_ns = time.monotonic_ns() - began
 
     def poll_boundary(self) -> bool:
-        """See `DeviceCopy`."""
+        """Return True once the device has reached the step boundary and the volatile tensors are in the slot."""
         if not self._reached_boundary and all(transfer.has_reached_boundary() for transfer in self.transfers):
             self._unload(self._runs.volatile)
             self._reached_boundary = True
         return self._reached_boundary
 
     def poll(self) -> bool:
-        """See `DeviceCopy`."""
+        """Return True once all tensors are in the slot. Call it after `fence` or a successful `rescue`."""
         if not self._arrived and self.poll_boundary() and all(transfer.is_complete() for transfer in self.transfers):
             self._unload(self._selected() if self.options.skipped else self._runs.stable)
             self._arrived = True
@@ -150,7 +153,10 @@ class StreamCopy:
             map_parallel(lambda piece: ctypes.memmove(slot + piece[0], base + piece[0], piece[1]), pieces, total)
 
     def rescue(self, timeout: float) -> bool:
-        """See `DeviceCopy`."""
+        """Complete the copy although the compute stream may be stuck. Return False after `timeout` seconds.
+
+        If `fence` has not been called, the state must not change until this returns.
+        """
         self._windows_open = False
         until, grace = time.monotonic() + timeout, min(MAX_GRACE, timeout / 8)
         # A device that has not finished the step has nothing to save. Leave time for the snapshots before this one.
@@ -164,16 +170,16 @@ class StreamCopy:
         return True
 
     def find_changed(self) -> str | None:
-        """See `DeviceCopy`."""
+        """Return the name of a tensor whose copy differs from its sample at the step boundary. Call it after `poll`."""
         changed = (transfer.find_changed(self._slot.address) for transfer in self.transfers)
         return next(filter(None, changed), None)
 
     def abandon(self) -> None:
-        """See `DeviceCopy`."""
+        """Enqueue nothing more. Copies that are already enqueued cannot be canceled."""
         self._windows_open, self.abandoned = False, True
 
     def is_idle(self) -> bool:
-        """See `DeviceCopy`."""
+        """Return True if a completed or abandoned copy is known to have no work left on the device. Never raises."""
         if not self._idle and self.options.is_writable() and self._lock.acquire(blocking=False):
             try:
                 if not self._idle and all(transfer.is_idle() for transfer in self.transfers):
@@ -187,5 +193,5 @@ class StreamCopy:
         return self._idle
 
     def enqueued(self) -> tuple[int, int, int]:
-        """See `DeviceCopy`."""
+        """Return the stable bytes enqueued in windows, outside windows, and at the staging barrier."""
         return self._enqueued[IN_WINDOWS], self._enqueued[OUTSIDE], self._enqueued[AT_BARRIER]

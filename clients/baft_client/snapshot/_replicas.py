@@ -10,7 +10,6 @@ from typing import TypeAlias
 import xxhash
 
 from baft_client.device._reader import DeviceReader
-from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.device.streams import DeviceStreams
 from baft_client.engine.base import CopyEngine, SegmentTable
@@ -34,13 +33,13 @@ class ReplicaReader:
         self,
         sources: SourceTable,
         indices: Sequence[int],
-        device: StreamCopier | DeviceCopier | None,
+        device: StreamCopier | None,
         peek: Peek | None,
         engine: CopyEngine | None = None,
         slots: Sequence[int] = (),
     ) -> None:
         """Prepare to read. Samples need the `engine`, and the `slots` whose snapshots they belong to."""
-        device = self._copier = device if isinstance(device, StreamCopier) else None
+        self._copier = device
         self._engine = engine
         self._peek = peek
         self._host = [index for index in indices if not sources[index].device]

@@ -17,9 +17,8 @@ from baft_client.connection._step_state import StepState
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import Identity, SessionState
 from baft_client.device._window_sampling import WindowSampler
-from baft_client.device.copier import StreamLayoutCopier
 from baft_client.device.copy import StreamCopy
-from baft_client.device.interface import CopyOptions, DeviceCopy
+from baft_client.device.interface import CopyOptions
 from baft_client.device.timeline import DeviceTimeline
 from baft_client.snapshot._replica_checks import ReplicaChecks
 from baft_client.snapshot.audit import AuditPolicy
@@ -126,7 +125,7 @@ class SnapshotController:
         )  # fmt: skip
         self._replicas = ReplicaChecks(layout, state, timings, is_terminating)
         self._timeline: DeviceTimeline | None = None
-        self._unordered: DeviceCopy | None = None
+        self._unordered: StreamCopy | None = None
         """A copy that `hurry` has sealed. The next update must still wait for the part of it that is stuck."""
         self._lock = threading.RLock()
         """Held while a snapshot is started, sealed or dropped."""
@@ -416,7 +415,7 @@ class SnapshotController:
             copy.fence(timeout)
         elif windows and not snapshot.deferred:
             self._windows.arm(None, copy)
-        if self._timeline is not None and isinstance(copy, StreamCopy):
+        if self._timeline is not None:
             self._timeline.copy = copy
 
     def wait_for_audit(self, force: bool) -> float:
@@ -469,7 +468,7 @@ class SnapshotController:
         """Time the periods on the device if the registered layout has tensors there."""
         copier, counters = self._layout.device_copier, self.device_counters
         self._timeline = self._timings.relay = self._windows.synchronizing = None
-        if isinstance(copier, StreamLayoutCopier):
+        if copier is not None:
             counters.host_memory = copier.memory.kind
             if copier.tensors:
                 streams, send = copier.tensors[0].streams, self._link.send_best_effort
@@ -580,8 +579,6 @@ class SnapshotController:
             self.results.report(snapshot, result)
         elif copy is not None and not hurried:
             self._pending.release(snapshot)
-            if copy.synchronous:
-                self._pending.poll()
         return Outcome(OutcomeKind.PENDING, snapshot.step) if snapshot.outcome is None else snapshot.outcome
 
     def fence(self, updates: int | None) -> Outcome:

@@ -18,10 +18,9 @@ from functools import partial
 import numpy as np
 
 from baft_client._parallel import map_parallel, split_range
-from baft_client.device.blocking import BlockingLayoutCopier, DeviceCopier
-from baft_client.device.copier import StreamCopier, StreamLayoutCopier
+from baft_client.device.copier import StreamCopier
 from baft_client.device.copy import StreamCopy
-from baft_client.device.interface import CopyOptions, DeviceCopy, LayoutCopier, Piece, SlotMemory
+from baft_client.device.interface import CopyOptions, Piece, SlotMemory
 from baft_client.device.streams import Marker, poll_until
 from baft_client.engine.base import CopyEngine
 from baft_client.snapshot._pinner import SlotPinner
@@ -52,7 +51,7 @@ class DeviceShard:
 
     def __init__(
         self,
-        copier: StreamCopier | DeviceCopier,
+        copier: StreamCopier,
         layout: ShardLayout,
         sources: Sequence[Source],
         files: Mapping[int, SlotFile],
@@ -68,7 +67,7 @@ class DeviceShard:
         self._stable = [i for i in on_device if sources[i].entry.kind == "stable"]
         self._volatile = [i for i in on_device if sources[i].entry.kind == "volatile"]
         self.nbytes = sum(sources[i].entry.nbytes for i in on_device)
-        self.latest: DeviceCopy | None = None
+        self.latest: StreamCopy | None = None
         """The copy that was started last."""
         self._slots = {slot: SlotMemory(file.address, file.capacity) for slot, file in files.items()}
         self._engine = engine
@@ -76,16 +75,12 @@ class DeviceShard:
         """Bytes that it does not transfer."""
         self._frozen = FrozenTensors(sources, self._stable)
         offsets = [placement.offset for placement in self._placements]
-        self.copier: LayoutCopier | None = (
-            copier.bind(sources, offsets, staging_bytes)
-            if isinstance(copier, StreamCopier)
-            else BlockingLayoutCopier(copier, offsets)
-        )
+        self.copier = copier.bind(sources, offsets, staging_bytes)
         self.is_large = is_large(sources)
         self._pin_wait = 0.0 if self.is_large else SMALL_PIN_WAIT
         self.pinner: SlotPinner | None = None
-        """None if the copier is not thread-safe or the caller copies. `claim` then pins."""
-        if isinstance(self.copier, StreamLayoutCopier) and on_device:
+        """None if the caller copies. `claim` then pins."""
+        if self.copier is not None and on_device:
             self.pinner = SlotPinner(self.copier.memory, files)
 
     def is_ready(self, slot: int, generation: int) -> bool:
@@ -109,8 +104,7 @@ class DeviceShard:
 
         An audit first takes a reference copy, for which it waits up to `timeout` seconds.
         """
-        assert self.copier is not None
-        if self._skip_frozen and self.copier.can_skip:
+        if self._skip_frozen:
             plan = snapshot.skip_plan = self._frozen.plan(snapshot.slot, snapshot.sources, skip=not options.audited)
             options = options._replace(skipped=plan.skipped, refreshed=plan.refreshed)
             self.latest_skipped = plan.nbytes
@@ -124,7 +118,7 @@ class DeviceShard:
             poll_until(options.is_writable, timeout)  # there may be no copy that holds the slot until then
             raise
 
-    def _start(self, snapshot: Snapshot, options: CopyOptions) -> DeviceCopy:
+    def _start(self, snapshot: Snapshot, options: CopyOptions) -> StreamCopy:
         assert self.copier is not None
         copy = snapshot.device = self.latest = self.copier.prepare(
             snapshot.sources, self._slots[snapshot.slot], options
@@ -134,25 +128,24 @@ class DeviceShard:
 
     def find_standby_obstacle(self) -> str:
         """Return why these tensors cannot have standby snapshots, or an empty string."""
-        if not isinstance(self.copier, StreamLayoutCopier):
-            return "the device copier has no streams"
+        assert self.copier is not None
         return self.copier.find_standby_obstacle()
 
     def stage(self, snapshot: Snapshot) -> Marker | None:
         """Enqueue the boundary of a standby snapshot, which does not write to the slot. Return None if impossible."""
-        assert isinstance(self.copier, StreamLayoutCopier)
+        assert self.copier is not None
         if self.find_standby_obstacle():  # claiming the slot may just have failed to pin it
             return None
         return self.copier.stage(snapshot.sources, self._slots[snapshot.slot])
 
     def wait_for_boundary(self, boundary: Marker, timeout: float) -> bool:
         """Wait up to `timeout` seconds for the device to reach the newest result of `stage`."""
-        assert isinstance(self.copier, StreamLayoutCopier)
+        assert self.copier is not None
         return self.copier.standby is not None and self.copier.standby.wait(boundary, timeout)
 
-    def promote(self, snapshot: Snapshot, boundary: Marker) -> DeviceCopy:
+    def promote(self, snapshot: Snapshot, boundary: Marker) -> StreamCopy:
         """Replace `start` for a standby snapshot whose boundary has been reached. Nothing is enqueued yet."""
-        assert isinstance(self.copier, StreamLayoutCopier)
+        assert self.copier is not None
         self._frozen.forget(snapshot.slot)
         copy = snapshot.device = self.copier.promote(snapshot.sources, self._slots[snapshot.slot], boundary)
         self.latest, self.latest_skipped = copy, 0
@@ -181,7 +174,7 @@ class DeviceShard:
                 snapshot.audit_seconds += 2 * (time.monotonic() - began)  # the comparison costs about as much again
                 reference.set_result(found)
 
-        if snapshot.deferred and self.is_large and not copy.synchronous:
+        if snapshot.deferred and self.is_large:
             threading.Thread(target=run, name="baft-audit", daemon=True).start()
         else:
             run()
@@ -202,12 +195,12 @@ class DeviceShard:
     @property
     def sampled(self) -> list[int]:
         """The sources that `fingerprints` covers, in its order."""
-        tensors = self.copier.tensors if isinstance(self.copier, StreamLayoutCopier) else []
+        tensors = self.copier.tensors if self.copier is not None else []
         return [index for each in tensors for index in each.stable]
 
     def fingerprints(self, snapshot: Snapshot) -> bytes:
         """Return the fingerprints of the samples from the step boundary, which must have arrived."""
-        transfers = snapshot.device.transfers if isinstance(snapshot.device, StreamCopy) else ()
+        transfers = snapshot.device.transfers if snapshot.device is not None else ()
         return b"".join(transfer.tensors.fingerprints(transfer.sample) for transfer in transfers)
 
     def digest_volatile(self, snapshot: Snapshot) -> None:

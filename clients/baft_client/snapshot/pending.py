@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from baft_client.connection.outbox import Outbox
-from baft_client.device.interface import DeviceCopy
+from baft_client.device.copy import StreamCopy
 from baft_client.device.streams import poll_until
 from baft_client.snapshot.records import Sealed, Snapshot, Torn
 from baft_client.snapshot.shard_writer import ShardWriter
@@ -30,7 +30,7 @@ Result = Sealed | Torn | Exception
 class _Pending:
     snapshot: Snapshot
     writer: ShardWriter
-    copy: DeviceCopy
+    copy: StreamCopy
     phase: Literal["open", "checked", "dropped"] = "open"
     """"open" until the staging barrier, then "checked" if the mutation checks on the host passed."""
     awaits_boundary: bool = True

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from baft_client.device.interface import DeviceCopy
+from baft_client.device.copy import StreamCopy
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.frozen import SkipPlan
 from baft_client.snapshot.standby_budget import Stopwatch
@@ -58,7 +58,7 @@ class Snapshot:
     """Time that the barrier waited for those bytes."""
     bytes_unchanged: int = 0
     """Bytes that were not copied because the slot already held them."""
-    device: DeviceCopy | None = None
+    device: StreamCopy | None = None
     """The copy of the tensors in accelerator memory, if there are any."""
     skip_plan: SkipPlan | None = None
     """The frozen ones that it does not transfer."""

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import SessionState
-from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.snapshot._replicas import Peek, ReplicaReader
 from baft_client.snapshot.aux_state import AuxState
@@ -41,7 +40,7 @@ DEVICE_TIMEOUT = 600.0
 class RankDescription:
     """What the adapter reports about a rank. See the attributes of `Session` with the same names."""
 
-    device: StreamCopier | DeviceCopier | None = None
+    device: StreamCopier | None = None
     stages: tuple[int, ...] = ()
     coordinates: dict[str, int] = field(default_factory=dict)
     schedule: ScheduleInfo | None = None
@@ -178,12 +177,10 @@ class LayoutRegistrar:
         """Send the registration, and again with the digests of the optimizer state if the daemon asks for them."""
         rank_info, fixed = self._rank_info, is_explicit(self._settings, "declare_timeout")
 
-        def ask(fingerprints: DeclaredFingerprints | None) -> Declared:
+        def ask(fingerprints: DeclaredFingerprints) -> Declared:
             request, timeout = replace(message, fingerprints=fingerprints), self._settings.declare_timeout
             return request_reply(self._link, request, timeout, Declared, log=self._log, fixed=fixed)
 
-        if any(sources.on_device) and not isinstance(rank_info.device, StreamCopier):
-            return ask(None)  # a `DeviceCopier` can only fill slots
         declared = DeclaredFingerprints(self._state.identity.framework, max(0, self._state.steps.current))
         try:
             return ask(declared)

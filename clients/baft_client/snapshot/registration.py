@@ -7,9 +7,7 @@ from pathlib import Path
 from typing import Literal
 
 from baft_client.connection.state import Identity
-from baft_client.device.blocking import DeviceCopier
-from baft_client.device.copier import StreamCopier
-from baft_client.device.interface import LayoutCopier
+from baft_client.device.copier import StreamCopier, StreamLayoutCopier
 from baft_client.engine.base import CopyEngine, EngineHooks
 from baft_client.engine.factory import load_engine
 from baft_client.snapshot._pinner import SlotPinner
@@ -69,7 +67,7 @@ class RegisteredLayout:
         return copier is None or copier.holds(self.select_saved(sources, None)[0])
 
     @property
-    def device_copier(self) -> LayoutCopier | None:
+    def device_copier(self) -> StreamLayoutCopier | None:
         """The copier that is bound to the current slots, if any."""
         return None if self.writer is None or self.writer.device is None else self.writer.device.copier
 
@@ -105,7 +103,7 @@ class RegisteredLayout:
         small_bytes: int,
         *,
         ask: Callable[[Declare], Declared],
-        device: StreamCopier | DeviceCopier | None,
+        device: StreamCopier | None,
         staging_bytes: int = 0,
         skip_frozen: bool = True,
         spare_slots: int = 0,
@@ -126,8 +124,8 @@ class RegisteredLayout:
             BaftError: The daemon rejected the layout or is unreachable.
             OSError: A slot or the control page cannot be opened.
         """
-        info, device_node = device.describe(sources, staging_bytes) if isinstance(device, StreamCopier) else (None, -1)
-        always_pins = device.always_pins if isinstance(device, StreamCopier) else device is not None
+        info, device_node = device.describe(sources, staging_bytes) if device is not None else (None, -1)
+        always_pins = device is not None and device.always_pins
         has_replicas = self._identity.world > 1 and any(source.entry.ranges is not None for source in sources)
         reserved = max_record_bytes(len(sources)) if has_replicas else 0  # taken from the auxiliary state's space
         message = Declare(

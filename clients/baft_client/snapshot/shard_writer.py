@@ -16,7 +16,6 @@ from dataclasses import replace
 import numpy as np
 import numpy.typing as npt
 
-from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import CopyEngine, Segment, first_difference
 from baft_client.snapshot.audit import digest_segments, find_difference
@@ -58,7 +57,7 @@ class ShardWriter:
         engine: CopyEngine,
         slots: dict[int, SlotFile],
         *,
-        device: StreamCopier | DeviceCopier | None = None,
+        device: StreamCopier | None = None,
         staging_bytes: int = 0,
         skip_frozen: bool = True,
         witnesses: frozenset[str] = ALL_MUTATION_CHECKS,

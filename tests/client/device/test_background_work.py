@@ -175,7 +175,7 @@ def test_a_reservation_counts_before_it_is_allocated_and_until_its_rank_ends(mon
     assert budget.available() == 10
 
 
-def test_ranks_of_an_older_daemon_take_turns(monkeypatch):
+def test_ranks_take_turns_while_the_daemon_is_unreachable(monkeypatch):
     buffers, runtime, together = [], MagicMock(), threading.Barrier(8, timeout=TIMEOUT)
     first_read = threading.local()
 

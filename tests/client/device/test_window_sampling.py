@@ -29,7 +29,7 @@ def test_snapshots_that_miss_every_multiple_are_still_sampled():
     assert timed_steps(WindowSampler(), range(1, 100, 2), new_plan(sample_every=8))[-3:] == [81, 89, 97]
 
 
-@pytest.mark.parametrize("plan", [None, new_plan()], ids=["no plan", "older daemon"])
+@pytest.mark.parametrize("plan", [None, new_plan()], ids=["no plan", "default plan"])
 def test_nothing_is_left_out_unless_the_daemon_allows_it(plan):
     assert len(timed_steps(WindowSampler(), range(100), plan)) == 100
 

@@ -177,7 +177,7 @@ def with_own_shard_first(shards, engine, **options):
 
 
 def test_a_session_can_describe_all_shards_after_restored(where: Places, tmp_path: Path, monkeypatch) -> None:
-    """Releases up to 0.5.0 opened all shards at once, so an adapter may have relied on this."""
+    """`restored()` reads the headers before it closes the shards."""
     monkeypatch.setattr("baft_client.connection.handshake.SavedShards", with_own_shard_first)
     with where.daemon() as scripted:
         scripted.plan = saved_by_two(tmp_path)
