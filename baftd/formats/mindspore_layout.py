@@ -1,10 +1,9 @@
 """Convert MindSpore's description of a job's sharding into a framework-neutral `Layout`.
 
-There are three sources, and none requires MindSpore:
+There are two sources, and neither requires MindSpore:
 
 - each rank's strategy file (`layout_from_strategy_files`), as read by `baftd plan --mindspore DIR`;
-- one merged strategy file (`layout_from_merged_strategy`);
-- each rank's `net.parameter_layout_dict` (`layout_from_parameter_layouts`), which an adapter has at run time.
+- one merged strategy file (`layout_from_merged_strategy`).
 
 As in MindSpore, a rank's pipeline stage is rank // (world / stages). A file whose operators name another stage is
 rejected. A parameter on several stages (a tied embedding) is one tensor, held by the ranks of all those stages.
@@ -32,7 +31,6 @@ from baftd.errors import LayoutError
 from baftd.formats.mindspore_cuts import Cut, coordinates, cuts_of_tensors
 from baftd.formats.mindspore_groups import parse_groups
 from baftd.formats.mindspore_job import JobCuts
-from baftd.formats.mindspore_parameters import cuts_of_parameter_layouts
 from baftd.formats.mindspore_strategy import StrategyFile, TensorStrategy, parse_strategy
 from baftd.formats.mindspore_types import tag_of
 from baftd.limits import MAX_RANGES
@@ -47,7 +45,6 @@ __all__ = [
     "cuts_from_strategy_files",
     "devices_of_stage",
     "layout_from_merged_strategy",
-    "layout_from_parameter_layouts",
     "layout_from_strategy_files",
     "tag_of",
 ]
@@ -135,29 +132,6 @@ def layout_from_merged_strategy(
     job = Job(world, stages, leave_out)
     job.take_merged(parse_strategy(data, source))
     job.shape(shapes, part_shapes)
-    return job.layout(dtypes, dtype, groups, group_sources)
-
-
-def layout_from_parameter_layouts(
-    layouts: Mapping[int, Mapping[str, Sequence[object]]],
-    groups: Mapping[int, bytes] | None,
-    world: int,
-    stages: int,
-    dtypes: Mapping[str, str] | None = None,
-    *,
-    dtype: str = "F32",
-    group_sources: Mapping[int, str] | None = None,
-    leave_out: Sequence[str] = (*TRANSIENT, "inputs"),
-) -> Layout:
-    """Build a job's layout from each rank's `net.parameter_layout_dict`, omitting network inputs such as "inputs0".
-
-    Raises:
-        LayoutError: An entry is malformed, or the ranks contradict each other.
-    """
-    job = Job(world, stages, leave_out)
-    for rank, cuts in enumerate(cuts_of_parameter_layouts(layouts, world, job.devices)):
-        job.take(rank, cuts, f"parameter_layout_dict of rank {rank}")
-    job.shape(None, None)
     return job.layout(dtypes, dtype, groups, group_sources)
 
 

@@ -9,54 +9,17 @@ rank knows only its own slice.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NoReturn
 
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_cuts import Cut
 
-__all__ = ["cut_of_entry", "cuts_of_parameter_layouts"]
+__all__ = ["cut_of_entry"]
 
 _WORLD_GROUP = "_world_group"  # "hccl_world_group": all ranks of the job
 _GROUP_SIZE = re.compile(r"([1-9][0-9]{0,6})-.+")
-
-
-def cuts_of_parameter_layouts(
-    layouts: Mapping[int, Mapping[str, Sequence[object]]], world: int, devices: int
-) -> list[dict[str, Cut]]:
-    """Return each rank's shardings. `devices` is the ranks per stage. Raise LayoutError with the tensor and rank."""
-    local: list[dict[str, Cut]] = []
-    for rank in range(world):
-        if rank not in layouts:
-            raise LayoutError(f"rank {rank} of {world} has no parameter_layout_dict.", rank=rank)
-        local.append({name: cut_of_entry(name, entry, rank) for name, entry in layouts[rank].items()})
-    resolved: list[dict[str, Cut]] = []
-    for rank, cuts in enumerate(local):
-        first = rank - rank % devices
-        stage = local[first : first + devices]
-        resolved.append(
-            {name: _merge_manual_split(name, stage, first) if cut.split_shape else cut for name, cut in cuts.items()}
-        )
-    return resolved
-
-
-def _merge_manual_split(name: str, stage: Sequence[Mapping[str, Cut]], first: int) -> Cut:
-    """Combine the slice sizes that the ranks of a stage report for a manually split tensor."""
-    rows: dict[int, int] = {}
-    for device, cuts in enumerate(stage):
-        cut = cuts.get(name)
-        part = cut.split_shape if cut is not None else ()
-        index = cut.index(0, device) if cut is not None else 0
-        if not part or rows.setdefault(index, part[0]) != part[0]:
-            raise LayoutError(
-                f"parameter_layout_dict of rank {first + device}: tensor {name!r} is split manually, and its slice "
-                f"{index} {f'has {part[0]} rows' if part else 'is missing'}, but other ranks of the stage report "
-                f"{rows.get(index, 'otherwise')}.",
-                tensor=name,
-                rank=first + device,
-            )
-    return stage[0][name].with_rows(tuple(rows[index] for index in sorted(rows)))
 
 
 def cut_of_entry(name: str, entry: Sequence[object], rank: int) -> Cut:

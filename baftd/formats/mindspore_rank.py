@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from baftd.checkpoint.sharding.ranges import Box
     from baftd.formats.mindspore_cuts import Cut
 
-__all__ = ["File", "check_redundancy", "cuts_of_rank"]
+__all__ = ["File", "cuts_of_rank"]
 
 
 class File(NamedTuple):
@@ -74,33 +74,6 @@ def cuts_of_rank(
         complete = all(name in cuts or name.startswith(TRANSIENT) for name in parts)
         job.check_groups(rank, groups.data, groups.source, boxes, complete=complete)
     return cuts
-
-
-def check_redundancy(
-    cuts: Mapping[str, Cut], redundancy: Mapping[str, Sequence[Sequence[int]]], rank: int, world: int, stages: int
-) -> None:
-    """Check the shardings against MindSpore's `get_parameter_redundancy`, the replica groups of each parameter.
-
-    Raises:
-        LayoutError: They disagree. The message names the tensor and the ranks.
-    """
-    job = Job(world, stages, ())
-    first = rank - rank % job.devices
-    same = {
-        cut: {first + device for device, box in enumerate(held) if box == held[rank - first]}
-        for cut, held in _boxes(cuts, job, rank).items()
-    }
-    for name, cut in cuts.items():
-        reported = next((set(group) for group in redundancy.get(name, ()) if rank in group), None)
-        replicas = same[cut]
-        if reported is not None and reported != replicas:
-            raise LayoutError(
-                f"tensor {name!r}: the slice of rank {rank} is on ranks {sorted(reported)} according to "
-                f"get_parameter_redundancy, but on ranks {sorted(replicas)} according to the layout.",
-                hint="One of them is from another job: pass the values that MindSpore reports for the running network.",
-                tensor=name,
-                rank=rank,
-            )
 
 
 def _from_strategy(job: Job, strategy: File, parts: Mapping[str, Sequence[int]], rank: int) -> dict[str, Cut]:

@@ -1,6 +1,6 @@
 """Published model configurations, for `baftd plan --preset`.
 
-Sources of the dimensions and of the reference parameter counts:
+Sources of the dimensions and of the parameter counts with which the tests compare them:
 
 - gpt-*: Brown et al. 2020 (arXiv 2005.14165), tables 2.1 and D.1 (175B: 174,600 million parameters). Table 2.1 gives
   the 1.3B model 24 heads of size 128, which contradicts its width of 2048. Like its reimplementations, we use 16.
@@ -21,7 +21,7 @@ from typing import Any
 from baftd.errors import UsageError
 from baftd.formats.transformer import TransformerShape
 
-__all__ = ["PRESETS", "PUBLISHED", "preset"]
+__all__ = ["PRESETS", "preset"]
 
 _GPT: dict[str, Any] = {"vocab": 50257, "sequence": 2048}
 _LLAMA: dict[str, Any] = {
@@ -52,22 +52,6 @@ PRESETS = {
     "pangu-alpha-200b": TransformerShape(layers=63, hidden=16384, heads=128, **_PANGU),
 }
 """Model shapes by `--preset` name."""
-
-PUBLISHED = {
-    "gpt-1.3b": (1_320_000_000, 0.01),
-    "gpt-6.7b": (6_660_000_000, 0.01),
-    "gpt-175b": (174_600_000_000, 0.001),
-    "llama-2-7b": (6_738_415_616, 0.0),
-    "llama-2-13b": (13_015_864_320, 0.0),
-    "llama-2-70b": (68_976_648_192, 0.0),
-    "llama-3-8b": (8_030_261_248, 0.0),
-    "llama-3-70b": (70_553_706_496, 0.0),
-    "llama-3-405b": (405_853_388_800, 0.0),
-    "mixtral-8x7b": (46_702_792_704, 0.0),
-    "pangu-alpha-13b": (13_100_000_000, 0.005),
-    "pangu-alpha-200b": (207_000_000_000, 0.001),
-}
-"""The published parameter count and the allowed relative difference from ours (0 for counts of released weights)."""
 
 
 def preset(name: str) -> TransformerShape:

@@ -1,7 +1,7 @@
 """Compute the snapshot interval in steps and the durable checkpoint interval in seconds.
 
-steps_for    the smallest interval that keeps the snapshot cost within the budget
-young, daly  the optimal trade-off between checkpoint cost and work lost to failures
+steps_for  the smallest interval that keeps the snapshot cost within the budget
+daly       the optimal trade-off between checkpoint cost and work lost to failures
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from math import ceil, sqrt
 
 from baftd.errors import UsageError
 
-__all__ = ["LONGEST", "Interval", "daly", "steps_for", "young"]
+__all__ = ["LONGEST", "Interval", "daly", "steps_for"]
 
 LONGEST = 1 << 20
 """Maximum interval in steps. A snapshot that needs more is not worth planning for."""
@@ -57,15 +57,6 @@ def steps_for(cost: float, budget: float, step_seconds: float) -> int:
     return max(1, ceil(cost / allowed - 1e-9))
 
 
-def young(write_seconds: float, mtbf_seconds: float) -> float:
-    """Return the first-order optimal checkpoint interval in seconds: sqrt(2 * write * mtbf).
-
-    J. W. Young, A first order approximation to the optimum checkpoint interval, CACM 17(9), 1974.
-    """
-    _check(write_seconds, mtbf_seconds)
-    return sqrt(2 * write_seconds * mtbf_seconds)
-
-
 def daly(write_seconds: float, mtbf_seconds: float) -> float:
     """Return the higher-order optimal checkpoint interval in seconds, or the MTBF if a write takes at least twice that.
 
@@ -73,16 +64,12 @@ def daly(write_seconds: float, mtbf_seconds: float) -> float:
     sqrt(2 d M) * (1 + sqrt(d / 2M) / 3 + (d / 2M) / 9) - d for d < 2 M. In this model the restart time does not affect
     the optimum.
     """
-    _check(write_seconds, mtbf_seconds)
-    if write_seconds >= 2 * mtbf_seconds:
-        return mtbf_seconds
-    ratio = write_seconds / (2 * mtbf_seconds)
-    return sqrt(2 * write_seconds * mtbf_seconds) * (1 + sqrt(ratio) / 3 + ratio / 9) - write_seconds
-
-
-def _check(write_seconds: float, mtbf_seconds: float) -> None:
     if not (0 < write_seconds < float("inf") and 0 < mtbf_seconds < float("inf")):
         raise UsageError(
             "cannot compute a checkpoint interval: write time and mean time between failures must be positive and "
             f"finite, got {write_seconds} s and {mtbf_seconds} s."
         )
+    if write_seconds >= 2 * mtbf_seconds:
+        return mtbf_seconds
+    ratio = write_seconds / (2 * mtbf_seconds)
+    return sqrt(2 * write_seconds * mtbf_seconds) * (1 + sqrt(ratio) / 3 + ratio / 9) - write_seconds

@@ -253,10 +253,6 @@ class Timeline:
             totals[gap.kind] = totals.get(gap.kind, 0.0) + gap.seconds
         return totals
 
-    def busy(self, rank: int) -> float:
-        """Return a rank's compute seconds per step."""
-        return sum(end - begin for _, begin, end in self.operations[rank])
-
 
 def gap_kinds(order: Sequence[Operation]) -> tuple[GapKind, ...]:
     """Classify the gap before each operation of a rank. Used for both simulated and measured steps."""

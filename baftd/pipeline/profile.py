@@ -238,11 +238,6 @@ class Profile:
         return bool(self._times)
 
     @property
-    def snapshots(self) -> int:
-        """Return the number of recent steps that took a snapshot."""
-        return len(self._bytes)
-
-    @property
     def step_seconds(self) -> float:
         """Return the median time from one boundary to the next, at the typical stride."""
         return _median(self._seconds) * self.stride

@@ -26,7 +26,7 @@ from baftd.pipeline.torch_schedules import (
     zero_bubble_v,
 )
 
-__all__ = ["MINDSPORE", "NAMES", "build", "looped", "v_shaped"]
+__all__ = ["build", "looped", "v_shaped"]
 
 _MAX_RANKS = 4096
 _MAX_OPERATIONS = 1 << 23
@@ -118,6 +118,8 @@ def _chimera(name: str, ranks: int, micro: int, chunks: int) -> Schedule:
     return _schedule(name, orders, v_shaped(ranks), micro, chains)
 
 
+_SEQUENCES = {"SeqPipe": seq_pipe, "SeqVPP": seq_vpp, "SeqSmartVPP": seq_smart_vpp}
+"""Models that can split a micro-batch's sequence into pieces."""
 _MODELS: dict[str, Callable[[str, int, int, int], Schedule]] = {
     "GPipe": _single_stage_builder(lambda rank, ranks, micro: _gpipe(rank, micro)),
     "1F1B": _single_stage_builder(_one_forward_one_backward),
@@ -131,17 +133,9 @@ _MODELS: dict[str, Callable[[str, int, int, int], Schedule]] = {
         lambda rank, ranks, micro: _zero_bubble(rank, micro, 2 * (ranks - 1 - rank) + 1, 2 * rank)
     ),
     "Chimera": _chimera,
-}
-NAMES = tuple(_MODELS)
-"""Model names for `build`, which also accepts torch class names such as "Schedule1F1B" and the `MINDSPORE` names."""
-_SEQUENCES = {"SeqPipe": seq_pipe, "SeqVPP": seq_vpp, "SeqSmartVPP": seq_smart_vpp}
-"""Models that can split a micro-batch's sequence into pieces."""
-_MODELS |= {
     "UnevenInterleaved": _looped_builder(uneven_interleaved),
     **{name: _sequence_builder(orders, 1) for name, orders in _SEQUENCES.items()},
 }
-MINDSPORE = ("UnevenInterleaved", *_SEQUENCES)
-"""MindSpore schedules that have no equivalent in `NAMES`."""
 _TORCH: dict[str, tuple[str, Sends]] = {
     "ScheduleGPipe": ("GPipe", Sends.PHASES),
     "Schedule1F1B": ("1F1B", Sends.PAIRED),

@@ -147,10 +147,6 @@ class Step:
         waits = [item for item in self.waits if item[1] < barrier]
         return replace(self, operations=tuple(operations), waits=tuple(waits), gaps=_gaps(operations, waits))
 
-    def copied_seconds(self, kind: EventKind) -> float:
-        """Return the wall-clock seconds of `kind` copying, counting concurrent threads once."""
-        return covered((span.begin, span.end) for span in self.copying if span.kind is kind)
-
 
 def _windows(
     granted: list[tuple[float, float, EventKind, int]], operations: list[Timed]

@@ -85,10 +85,6 @@ class Logger:
         """Return a logger that adds `fields` to every event."""
         return Logger(self._room, {**self._bound, **fields})
 
-    def enabled(self, level: str) -> bool:
-        """Return True if `level` is enabled. Use it to skip computing expensive fields."""
-        return self._logger.isEnabledFor(LEVELS[level])
-
     def event(self, name: str, /, *, level: str = "info", **fields: object) -> None:
         """Log one event. `name` is a short snake_case verb or noun. Fields that are None are omitted."""
         self._write(LEVELS[level], name, fields, exception=False)

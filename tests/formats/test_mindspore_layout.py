@@ -11,11 +11,11 @@ from baftd.checkpoint.sharding.layout import Layout
 from baftd.formats.mindspore_groups import parse_groups
 from baftd.formats.mindspore_layout import (
     layout_from_merged_strategy,
-    layout_from_parameter_layouts,
     layout_from_strategy_files,
     tag_of,
 )
 from baftd.formats.mindspore_strategy import parse_strategy
+from tests.formats.parameter_layouts import layout_from_parameter_layouts
 from tests.support.mindspore_samples import DATA, FIRST, NAMES, Sample, Slices, first_sample, sample
 
 ALL = [*(first_sample(name) for name in FIRST), *(sample(name) for name in NAMES)]

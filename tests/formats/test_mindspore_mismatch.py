@@ -10,13 +10,10 @@ import pytest
 
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import FormatError, LayoutError
-from baftd.formats.mindspore_layout import (
-    layout_from_merged_strategy,
-    layout_from_parameter_layouts,
-    layout_from_strategy_files,
-)
+from baftd.formats.mindspore_layout import layout_from_merged_strategy, layout_from_strategy_files
 from baftd.formats.mindspore_strategy import parse_strategy
 from tests.formats.builders import encoded
+from tests.formats.parameter_layouts import layout_from_parameter_layouts
 from tests.support.mindspore_samples import DATA, Sample, first_sample, sample
 
 
@@ -43,8 +40,6 @@ def test_a_rank_without_a_file() -> None:
     error = refused(job, files=job.files | {8: job.files[0]}, sources={8: "dir/f8"})
     assert error.rank == 8
     assert "dir/f8: the file is for rank 8, but the job has 8 ranks" in str(error)
-    with pytest.raises(LayoutError, match="rank 2 of 4 has no parameter_layout_dict"):
-        layout_from_parameter_layouts({0: {}, 1: {}}, None, 4, 1)
 
 
 def test_one_file_of_another_job_with_as_many_devices() -> None:
@@ -208,17 +203,6 @@ def test_entries_of_parameter_layout_dict_that_make_no_sense(entry: Any, why: st
     with pytest.raises(LayoutError, match=why) as caught:
         layout_from_parameter_layouts({rank: {"w": entry} for rank in range(devices)}, None, devices, 1)
     assert caught.value.tensor == "w"
-
-
-def test_unequal_parts_that_ranks_describe_differently() -> None:
-    def entry(rows: int) -> tuple[Any, ...]:
-        return ([2], [0, -1], [rows, 4], 0, False, "", [2 * rows, 4], [rows, 4])
-
-    fine = layout_from_parameter_layouts({0: {"w": entry(3)}, 1: {"w": entry(5)}}, None, 2, 1)
-    assert dict(fine.tensor("w").held) == {0: (((0, 3), (0, 4)),), 1: (((3, 8), (0, 4)),)}
-    with pytest.raises(LayoutError, match="slice 0 is missing") as caught:
-        layout_from_parameter_layouts({0: {"w": entry(3)}, 1: {}}, None, 2, 1)
-    assert (caught.value.tensor, caught.value.rank) == ("w", 1)
 
 
 @pytest.mark.parametrize("name", ["dp2mp2pp2", "dp2mp2pp1_opt_shard2"])

@@ -11,9 +11,10 @@ import pytest
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import LayoutError
 from baftd.formats.mindspore_cuts import Cut
-from baftd.formats.mindspore_layout import layout_from_parameter_layouts, layout_from_strategy_files
-from baftd.formats.mindspore_rank import File, check_redundancy, cuts_of_rank
+from baftd.formats.mindspore_layout import layout_from_strategy_files
+from baftd.formats.mindspore_rank import File, cuts_of_rank
 from tests.formats.builders import local_shapes
+from tests.formats.parameter_layouts import layout_from_parameter_layouts
 from tests.support.mindspore_samples import FIRST, NAMES, Sample, first_sample, sample
 
 MADE = [sample(name) for name in NAMES]
@@ -37,6 +38,16 @@ def same(cuts: dict[str, Cut], layout: Layout, rank: int, devices: int) -> int:
         tensor = layout.tensor(name)
         assert (cut.shape, (cut.box(rank % devices, tensor=name, rank=rank),)) == (tensor.shape, tensor.held[rank])
     return len(cuts)
+
+
+def check_redundancy(cuts, redundancy, rank, devices):
+    """Compare the ranks that hold the same slices as `rank` with MindSpore's `get_parameter_redundancy`."""
+    first = rank - rank % devices
+    for name, cut in cuts.items():
+        boxes = cut.boxes(tensor=name, rank=first)
+        replicas = {first + device for device, box in enumerate(boxes) if box == boxes[rank - first]}
+        for group in redundancy.get(name, ()):
+            assert rank not in group or set(group) == replicas, name
 
 
 def of_file(job: Sample, rank: int, held: dict[str, tuple[int, ...]], **more: Any) -> dict[str, Cut]:
@@ -67,7 +78,7 @@ def test_and_by_the_layouts_of_its_compiled_network(job: Sample) -> None:
             both = of_file(job, rank, held, layouts=job.layouts[rank])
             assert same(both, layout, rank, job.world // job.stages) == len(held)
         if job.redundancy:
-            check_redundancy(alone, job.redundancy[rank], rank, job.world, job.stages)
+            check_redundancy(alone, job.redundancy[rank], rank, job.world // job.stages)
 
 
 @pytest.mark.parametrize("job", [job for job in ALL if job.merged is not None], ids=lambda job: job.name)
@@ -124,17 +135,6 @@ def test_a_file_of_another_job_of_the_same_network() -> None:
     deeper, wider = sample("dp4pp2_opt_all"), sample("dp8_opt_shard4")
     assert "the file is for pipeline stage 1" in str(refused(deeper, 0, held, strategy=File(deeper.files[7], "f")))
     assert "sharded over 8 devices" in str(refused(job, 3, held, strategy=None, layouts=wider.layouts[3]))
-
-
-def test_replicas_that_mindspore_counts_otherwise() -> None:
-    job = sample("dp2mp2")
-    cuts = of_file(job, 0, local_shapes(whole_job(job), 0))
-    name = "net.layers.0.first.weight"
-    check_redundancy(cuts, {name: ((0, 2), (1, 3))}, 0, 4, 1)
-    with pytest.raises(
-        LayoutError, match=r"on ranks \[0, 1\] according to get_parameter_redundancy, but on ranks \[0, 2\]"
-    ):
-        check_redundancy(cuts, {name: ((0, 1), (2, 3))}, 0, 4, 1)
 
 
 def test_a_tensor_cut_within_fields_is_nobodys_part() -> None:

@@ -5,8 +5,24 @@ from __future__ import annotations
 import pytest
 
 from baftd.errors import UsageError
-from baftd.formats.presets import PRESETS, PUBLISHED, preset
+from baftd.formats.presets import PRESETS, preset
 from baftd.formats.transformer import Parameter, TransformerShape
+
+PUBLISHED = {
+    "gpt-1.3b": (1_320_000_000, 0.01),
+    "gpt-6.7b": (6_660_000_000, 0.01),
+    "gpt-175b": (174_600_000_000, 0.001),
+    "llama-2-7b": (6_738_415_616, 0.0),
+    "llama-2-13b": (13_015_864_320, 0.0),
+    "llama-2-70b": (68_976_648_192, 0.0),
+    "llama-3-8b": (8_030_261_248, 0.0),
+    "llama-3-70b": (70_553_706_496, 0.0),
+    "llama-3-405b": (405_853_388_800, 0.0),
+    "mixtral-8x7b": (46_702_792_704, 0.0),
+    "pangu-alpha-13b": (13_100_000_000, 0.005),
+    "pangu-alpha-200b": (207_000_000_000, 0.001),
+}
+"""The published parameter count and the allowed relative difference from ours (0 for counts of released weights)."""
 
 
 @pytest.mark.parametrize("name", PRESETS)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from baftd.pipeline.operations import Schedule
-from baftd.pipeline.schedules import MINDSPORE, NAMES, build
+from baftd.pipeline.schedules import _MODELS, build
 
 
 @st.composite
 def schedules(draw: st.DrawFn) -> Schedule:
     """Draw any schedule with up to 6 ranks."""
-    name = draw(st.sampled_from([*NAMES, *MINDSPORE, "ScheduleGPipe", "Schedule1F1B"]))
+    name = draw(st.sampled_from([*_MODELS, "ScheduleGPipe", "Schedule1F1B"]))
     ranks = draw(st.integers(1, 6))
     micro = draw(st.integers(1, 14))
     chunks = None

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.errors import UsageError
-from baftd.pipeline.interval import LONGEST, Interval, daly, steps_for, young
+from baftd.pipeline.interval import LONGEST, Interval, daly, steps_for
 
 
 @settings(deadline=None)
@@ -70,9 +70,8 @@ def test_daly_loses_no_more_than_a_thousandth_against_the_true_optimum(part: flo
     assert daly(write, mtbf) == pytest.approx(_optimum(write, mtbf), rel=0.05)
 
 
-def test_young_is_the_first_order_of_it() -> None:
-    assert young(0.5, 10_000) == pytest.approx(100.0)
-    assert young(1e-4, 1e6) == pytest.approx(daly(1e-4, 1e6), rel=1e-3)
+def test_a_short_write_gives_youngs_first_order_optimum() -> None:
+    assert daly(1e-4, 1e6) == pytest.approx((2 * 1e-4 * 1e6) ** 0.5, rel=1e-3)
 
 
 def test_a_write_that_outlasts_failures_is_made_once_between_them() -> None:
@@ -81,6 +80,5 @@ def test_a_write_that_outlasts_failures_is_made_once_between_them() -> None:
 
 @pytest.mark.parametrize("wrong", [(0, 1), (1, 0), (-1, 1), (float("inf"), 1), (1, float("nan"))])
 def test_times_that_cannot_be_are_refused(wrong: tuple[float, float]) -> None:
-    for formula in (young, daly):
-        with pytest.raises(UsageError):
-            formula(*wrong)
+    with pytest.raises(UsageError):
+        daly(*wrong)

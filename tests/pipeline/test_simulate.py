@@ -25,6 +25,10 @@ def _uniform(schedule: Schedule, times: StageTimes, *, barrier: bool = True) -> 
     return simulate(schedule, Times.uniform(schedule.stages, times, barrier=barrier))
 
 
+def busy(line, rank):
+    return sum(end - begin for _, begin, end in line.operations[rank])
+
+
 def _gaps(line: Timeline, rank: int, kind: GapKind) -> list[float]:
     return [gap.seconds for gap in line.gaps(rank) if gap.kind is kind]
 
@@ -174,7 +178,7 @@ def test_tail_and_transfer_count() -> None:
     times = Times.uniform(2, StageTimes(TF, TB), send=3, tail=11)
     line = simulate(build("1F1B", 2, 1), times)
     assert line.period == 2 * (TF + TB) + 2 * 3 + 11
-    assert line.idle(0) + line.busy(0) + 11 == line.period
+    assert line.idle(0) + busy(line, 0) + 11 == line.period
     late = simulate(build("1F1B", 2, 1), Times(times.stages, send=3, receive=2, tail=11))
     assert late.period == line.period + 2 * 2
 
@@ -267,7 +271,7 @@ def test_gaps_and_operations_and_the_tail_are_the_step(case: tuple[Schedule, Tim
     line = simulate(schedule, times)
     for rank in range(schedule.ranks):
         gaps = line.gaps(rank)
-        assert line.idle(rank) + line.busy(rank) + times.tail == line.ends[rank] - line.begins[rank]
+        assert line.idle(rank) + busy(line, rank) + times.tail == line.ends[rank] - line.begins[rank]
         spans = sorted([(begin, end) for _, begin, end in line.operations[rank]] + [(g.begin, g.end) for g in gaps])
         assert all(one[1] == other[0] for one, other in pairwise(spans)), "a hole or an overlap"
         assert all(gap.seconds > 0 for gap in gaps)

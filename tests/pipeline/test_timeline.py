@@ -46,6 +46,10 @@ def one_f_one_b() -> list[Event]:
     ]
 
 
+def copied_seconds(step, kind):
+    return covered((span.begin, span.end) for span in step.copying if span.kind is kind)
+
+
 def test_a_step_has_its_operations_windows_and_gaps_by_kind() -> None:
     events = one_f_one_b()
     random.Random(1).shuffle(events)
@@ -59,8 +63,8 @@ def test_a_step_has_its_operations_windows_and_gaps_by_kind() -> None:
     ]
     gaps = {gap.kind: gap.seconds for gap in step.gaps}
     assert gaps == pytest.approx({"data": 0.0008, "steady": 0.020, "cooldown": 0.010, "collective": 0.004})
-    assert step.copied_seconds(K.COPY_INSIDE) == pytest.approx(0.010)
-    assert step.copied_seconds(K.COPY_OUTSIDE) == pytest.approx(0.005)
+    assert copied_seconds(step, K.COPY_INSIDE) == pytest.approx(0.010)
+    assert copied_seconds(step, K.COPY_OUTSIDE) == pytest.approx(0.005)
 
 
 def test_without_a_pipeline_waits_are_named_by_what_is_waited_for() -> None:
@@ -77,7 +81,7 @@ def test_without_a_pipeline_waits_are_named_by_what_is_waited_for() -> None:
 
 def test_several_threads_that_copy_at_once_copy_for_as_long_as_one() -> None:
     step = Step.of(0, 1, BEGUN, 50 * MS, [event(K.COPY_FENCE, 40, 45, amount=1), event(K.COPY_FENCE, 41, 46, amount=1)])
-    assert step.copied_seconds(K.COPY_FENCE) == pytest.approx(0.006)
+    assert copied_seconds(step, K.COPY_FENCE) == pytest.approx(0.006)
 
 
 def test_what_lies_beyond_the_period_is_cut_and_what_cannot_be_is_counted() -> None:

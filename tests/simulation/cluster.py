@@ -212,7 +212,11 @@ class SimCoordinator:
             elif isinstance(command, commit.CheckpointCommitted):
                 if command.tier == "memory":
                     cluster.oracle.committed(
-                        core.token, command.checkpoint, core.shard_nodes, core.nodes, core.history.quarantined
+                        core.token,
+                        command.checkpoint,
+                        dict(core._committed_shard_nodes),
+                        core.nodes,
+                        core.history.quarantined,
                     )
                 elif command.tier == "peer":
                     cluster.oracle.copied(core.token, command.checkpoint, core.nodes, cluster.copies)

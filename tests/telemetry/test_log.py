@@ -85,8 +85,6 @@ def test_levels(root_logger: logging.Logger) -> None:
     log = get_logger("daemon")
     log.info("quiet")
     log.event("loud", level="error")
-    assert not log.enabled("info")
-    assert log.enabled("error")
     assert "quiet" not in out.getvalue()
     assert "event=loud" in out.getvalue()
     with pytest.raises(ValueError, match="level"):

@@ -214,11 +214,6 @@ class JobCoordinator:
         return self._intact
 
     @property
-    def shard_nodes(self) -> Mapping[int, tuple[str, str]]:
-        """The (node, instance ID) that holds each rank's shard of the memory commit."""
-        return dict(self._committed_shard_nodes)
-
-    @property
     def nodes(self) -> Mapping[str, str]:
         """The instance ID of each node that has joined and is not lost."""
         return dict(self._nodes)

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from baftd.checkpoint.planning.tensor_index import (
     GlobalTensor,
     Problem,
-    SameBytes,
     SavedPart,
     SavedSet,
     SavedTensor,
@@ -50,7 +49,6 @@ __all__ = [
     "ReadGeometry",
     "ReadPlan",
     "ReadRequest",
-    "SameBytes",
     "SavedPart",
     "SavedSet",
     "SavedTensor",

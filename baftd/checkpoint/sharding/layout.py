@@ -22,11 +22,11 @@ import numpy.typing as npt
 from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, BytesLike, TensorEntry, TensorKind, digest
 from baftd.checkpoint.sharding.codec import pack, unpack
-from baftd.checkpoint.sharding.ranges import Box, Cell, flat_boxes, format_box, format_boxes
+from baftd.checkpoint.sharding.ranges import Box, flat_boxes, format_box, format_boxes
 from baftd.checkpoint.sharding.tensor_layout import RankPosition, ShardingPattern, ShardingSpec, TensorLayout
 from baftd.errors import FormatError, LayoutError
 
-__all__ = ["Box", "Cell", "Layout", "LayoutBuilder", "RankPosition", "ShardingPattern", "ShardingSpec", "TensorLayout"]
+__all__ = ["Box", "Layout", "LayoutBuilder", "RankPosition", "ShardingPattern", "ShardingSpec", "TensorLayout"]
 
 
 class LayoutBuilder:

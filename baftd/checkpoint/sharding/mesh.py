@@ -103,24 +103,6 @@ class Mesh:
             index, coordinates[name] = divmod(index, size)
         return dict(reversed(coordinates.items()))
 
-    def rank_of(self, coordinates: Mapping[str, int]) -> int:
-        """Return the rank at the given coordinates.
-
-        Args:
-            coordinates: One coordinate for each axis, by axis name.
-
-        Raises:
-            UsageError: An axis is missing or unknown, or a coordinate is out of range.
-        """
-        if set(coordinates) != {name for name, _ in self.axes}:
-            raise UsageError(f"expected one coordinate for each axis of {self._describe()}, got {dict(coordinates)}.")
-        index = 0
-        for name, size in self.axes:
-            if not 0 <= coordinates[name] < size:
-                raise UsageError(f"coordinate {name} = {coordinates[name]} is outside of {self._describe()}.")
-            index = index * size + coordinates[name]
-        return int(self.grid.ravel()[index])
-
     def groups(self, *names: str) -> tuple[tuple[int, ...], ...]:
         """Return the groups of ranks that differ only along the axes `names`.
 

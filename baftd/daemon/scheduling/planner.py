@@ -286,11 +286,6 @@ class SnapshotPlanner:
         )
 
     @property
-    def decision(self) -> Decision | None:
-        """Return the current decision, or None before the first."""
-        return self.governor.decision
-
-    @property
     def ranks(self) -> list[int]:
         """Return the registered ranks of this node."""
         return sorted(self._ranks)

@@ -56,11 +56,6 @@ class TraceStore:
         for rank in list(self._ranks) if ranks is None else ranks:
             self._ranks.pop(rank, None)
 
-    @property
-    def nbytes(self) -> int:
-        """Return the size of the stored events."""
-        return sum(ring.nbytes for ring in self._ranks.values())
-
     def step_range(self) -> tuple[int, int]:
         """Return the first and last stored step, or (0, 0) if there is none."""
         rings = [ring.steps for ring in self._ranks.values() if ring.steps]

@@ -219,7 +219,6 @@ class IoThread:
         """Whether a request is queued, so that the inbox must be sent without delay."""
         self._up = threading.Event()
         self._stop = False
-        self._drop_link = False
         self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._next_id = 1
         self._unacked: deque[Message] = deque()
@@ -325,11 +324,6 @@ class IoThread:
         """Wait up to `timeout` seconds for a connection and return whether there is one."""
         return self._up.wait(timeout)
 
-    def reconnect(self) -> None:
-        """Drop the connection and repeat the handshake."""
-        self._drop_link = True
-        self._wake()
-
     def close(self, timeout: float = 2.0) -> None:
         """Stop the thread and close the socket. Pending requests fail. Safe to call twice."""
         self._stop = True
@@ -400,9 +394,6 @@ class IoThread:
         return found
 
     def _poll_once(self) -> None:
-        if self._drop_link:
-            self._drop_link = False
-            self._disconnect("a new handshake was requested")
         if self._socket is None and self._clock() >= self._retry_at:
             self._connect()
         events = dict(self._poller.poll(self._poll_ms()))

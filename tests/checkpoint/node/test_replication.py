@@ -152,7 +152,7 @@ def test_the_restored_step_is_replicated_from_the_current_node_of_each_rank(orde
         held = tuple({rank, (rank + 1) % 3})
         core.restored(RestoreReport(STORE, f"n{rank}", NODE, core.token, rank, first, held), 0.0)
     assert (core.view.committed, core.view.replicating) == (first, first)
-    assert core.shard_nodes == {rank: (f"n{rank}", NODE) for rank in range(3)}
+    assert core._committed_shard_nodes == {rank: (f"n{rank}", NODE) for rank in range(3)}
     assert CommitWithdrawn(first, (1,), "node n1 is lost: silent") in core.node_lost("n1", NODE, "silent").actions
 
 

@@ -48,7 +48,7 @@ def test_dense_groups(tp: int, cp: int, dp: int, pp: int, order: list[str]) -> N
     for rank in range(description.world):
         coordinates = description.coordinates(rank)
         assert sorted(coordinates) == ["cp", "dp", "pp", "tp"]
-        assert description.dense.rank_of(coordinates) == rank
+        assert description.dense.grid[tuple(coordinates[name] for name, _ in description.dense.axes)] == rank
 
 
 @settings(max_examples=60, deadline=None)
@@ -125,7 +125,7 @@ def test_coordinates_and_groups_are_consistent_for_any_rank_order(data: st.DataO
     for index, rank in enumerate(ranks):
         coordinates = mesh.coordinates(rank)
         assert list(coordinates) == [name for name, _ in mesh.axes]
-        assert mesh.rank_of(coordinates) == rank
+        assert mesh.grid[tuple(coordinates.values())] == rank
         assert mesh.grid.ravel()[index] == rank
     for name, size in mesh.axes:
         for group in mesh.groups(name):
@@ -143,8 +143,6 @@ def test_invalid_meshes_and_lookups_are_refused() -> None:
         (lambda: Mesh((("a", 2),), (0, 1, 2)), "needs 2 ranks, got 3"),
         (lambda: Mesh((("a", 1 << 21),)), "exceeds the limit"),
         (lambda: mesh.coordinates(4), "rank 4 is not in the mesh"),
-        (lambda: mesh.rank_of({"pp": 0}), "one coordinate for each axis"),
-        (lambda: mesh.rank_of({"pp": 0, "dp": 2}), "dp = 2 is outside"),
         (lambda: mesh.groups("tp"), "has no axis 'tp'"),
     ]:
         with pytest.raises(UsageError, match=message):

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from baftd.capacity import bubbles as plan_bubbles
-from baftd.pipeline.schedules import NAMES
+from baftd.pipeline.schedules import _MODELS
 from scripts.harness.daemon import ROOT
 from tests.cli.samples import FOUR_STAGES
 from tests.support.cli import Cli
@@ -163,7 +163,8 @@ def test_the_names_that_the_manual_lists_can_be_pasted(cli: Cli, given: tuple[st
     listed = re.search(r"`--schedules` takes other names[^`]*`([^`]+)`", (ROOT / "docs/sizing.md").read_text())
     assert listed is not None
     found = _bubbles(cli, *given, "--micro", "8", "--forward-ms", "30", "--schedules", *listed[1].split())
-    assert [one["name"] for one in found["schedules"]] == list(NAMES) == listed[1].split()
+    assert [one["name"] for one in found["schedules"]] == listed[1].split()
+    assert set(_MODELS) - set(listed[1].split()) == {"UnevenInterleaved", "SeqPipe", "SeqVPP", "SeqSmartVPP"}
 
 
 @pytest.mark.parametrize("chunks", ["1", "3"])
@@ -171,7 +172,7 @@ def test_no_known_name_is_taken_for_an_unknown_one(cli: Cli, given: tuple[str, .
     """Most are impossible with these numbers; 1F1B is not."""
     _, _, err = cli(*given, "--micro", "8", "--forward-ms", "30", "--schedules", "x")
     known = re.findall(r"[\w-]+", err.split("Supported schedules: ")[1])
-    assert set(NAMES) < set(known)
+    assert set(_MODELS) < set(known)
     few = (*given, "--micro", "3", "--forward-ms", "30", "--chunks", chunks, "--schedules")
     code, _, err = cli(*few, *known)
     assert (code, err) == (0, "")

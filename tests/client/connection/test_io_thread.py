@@ -317,7 +317,8 @@ def test_owed_messages_are_sent_again_until_acknowledged(peer: Peer, link: IoThr
     link.request_async(save(), settle)
     assert answered.wait(5)
     peer.seen.clear()
-    link.reconnect()
+    peer.stop()
+    peer.start()
     wait_until(lambda: any(isinstance(m, Seal) for m in peer.seen))
     link.request(save(), 5)
     assert [type(m).__name__ for m in peer.seen] == ["Hello", "Seal", "Save"]
@@ -341,7 +342,8 @@ def test_what_is_told_is_never_owed_and_never_sent_twice(peer: Peer, link: IoThr
     link.send_best_effort(lambda: told(7))
     link.post(skip(8))
     wait_until(lambda: steps(peer) == [6, 7, 8])
-    link.reconnect()
+    peer.stop()
+    peer.start()
     wait_until(lambda: steps(peer) == [6, 7, 8, 6, 8])
     assert link.dropped == 0
 

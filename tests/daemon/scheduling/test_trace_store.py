@@ -44,7 +44,7 @@ def test_bytes_are_bounded_whatever_ranks_send() -> None:
     for number in range(40):
         for rank in range(4):
             store.add(step(rank, number, large))
-    assert store.nbytes <= MAX_EVENT_BYTES
+    assert sum(ring.nbytes for ring in store._ranks.values()) <= MAX_EVENT_BYTES
     assert {one.rank for one in ask(store).steps} == {0, 1, 2, 3}
     store.forget([0])
     assert {one.rank for one in ask(store).steps} == {1, 2, 3}
