@@ -183,7 +183,7 @@ def test_the_plan_uses_the_newest_complete_step_and_falls_back_after_a_bad_sourc
         found = inventory_of(*complete, incomplete, highest=5)
         plan = await coordinator.plan("gpt", [found], world=2)
         assert plan.checkpoint == CheckpointId(1, 4)
-        assert plan.lost_steps == 1
+        assert plan.highest_step - plan.step == 1
         assert "step 5" in plan.passed_over[0]
         newer = await begin(coordinator, "b" * 32, 2, found)
         assert stage.view.lineage[0].parent == CheckpointId(1, 4)

@@ -81,11 +81,6 @@ class RestorePlan:
         """The total size of all shards in bytes."""
         return sum(stored.shard.image_length for stored in self.sources.values())
 
-    @property
-    def lost_steps(self) -> int:
-        """The number of trained steps that must be repeated."""
-        return self.highest_step - self.step
-
 
 def format_ranks(ranks: Iterable[int], limit: int = 8) -> str:
     """Format ranks for a message, as `rank 3` or `ranks 0-3, 7`."""

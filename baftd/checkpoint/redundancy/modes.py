@@ -73,11 +73,6 @@ class ModeEstimate:
         return self.tolerance.survives_any(1)
 
     @property
-    def cost(self) -> float:
-        """The larger utilization. 0.5 leaves half of the scarcer resource idle, and 2 means two steps per snapshot."""
-        return max(self.window_fill, self.network_fill)
-
-    @property
     def node_memory(self) -> int:
         """The largest memory requirement of any node, in bytes."""
         return max((usage.total for usage in self.memory.values()), default=0)

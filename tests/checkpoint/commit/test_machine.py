@@ -146,7 +146,7 @@ def test_a_restore_plan_combines_tiers_and_reports_skipped_steps() -> None:
     assert plan.checkpoint == CheckpointId(1, 4)
     assert {rank: held.source.tier for rank, held in plan.sources.items()} == {0: "memory", 1: "durable"}
     assert plan.passed_over == ("step 5 (fencing epoch 1): no verified shard of rank 1",)
-    assert plan.lost_steps == 1
+    assert plan.highest_step - plan.step == 1
 
 
 def test_conflicting_copies_block_a_restore_until_the_bad_source_is_quarantined() -> None:

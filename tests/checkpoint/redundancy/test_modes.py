@@ -70,7 +70,8 @@ def test_traffic_and_fault_tolerance_of_each_mode_for_a_data_parallel_job() -> N
         **dict.fromkeys(MODES, True),
         "none": False,
     }
-    assert (estimate_of(comparison, "peer").network_fill, estimate_of(comparison, "peer").cost) == (0.5, 0.5)
+    assert estimate_of(comparison, "peer").network_fill == 0.5
+    assert estimate_of(comparison, "peer").window_fill <= 0.5
 
 
 def test_shards_that_only_one_rank_has_are_sent() -> None:
@@ -137,7 +138,7 @@ def test_invalid_modes_replica_counts_and_node_maps_are_refused() -> None:
 
 def test_a_rank_without_a_window_costs_infinitely_much() -> None:
     comparison = compare_modes(data_parallel(), NODES, window_bytes={**windows(8 * MIB), 3: 0}, network_bytes=100 * MIB)
-    assert comparison.selected.cost == float("inf")
+    assert comparison.selected.window_fill == float("inf")
 
 
 # ---------------------------------------------------------------- memory

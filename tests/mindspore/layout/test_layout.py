@@ -16,8 +16,9 @@ from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.daemon.scheduling.schedules import build_schedules
 from baftd.errors import FormatError, LayoutError, UsageError
-from baftd.formats.mindspore_layout import layout_from_parameter_layouts, layout_from_strategy_files
+from baftd.formats.mindspore_layout import layout_from_strategy_files
 from tests.formats.builders import TRACE_TEXT, local_shapes
+from tests.formats.parameter_layouts import layout_from_parameter_layouts
 from tests.support.mindspore_samples import DATA, NAMES, Sample, sample
 
 SAMPLES = pytest.mark.parametrize("job", [sample(name) for name in NAMES], ids=lambda job: job.name)
