@@ -54,7 +54,6 @@ from baftd.daemon.recovery.leader import RendezvousLeader
 from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.recovery.reopen import open_job
-from baftd.daemon.recovery.replica_flush import ReplicaFlusher
 from baftd.daemon.replication.aux_replicator import AuxStateReplicator
 from baftd.daemon.replication.parity_group import ParityReplicator
 from baftd.daemon.replication.replicator import Replicator
@@ -365,7 +364,7 @@ class Service:
         self.garbage_collector.start()
         _peak_sampling.start(context, self.clients)
         if self.context.tier is not None:
-            self.crash_flusher = CrashFlusher(context, ReplicaFlusher(context, self.restorer).flush)
+            self.crash_flusher = CrashFlusher(context, self.manager.flusher.flush)
             context.tasks.start(self.crash_flusher.watch(self.jobs.values()), "crash flusher")
 
     def _create_arena(self, root: ArenaRoot) -> None:

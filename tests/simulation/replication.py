@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
+from baftd.checkpoint.redundancy.placement import PlacementCandidate
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from tests.simulation.capacity import Capacity
 from tests.simulation.world import PeerReplica, digest
+from tests.support.placement import rank_holders
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimNode

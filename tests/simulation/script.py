@@ -39,11 +39,12 @@ from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
+from baftd.checkpoint.redundancy.placement import PlacementCandidate
 from baftd.checkpoint.redundancy.replica_buffers import choose_buffer
 from baftd.errors import BaftError
 from tests.simulation.cluster import TIMED
 from tests.simulation.world import Bytes, DurableDirectory, Machine, PeerReplica, digest, grow
+from tests.support.placement import rank_holders
 
 __all__ = ["Script", "run_script"]
 

@@ -59,7 +59,7 @@ class NodeChoice:
 
 
 class JobPlacement:
-    """Chooses the same distant and balanced holders as `choose_holders`, but only the first few stand-ins.
+    """Chooses each node's distant and balanced holders, as `placement` describes, and the first few stand-ins.
 
     A set of nodes is an integer with a bit for each. Twins have equal sets, and so share their rings.
     """
@@ -147,17 +147,15 @@ def lay_out_parity(
     size: int,
     shard_bytes: Mapping[str, int],
     capacity: Mapping[str, int],
-    *,
-    legacy: bool,
 ) -> ParityLayout:
     """Group at least two nodes. Groups shrink to cover the loss of a domain if all nodes have the memory."""
 
     def by_node(groups: Iterable[tuple[str, ...]]) -> dict[str, tuple[str, ...]]:
         return {node: group for group in groups for node in group}
 
-    groups = assign_parity_groups(members, size, legacy=legacy)
+    groups = assign_parity_groups(members, size)
     smaller = assign_parity_groups(members, size, shrink=True)
-    if legacy or len(smaller) <= len(groups):
+    if len(smaller) <= len(groups):
         return ParityLayout(by_node(groups))
     needed = {
         node: max(shard_bytes[other] for other in group if other != node) // (len(group) - 1)

@@ -10,8 +10,6 @@ only the difference has to be sent and stored. If that ring cannot cover the los
 first. It may refuse for lack of memory, so the balanced holders remain the fallback.
 
 Parity groups are assigned round-robin along the ring, which spreads each domain over the most groups.
-
-Releases up to 0.4.0 pair adjacent nodes. `legacy` selects their placement, since a mix of both would overload nodes.
 """
 
 from __future__ import annotations
@@ -20,18 +18,11 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice, pairwise, zip_longest
+from itertools import islice, pairwise
 
 from baftd.errors import UsageError
 
-__all__ = [
-    "HolderRing",
-    "PlacementCandidate",
-    "assign_parity_groups",
-    "interleave_domains",
-    "parity_groups",
-    "rank_holders",
-]
+__all__ = ["HolderRing", "PlacementCandidate", "assign_parity_groups", "parity_groups"]
 
 
 @dataclass(frozen=True)
@@ -46,15 +37,6 @@ class PlacementCandidate:
     node: str
     domain: str = ""
     overlap: int = 0
-
-
-def interleave_domains(candidates: Iterable[PlacementCandidate]) -> tuple[str, ...]:
-    """Order nodes so that neighbors are in different domains, provided that no domain has more than half of them."""
-    domains: dict[str, list[str]] = defaultdict(list)
-    for candidate in sorted(candidates, key=lambda item: item.node):
-        domains[candidate.domain or f"\0{candidate.node}"].append(candidate.node)
-    columns = sorted(domains.values(), key=lambda nodes: (-len(nodes), nodes))
-    return tuple(node for row in zip_longest(*columns) for node in row if node is not None)
 
 
 def name_order(node: str) -> tuple[str, str]:
@@ -75,20 +57,11 @@ def _spaced_indices(index: int, count: int, copies: int) -> list[int]:
     return [(index + step * count // size) % count for step in range(1, size)]
 
 
-def _adjacent_indices(index: int, count: int, copies: int) -> list[int]:
-    size = copies + 1
-    if count % size:
-        return [(index + step) % count for step in range(1, min(size, count))]
-    first = index - index % size
-    return [other for other in range(first, first + size) if other != index]
-
-
 class HolderRing:
     """Nodes that are equally suitable as each other's replica holders."""
 
-    def __init__(self, members: Sequence[PlacementCandidate], *, legacy: bool = False) -> None:
-        self._order = interleave_domains(members) if legacy else _ring_order(members)
-        self._indices = _adjacent_indices if legacy else _spaced_indices
+    def __init__(self, members: Sequence[PlacementCandidate]) -> None:
+        self._order = _ring_order(members)
         self._exposed: dict[int, dict[str, str | None]] = {}
         self._index = {node: index for index, node in enumerate(self._order)}
         domain_of = {member.node: member.domain for member in members}
@@ -106,7 +79,7 @@ class HolderRing:
         """Yield the other members, best first: by domain, then the balanced default, then ring order."""
         own, count = self._index[node], len(self._order)
         domain = self._domains[own] or None
-        chosen = dict.fromkeys(self._indices(own, count, copies))
+        chosen = dict.fromkeys(_spaced_indices(own, count, copies))
         first = next(iter(chosen), own)
         for in_domain in (False, True):
             yield from (self._order[index] for index in chosen if (self._domains[index] == domain) == in_domain)
@@ -121,7 +94,7 @@ class HolderRing:
 
     def balanced(self, node: str, copies: int) -> list[str]:
         """Return the holders with which every member holds equally many replicas."""
-        return [self._order[index] for index in self._indices(self._index[node], len(self._order), copies)]
+        return [self._order[index] for index in _spaced_indices(self._index[node], len(self._order), copies)]
 
     def exposed(self, copies: int) -> dict[str, str | None]:
         """Map the members whose balanced holders are all in their domain to a member outside it, if there is any.
@@ -164,32 +137,11 @@ class HolderRing:
 
 @dataclass(frozen=True)
 class HolderChoice:
-    """All other nodes, by their role for one node's replicas. `stand_ins` replace holders that fail, best first."""
+    """Other nodes, by their role for one node's replicas. `stand_ins` replace holders that fail, best first."""
 
     distant: tuple[str, ...]
     balanced: tuple[str, ...]
     stand_ins: tuple[str, ...]
-
-
-def choose_holders(
-    own: PlacementCandidate,
-    others: Iterable[PlacementCandidate],
-    copies: int,
-    *,
-    whole: bool = False,
-    legacy: bool = False,
-) -> HolderChoice:
-    """Choose `copies` balanced holders for `own`, and at most one distant holder to go before them."""
-    candidates = {candidate.node: candidate for candidate in others if candidate.node != own.node}
-    overlap = max((candidate.overlap for candidate in candidates.values()), default=0)
-    twins = HolderRing([own, *(one for one in candidates.values() if one.overlap == overlap)], legacy=legacy)
-    everyone = HolderRing([own, *candidates.values()])
-    by_overlap = sorted(everyone.holders(own.node, 1), key=lambda node: -candidates[node].overlap)
-    if legacy:
-        ranked = tuple(dict.fromkeys([*islice(twins.holders(own.node, copies), copies), *by_overlap]))
-        return HolderChoice((), ranked[:copies], ranked[copies:])
-    distant, balanced = choose_from_rings(own.node, everyone, twins, by_overlap, copies, overlap=overlap, whole=whole)
-    return HolderChoice(distant, balanced, tuple(node for node in by_overlap if node not in distant + balanced))
 
 
 def choose_from_rings(
@@ -200,12 +152,6 @@ def choose_from_rings(
     balanced = (*first, *islice((other for other in others if other not in first), copies - len(first)))
     distant = everyone.distant(node, twins, copies, overlap, whole=whole)
     return (distant,) if distant and distant not in balanced else (), balanced
-
-
-def rank_holders(own: PlacementCandidate, others: Iterable[PlacementCandidate], copies: int) -> tuple[str, ...]:
-    """Rank all other nodes as holders of the replicas of `own`, best first. The first `copies` should be used."""
-    choice = choose_holders(own, others, copies)
-    return (*choice.distant, *choice.balanced, *choice.stand_ins)
 
 
 def parity_groups(nodes: Sequence[str], group: int) -> tuple[tuple[str, ...], ...]:
@@ -224,7 +170,7 @@ def parity_groups(nodes: Sequence[str], group: int) -> tuple[tuple[str, ...], ..
 
 
 def assign_parity_groups(
-    candidates: Iterable[PlacementCandidate], size: int, *, shrink: bool = False, legacy: bool = False
+    candidates: Iterable[PlacementCandidate], size: int, *, shrink: bool = False
 ) -> tuple[tuple[str, ...], ...]:
     """Assign nodes to groups sized as in `parity_groups`, with as few nodes of one domain in each group as possible.
 
@@ -233,7 +179,7 @@ def assign_parity_groups(
     candidates.
     """
     members = sorted(candidates, key=lambda item: (item.domain, item.node))
-    order = tuple(member.node for member in members) if legacy else _ring_order(members)
+    order = _ring_order(members)
     count = len(parity_groups(order, size))
     if shrink:
         sizes = Counter(member.domain for member in members if member.domain).values()

@@ -103,12 +103,10 @@ async def _request_parent_write(job: LocalJob) -> None:
     context = job.context
     if unloaded_parent(job) is None:
         return
-    if delegates := await find_delegates(context, job.name):
-        request = DelegatedParentWrite(node=context.node, job=job.name)
-        await ask_delegates(context, delegates, request, Ack, LONG_DELEGATE_TIMEOUT, follow=ALL_WORK)
-        await job.durable.refresh_view()
-    else:
-        await persist_unloaded_parent(context, job, ACTIONS["shutdown"].deadline)
+    delegates = await find_delegates(context, job.name)
+    request = DelegatedParentWrite(node=context.node, job=job.name)
+    await ask_delegates(context, delegates, request, Ack, LONG_DELEGATE_TIMEOUT, follow=ALL_WORK)
+    await job.durable.refresh_view()
 
 
 async def write_parent_for_others(context: DaemonContext, job: LocalJob | None) -> Ack:

@@ -24,7 +24,7 @@ RETRY_DELAY = 60.0
 STATUS_GRACE = 1.5
 """Seconds that a stopping daemon stays after a failed flush. `baftd stop` polls its status once per second."""
 
-FlushReplicas = Callable[[LocalJob, Callable[[LocalJob], bool]], Awaitable[None]]
+FlushReplicas = Callable[[LocalJob], Awaitable[None]]
 """The signature of `ReplicaFlusher.flush`."""
 
 
@@ -104,7 +104,7 @@ class CrashFlusher:
         if not coordinator.is_multi_node or not coordinator.health().reachable:
             return
         try:
-            await self._flush_replicas(job, is_crashed)
+            await self._flush_replicas(job)
         except BaftError as error:
             if not isinstance(error, Degraded) or job.durable.requests.on_flush_failed(error):
                 job.log.warning("crashed_not_saved", why=str(error))

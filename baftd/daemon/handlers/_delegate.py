@@ -14,7 +14,7 @@ from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.replication._placement_service import PlacementService
 from baftd.daemon.runtime._delegation import SharedRounds
-from baftd.daemon.runtime._fanout import answer_idle_query, answer_shard_count, delegate_spacing, live_peers, spread_end
+from baftd.daemon.runtime._fanout import answer_idle_query, answer_shard_count, delegate_spacing, spread_end
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.wire import codec
 from baftd.wire.messages._delegates import (
@@ -52,7 +52,7 @@ class DelegateHandler:
         self._rank_failures = rank_failures
         self._manager = manager
         self._find_job = find_job
-        self._rounds = SharedRounds()
+        self._rounds = SharedRounds(context.tasks)
 
     async def handle(self, request: DelegatedRequest) -> NodeReply:
         """Answer a request, together with the equal ones of other nodes."""
@@ -71,7 +71,7 @@ class DelegateHandler:
     async def _run_round(self, request: _SharedRequest) -> NodeReply:
         context = self._context
         if isinstance(request, SpreadEnd):
-            return await spread_end(context, request.job, [context.node, *await live_peers(context)])
+            return await spread_end(context, request.job)
         if isinstance(request, IdleQuery):
             return await answer_idle_query(context, request)
         if isinstance(request, ShardCountQuery):

@@ -13,7 +13,7 @@ from typing import Protocol
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.coordination.calls import ReplicateNow
 from baftd.daemon.job._durable_write import WritingJob
-from baftd.daemon.runtime._fanout import ask_nodes, find_delegates, live_peers, sample_peers, until_stalled
+from baftd.daemon.runtime._fanout import ask_nodes, sample_peers, until_stalled
 from baftd.daemon.runtime.clients import ClientState
 from baftd.daemon.runtime.context import start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
@@ -28,7 +28,7 @@ MAX_REPLACEMENTS = 3
 SURVIVOR_CHECK_INTERVAL = 1.0
 """Seconds between a stopping daemon's checks that another node will keep the replicas."""
 SAMPLED_NODES = 3
-"""The nodes besides its replica holders that it asks in a large cluster."""
+"""The nodes besides its replica holders that it asks."""
 STALL_TIMEOUT = 15.0
 """Seconds without progress on any node after which it stops waiting. A round never ends while a daemon is down."""
 
@@ -119,8 +119,8 @@ class FinalReplication:
     async def _has_survivor(self, token: FencingToken) -> bool:
         """Return True if another node of the job keeps running.
 
-        In a large cluster, only this node's holders and a few others are asked. If all of them stop, so does most of
-        the job, and this node's replicas would be lost anyway.
+        Only this node's holders and a few others are asked. If all of them stop, so does most of the job, and this
+        node's replicas would be lost anyway.
         """
         job, context = self._job, self._job.context
 
@@ -128,15 +128,12 @@ class FinalReplication:
             has_restarted = job.machine.token != token
             return not reply.stopping and (reply.takes_part or has_restarted)
 
-        if await find_delegates(context, job.name):
-            placement = job.replicas.placement
-            holders = (node for report in placement.reports.values() for node in report.holders)
-            sample = await sample_peers(context, job.name, SAMPLED_NODES)
-            view = await context.coordinator.nodes()
-            leases = (view.get(node) for node in (*holders, *placement.planned, *sample) if node != context.node)
-            nodes = [lease.info.name for lease in leases if lease is not None and lease.alive]
-        else:
-            nodes = await live_peers(context)
+        placement = job.replicas.placement
+        holders = (node for report in placement.reports.values() for node in report.holders)
+        sample = await sample_peers(context, job.name, SAMPLED_NODES)
+        view = await context.coordinator.nodes()
+        leases = (view.get(node) for node in (*holders, *placement.planned, *sample) if node != context.node)
+        nodes = [lease.info.name for lease in leases if lease is not None and lease.alive]
         request = ReplicaProbeRequest(node=context.node, job=job.name, token=wire_token(token))
         answers = await ask_nodes(context, nodes, request, ReplicaProbeReply, until_any=survives)
         return any(map(survives, answers.replies.values()))

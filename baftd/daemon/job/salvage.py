@@ -34,7 +34,7 @@ from baftd.daemon.job._equality import EqualityMonitor
 from baftd.daemon.job._replica_digests import differing_names, groups_differ, tensors_of
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.verifier import SlotVerifier
-from baftd.daemon.runtime._fanout import Answers, ask_through_delegate, live_peers, memory_shards
+from baftd.daemon.runtime._fanout import Answers, ask_any_delegate, memory_shards
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.slots.fetch import fetch_from_node
@@ -348,12 +348,8 @@ class _SalvageTask:
     async def _find_twins(self) -> TwinReply:
         """Return the nodes to query. A delegate narrows them down, since the ranks of all nodes may have died."""
         context, shard = self._job.context, self._shard
-
-        async def all_peers() -> TwinReply:
-            return TwinReply(nodes=await live_peers(context), may_appear=False)
-
         query = TwinQuery(self._job.name, (shard.token.epoch, shard.step), shard.tree_digest, node=context.node)
-        return await ask_through_delegate(context, query, TwinReply, all_peers)
+        return await ask_any_delegate(context, query, TwinReply)
 
     async def _fetch(self, partial: PartialSnapshot, remote: StoredShard) -> ShardMetadata:
         """Fetch the missing chunks from a remote replica. Existing data is untouched, so a failure can be retried."""

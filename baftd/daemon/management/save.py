@@ -66,8 +66,7 @@ class JobSaver:
     async def _delegate(self, request: DelegatedSave) -> SaveReply:
         """Save through the job's delegate, because every node saves at the end of a run or on a signal."""
         context, name = self._context, request.job
-        if not (delegates := await find_delegates(context, name)):
-            return await self.save_here(request)
+        delegates = await find_delegates(context, name)
         timeout = request.timeout + LONG_DELEGATE_TIMEOUT
         reply = await ask_delegates(context, delegates, request, SaveReply, timeout, follow=ALL_WORK)
         if reply.tier != "durable" and not request.memory and context.tier is not None:

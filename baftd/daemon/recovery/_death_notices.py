@@ -1,4 +1,4 @@
-"""Deliver the notice of a rank's death to all nodes, for this node or as the delegate of others."""
+"""Deliver the notice of a rank's death to all nodes, as the job's delegate."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class DeathNotices:
     def __init__(self, context: DaemonContext) -> None:
         self._context = context
         self._notices: dict[tuple[object, ...], _Notice] = {}
-        self._rounds = SharedRounds()
+        self._rounds = SharedRounds(context.tasks)
 
     async def spread(self, request: SpreadDeath) -> SpreadReply:
         """Notify the live nodes that have not been, concurrently, and return which kinds of nodes are left."""

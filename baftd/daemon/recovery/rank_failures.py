@@ -6,13 +6,12 @@ Launchers terminate the survivors, some with SIGKILL only, so they must seal the
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.job._attempt_end import RankFailure
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._death_notices import DeathNotices
-from baftd.daemon.runtime._fanout import ask_through_delegate
+from baftd.daemon.runtime._fanout import ask_any_delegate
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
@@ -118,10 +117,9 @@ class RankFailureNotifier:
         context = self._context
         began = context.clock()
         logged = False
-        directly = partial(self.notices.spread, request)
         while _is_current(job, request):
             try:
-                left = await ask_through_delegate(context, request, SpreadReply, directly)
+                left = await ask_any_delegate(context, request, SpreadReply)
             except BaftError as error:
                 if not logged:
                     job.log.warning("death_not_said_on", rank=request.rank, why=error.message)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
 
 from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
@@ -24,7 +23,7 @@ from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import RETRY_DELAY, JobSurvey
 from baftd.daemon.runtime._fanout import LONG_DELEGATE_TIMEOUT, ask_delegates, find_delegates
 from baftd.daemon.runtime._progress import ALL_WORK
-from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain, Unreachable
 from baftd.wire.messages import Ack
 from baftd.wire.messages._delegates import DelegatedFlush
@@ -40,44 +39,40 @@ class ReplicaFlusher:
         self._restorer = restorer
         self._running: dict[str, asyncio.Task[None]] = {}
 
-    async def flush(self, job: LocalJob, has_crashed: Callable[[LocalJob], bool]) -> None:
-        """Persist the job's newest restorable step if shards were lost.
+    async def flush(self, job: LocalJob) -> None:
+        """Have the delegate of a crashed job persist its newest restorable step if shards were lost.
 
-        Args:
-            job: A job that has crashed.
-            has_crashed: Checked again before each change, because the job may be restarted at any time.
+        The job may be restarted at any time, so the delegate checks before each change that it is still down.
 
         Raises:
             Degraded: The step remains only in memory. The hint has the commands that persist it.
             BaftError: The nodes or the coordinator could not be queried.
         """
         context = self._context
-        if delegates := await find_delegates(context, job.name):  # Every node of the job gets here.
-            request = DelegatedFlush(node=context.node, job=job.name)
-            try:
-                await ask_delegates(context, delegates, request, Ack, LONG_DELEGATE_TIMEOUT, follow=ALL_WORK)
-            except Unreachable:
-                if has_crashed(job):
-                    raise
-        else:
-            await self._flush(job, has_crashed, is_delegate=False)
+        delegates = await find_delegates(context, job.name)  # Every node of the job gets here.
+        request = DelegatedFlush(node=context.node, job=job.name)
+        try:
+            await ask_delegates(context, delegates, request, Ack, LONG_DELEGATE_TIMEOUT, follow=ALL_WORK)
+        except Unreachable:
+            if is_crashed(job):
+                raise
 
     async def flush_for_others(self, job: LocalJob | None) -> Ack:
         """Flush as the job's delegate, or join the running flush. Raise `Unreachable` to have another node asked."""
-        if job is None or not is_crashed(job):
+        if job is None or not is_crashed(job) or self._context.tier is None:
             raise Unreachable(f"node {self._context.node} has no crashed job to persist.")
         if (running := self._running.get(job.name)) is None:
-            running = self._running[job.name] = start_optional_task(self._flush(job, is_crashed, is_delegate=True))
+            running = self._running[job.name] = self._context.tasks.start_shared(self._flush(job))
             running.add_done_callback(lambda _: self._running.pop(job.name))
         await asyncio.shield(running)
         return Ack()
 
-    async def _flush(self, job: LocalJob, has_crashed: Callable[[LocalJob], bool], *, is_delegate: bool) -> None:
+    async def _flush(self, job: LocalJob) -> None:
         token, newest = job.token, newest_persistable(job)
         survey = await self._survey(job)
         if newest is not None and any(survey.is_complete(newest, tier) for tier in ("memory", "durable")):
             return
-        if token is None or job.token != token or not has_crashed(job):
+        if token is None or job.token != token or not is_crashed(job):
             return
         plan = await self._plan(job, survey)
         if plan is None:
@@ -89,11 +84,7 @@ class ReplicaFlusher:
             await self._check_can_restore(job, survey, plan, newest)
             is_retry = token.is_provisional and job.view is not None and job.view.restored == plan.checkpoint
             if not is_retry:
-                token = await self._open_epoch(job, token, has_crashed)
-            elif not (
-                is_delegate or self._context.is_shutting_down or plan.sources[0].source.node == self._context.node
-            ):
-                return  # One node is enough to repeat a write that has failed.
+                token = await self._open_epoch(job, token)
             if token is not None:
                 await self._persist(job, token)
         except BaftError as error:
@@ -137,20 +128,18 @@ class ReplicaFlusher:
         if last is not None and last.stopped and newest is not None and newest != plan.checkpoint:
             raise TryAgain(f"node {last.info.name} was stopped and may still hold its part of step {newest.step}.")
 
-    async def _open_epoch(
-        self, job: LocalJob, token: FencingToken, has_crashed: Callable[[LocalJob], bool]
-    ) -> FencingToken | None:
+    async def _open_epoch(self, job: LocalJob, token: FencingToken) -> FencingToken | None:
         """Open a provisional epoch that starts from the step. Return its token, or None if the job has moved on."""
         context, restorer = self._context, self._restorer
         holder = f"the crash flush of node {context.node}"
         deadline = context.clock() + context.settings.node_lease
-        while job.token == token and has_crashed(job):
+        while job.token == token and is_crashed(job):
             has_lease = False
             try:
                 async with restorer.exclusive(job, holder, lease=context.settings.node_lease):
                     has_lease = job.manual_restore_active = True
                     try:
-                        return await self._open_with_lease(job, token, has_crashed)
+                        return await self._open_with_lease(job, token)
                     finally:
                         job.manual_restore_active = False
             except TryAgain:  # another survivor or a restart holds the lease, and will open an epoch
@@ -159,16 +148,14 @@ class ReplicaFlusher:
             await asyncio.sleep(RETRY_DELAY)
         return None
 
-    async def _open_with_lease(
-        self, job: LocalJob, token: FencingToken, has_crashed: Callable[[LocalJob], bool]
-    ) -> FencingToken | None:
+    async def _open_with_lease(self, job: LocalJob, token: FencingToken) -> FencingToken | None:
         restorer = self._restorer
         if (await self._context.coordinator.view(job.name)).token != token:
             return None
         async with ShardOperation(job, slots="hold").running():
             survey = await restorer.survey(job.name, newest_only=True)
             plan = await self._plan(job, survey)
-            if plan is None or not has_crashed(job):
+            if plan is None or not is_crashed(job):
                 return None
             await self._check_can_restore(job, survey, plan, newest_persistable(job))
             job.log.warning("crashed", step=plan.step, note="shards were lost; persisting the step from replicas")

@@ -1,6 +1,6 @@
 """Find out which nodes take part in an attempt and what they hold, and tell a node where to place its shards.
 
-The job's delegate does this for all nodes. Where there is none, each node does it for itself.
+The job's delegate does this for all nodes. See `_placement_service`.
 """
 
 from __future__ import annotations
@@ -12,14 +12,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from baftd.checkpoint.redundancy._job_placement import (
-    JobPlacement,
-    NodeChoice,
-    ParityLayout,
-    is_outside,
-    lay_out_parity,
-)
-from baftd.checkpoint.redundancy.placement import PlacementCandidate, choose_holders
+from baftd.checkpoint.redundancy._job_placement import JobPlacement, ParityLayout, lay_out_parity
+from baftd.checkpoint.redundancy.placement import PlacementCandidate
 from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import Degraded
@@ -50,14 +44,9 @@ class Probed:
 
 
 async def probe_nodes(
-    context: DaemonContext,
-    request: PlacementRequest,
-    nodes: Collection[str] | None,
-    suspects: Collection[str],
-    *,
-    chunks: list[bytes] | None = None,
+    context: DaemonContext, request: PlacementRequest, nodes: Collection[str] | None, suspects: Collection[str]
 ) -> Probed:
-    """Probe the live ones of `nodes`, or else of the cluster. Ask how many `chunks` each holds, or for its sketch."""
+    """Ask the live ones of `nodes`, or else of the cluster, whether they take part, and for their sketches."""
     live = [lease.info for lease in await context.coordinator.nodes() if lease.alive]
     domains = {node.name: node.domain for node in live if nodes is None or node.name in nodes}
     domains[request.node] = request.domain  # even if its lease has expired
@@ -66,20 +55,18 @@ async def probe_nodes(
         job=request.job,
         token=request.token,
         step=request.step,
-        chunks=chunks or [],
-        stride=request.stride if chunks is None else 0,
+        stride=request.stride,
         measure=bool(request.parity_group) and any(domains.values()),
     )
-    asked = [node for node in domains if node != context.node or probe.stride or probe.measure]
-    slow = [node for node in asked if node in suspects]
-    rest = [node for node in asked if node not in suspects]
+    slow = [node for node in domains if node in suspects]
+    rest = [node for node in domains if node not in suspects]
     answers = await asyncio.gather(
         ask_nodes(context, rest, probe, ReplicaProbeReply, REQUEST_TIMEOUT),
         ask_nodes(context, slow, probe, ReplicaProbeReply, UNRESPONSIVE_NODE_TIMEOUT),
     )
     replies = answers[0].replies | answers[1].replies
     participants = {node: replies[node] for node in domains if node in replies and replies[node].takes_part}
-    return Probed(participants, domains, [node for node in asked if node not in replies])
+    return Probed(participants, domains, [node for node in domains if node not in replies])
 
 
 @dataclass
@@ -91,18 +78,15 @@ class Census:
     replies: Mapping[str, ReplicaProbeReply]
     """Their last replies."""
     present: Collection[str]
-    unresponsive: Collection[str] = ()
+    unresponsive: Collection[str]
+    placement: JobPlacement
+    """It compares the sketches of the members, which therefore need no overlaps."""
     _parity: dict[int, ParityLayout] = field(default_factory=dict, init=False)
-
-    @cached_property
-    def is_legacy(self) -> bool:
-        """Whether a member places replicas as releases up to 0.4.0 do."""
-        return not all(reply.spreads for reply in self.replies.values())
 
     @cached_property
     def _ring_id(self) -> int:
         seats = sorted((member.node, member.domain) for member in self.members.values())
-        return zlib.crc32(repr((self.is_legacy, seats)).encode())
+        return zlib.crc32(repr(seats).encode())
 
     @cached_property
     def _domain_sizes(self) -> Counter[str]:
@@ -115,7 +99,6 @@ class Census:
         reply = PlacementReply(
             ring_id=self._ring_id,
             valid_for=valid_for,
-            is_legacy=self.is_legacy,
             has_node_outside=len(self.members) > inside,
             unresponsive=sorted(self.unresponsive)[:MAX_NAMED_NODES],
         )
@@ -129,7 +112,9 @@ class Census:
             reply.shortage = layout.shortage
             peers = [self.members[node] for node in reply.group if node != request.node]
         else:
-            choice = self._choose(request)
+            choice = self.placement.choose(
+                request.node, request.copies, min_overlap=request.min_overlap, whole=request.whole
+            )
             peers = list(choice.peers)
             if has_others and not any(peer.node in self.present for peer in peers):
                 raise Degraded(f"node {request.node} has no replicas: no other node holds the same tensors.")
@@ -145,45 +130,5 @@ class Census:
             shard_bytes = {node: reply.shard_bytes for node, reply in self.replies.items()}
             capacity = {node: reply.capacity for node, reply in self.replies.items()}
             seats = [self.members[node] for node in self.present]
-            self._parity[size] = lay_out_parity(seats, size, shard_bytes, capacity, legacy=self.is_legacy)
+            self._parity[size] = lay_out_parity(seats, size, shard_bytes, capacity)
         return self._parity[size]
-
-    def _choose(self, request: PlacementRequest) -> NodeChoice:
-        """Choose by the overlaps in `members`, which were measured for the requesting node."""
-        own = self.members[request.node]
-        peers = [peer for peer in self.members.values() if peer is not own and peer.overlap >= request.min_overlap]
-        holders = choose_holders(own, peers, request.copies, whole=request.whole, legacy=self.is_legacy)
-        return NodeChoice(
-            holders, peers, any(peer.overlap == 64 and not is_outside(own.domain, peer) for peer in peers)
-        )
-
-
-@dataclass
-class SharedCensus(Census):
-    """A census that serves all nodes. It compares their sketches, and so needs no overlaps in `members`."""
-
-    placement: JobPlacement = field(kw_only=True)
-
-    def _choose(self, request: PlacementRequest) -> NodeChoice:
-        return self.placement.choose(request.node, request.copies, min_overlap=request.min_overlap, whole=request.whole)
-
-
-class OwnCensus:
-    """The censuses that a node takes for itself during one attempt, as daemons before 0.6.0 do."""
-
-    def __init__(self, context: DaemonContext) -> None:
-        self._context = context
-        self._last = Census({}, {}, ())
-
-    async def place(self, request: PlacementRequest, chunks: list[bytes]) -> PlacementReply:
-        """Ask all nodes how many of this node's sampled `chunks` they hold, and choose among them."""
-        context, last = self._context, self._last
-        probed = await probe_nodes(context, request, None, last.unresponsive, chunks=chunks)
-        replies = {context.node: ReplicaProbeReply(takes_part=True, spreads=True), **probed.participants}
-        members = dict(last.members)
-        for node, reply in replies.items():
-            overlap = min(64, 64 * reply.alike // len(chunks)) if chunks else 64
-            members[node] = PlacementCandidate(node, probed.domains[node], overlap)
-        self._last = Census(members, {**last.replies, **replies}, replies.keys(), probed.unresponsive)
-        is_isolated = len(replies) == 1 and bool(probed.unresponsive)
-        return self._last.reply(request, 0.0 if is_isolated else MEMBERSHIP_TTL)

@@ -8,7 +8,7 @@ from math import inf
 
 from baftd.checkpoint.redundancy._job_placement import JobPlacement
 from baftd.checkpoint.redundancy.placement import PlacementCandidate
-from baftd.daemon.replication._census import MEMBERSHIP_TTL, Probed, SharedCensus, probe_nodes
+from baftd.daemon.replication._census import MEMBERSHIP_TTL, Census, Probed, probe_nodes
 from baftd.daemon.runtime._delegation import round_spacing
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import TryAgain
@@ -27,7 +27,7 @@ RETENTION = 3600.0
 class _Censuses:
     """The successive censuses for one kind of replication."""
 
-    last: SharedCensus | None = None
+    last: Census | None = None
     taken_at: float = -inf
     expires_at: float = -inf
     stable_since: float = 0.0
@@ -112,12 +112,12 @@ class PlacementService:
         censuses.expires_at = now + min(max(now - censuses.stable_since, shortest), MAX_VALIDITY)
 
 
-def _next_census(last: SharedCensus | None, probed: Probed) -> SharedCensus:
+def _next_census(last: Census | None, probed: Probed) -> Census:
     """Return the census after `last`. Indexes all sketches, so call it in a thread."""
     present = probed.participants
     members = {node: PlacementCandidate(node, probed.domains[node]) for node in present}
     if last is not None and members.items() <= last.members.items() and not probed.covers(last.members):
         # Sketches of different steps have nothing in common, so the missing nodes would seem to have lost their twins.
-        return SharedCensus(last.members, last.replies, present.keys(), probed.unresponsive, placement=last.placement)
+        return Census(last.members, last.replies, present.keys(), probed.unresponsive, last.placement)
     placement = JobPlacement(list(members.values()), {node: reply.sketch for node, reply in present.items()})
-    return SharedCensus(members, present, present.keys(), probed.unresponsive, placement=placement)
+    return Census(members, present, present.keys(), probed.unresponsive, placement)

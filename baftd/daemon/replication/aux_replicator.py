@@ -78,5 +78,5 @@ class AuxStateReplicator(Replicator):
         if command.token == self._job.token:
             self._job.apply(self._job.machine.set_aux_interval(stride))
 
-    def _min_shared_chunks(self, chunks: int) -> int:
-        return chunks
+    def _min_overlap(self) -> int:
+        return 64

@@ -64,22 +64,10 @@ class ReplicaReceiver:
         self._tasks: dict[tuple[str, str, bool], _ReceiveTask] = {}
         """Keyed by (job, source node, auxiliary state only)."""
 
-    def describe_participation(self, job: LocalJob, message: ReplicaProbeRequest) -> ReplicaProbeReply:
-        """Report whether ranks of the attempt train on this node, and how many of the sampled chunks its slots hold."""
-        token = read_token(message.token)
-        if not job.machine.participates_in(token):
-            return ReplicaProbeReply(stopping=self._context.is_shutting_down)
-        head = job.machine.history.head
-        shared = (
-            job.replicas.count_shared_chunks(head.checkpoint_at(message.step), message.chunks)
-            if head is not None
-            else 0
-        )
-        return ReplicaProbeReply(takes_part=True, alike=shared, stopping=self._context.is_shutting_down, spreads=True)
-
     async def probe(self, job: LocalJob, message: ReplicaProbeRequest) -> ReplicaProbeReply:
-        """Describe this node's participation and, if the sender asks for them, its sketch and its capacity."""
-        reply = self.describe_participation(job, message)
+        """Report whether ranks of the attempt train on this node and, if asked, its sketch and its capacity."""
+        takes_part = job.machine.participates_in(read_token(message.token))
+        reply = ReplicaProbeReply(takes_part=takes_part, stopping=self._context.is_shutting_down)
         head, placement = job.machine.history.head, job.replicas.placement
         if not reply.takes_part or head is None:
             return reply

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
 from typing import overload
@@ -20,11 +19,11 @@ from baftd.checkpoint.redundancy._holder_search import Exposure, HolderRequest, 
 from baftd.checkpoint.redundancy._job_placement import is_outside, sketch_stride
 from baftd.checkpoint.redundancy.placement import HolderChoice, PlacementCandidate
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication._census import MEMBERSHIP_TTL, REQUEST_TIMEOUT, OwnCensus
-from baftd.daemon.runtime._fanout import ask_delegates, find_delegates
+from baftd.daemon.replication._census import MEMBERSHIP_TTL, REQUEST_TIMEOUT
+from baftd.daemon.runtime._fanout import ask_delegates, ask_node, find_delegates
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, LocalShard
+from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
 from baftd.errors import BaftError, Degraded, NoRoom, ProtocolError, TryAgain, Unreachable
 from baftd.wire.messages._delegates import PlacementReply, PlacementRequest
 from baftd.wire.messages.nodes import (
@@ -62,7 +61,6 @@ class Replicator:
         self._expires_at = -inf
         self._has_failed = False
         """Whether the assignment has turned out to be unusable."""
-        self._own_census = OwnCensus(context)
         self.holders: tuple[str, ...] = ()
         """The nodes that hold the newest replicas. They are tried first."""
         self._placed: CheckpointId | None = None
@@ -155,8 +153,6 @@ class Replicator:
 
     def _explain_exposure(self) -> str:
         """Return why the holders do not cover the loss of this node's domain, and the next step."""
-        if self._assignment.is_legacy:
-            return "some daemons run baftd 0.4.0 or older. Upgrade them."
         if isinstance(self._exposure.refusal, NoRoom):
             return f"{self._exposure.refusal.message} Free memory there or raise `memory_limit`."
         if self._exposure.refusal is not None:
@@ -192,7 +188,6 @@ class Replicator:
         context, wanted = self._context, self._context.settings.copies
         assignment = await self._assign(command)
         choice = HolderChoice(tuple(assignment.distant), tuple(assignment.balanced), tuple(assignment.stand_ins))
-        leaves_domain = bool(context.settings.domain) and not assignment.is_legacy
         # One node's second replica must not take the memory of another's first.
         copies = 1 if self._job.copy_watch.lacks_memory else wanted
         search = HolderSearch(
@@ -201,7 +196,7 @@ class Replicator:
             copies=copies,
             previous=self.holders,
             present={peer.node for peer in assignment.peers if peer.is_present},
-            outside=set(filter(self._is_outside, self._peers if leaves_domain else ())),
+            outside=set(filter(self._is_outside, self._peers if context.settings.domain else ())),
             is_resume=command.shards[0].token != command.token,
             now=context.clock(),
         )
@@ -238,9 +233,9 @@ class Replicator:
 
     # ------------------------------------------------------------------ membership
 
-    def _min_shared_chunks(self, chunks: int) -> int:
-        """Return how many of `chunks` sampled chunks a node must already hold to qualify as a replica holder."""
-        return {"replicas": min(1, chunks), "none": chunks}.get(self._context.settings.redundancy, 0)
+    def _min_overlap(self) -> int:
+        """Return the 64ths of this node's tensors that another must already hold to qualify as a replica holder."""
+        return {"replicas": 1, "none": 64}.get(self._context.settings.redundancy, 0)
 
     async def _assign(self, command: StartReplication) -> PlacementReply:
         """Return where this node's shards belong. Raises `Degraded` if no other node qualifies."""
@@ -251,7 +246,6 @@ class Replicator:
             self._assigned_token = command.token
             self._expires_at = -inf
             self._has_failed = False
-            self._own_census = OwnCensus(context)
             self.holders = ()
             self._exposure.refusal = None
             self._exposure.full_holders.clear()
@@ -265,16 +259,16 @@ class Replicator:
             token=wire_token(command.token),
             step=shard.step,
             world=head.world if head is not None else shard.world,
-            stride=1,
+            stride=sketch_stride(await context.workers.urgent(replicas.large_chunks, own)),
             domain=settings.domain,
             copies=settings.copies,
-            min_overlap=self._min_shared_chunks(64),
+            min_overlap=self._min_overlap(),
             whole=settings.redundancy == "peer" and not command.aux_only,
             parity_group=settings.parity_group if settings.redundancy == "parity" and not command.aux_only else 0,
             has_failed=self._has_failed,
         )
         self._has_failed = True  # until there is a usable reply
-        assignment = await self._request_assignment(request, own)
+        assignment = await self._request_assignment(request)
         if assignment.ring_id != self._assignment.ring_id:
             self.holders = ()
         self._assignment = assignment
@@ -286,16 +280,17 @@ class Replicator:
             replicas.placement.planned = (*assignment.distant, *assignment.balanced, *assignment.group)
         return assignment
 
-    async def _request_assignment(self, request: PlacementRequest, own: Sequence[LocalShard]) -> PlacementReply:
-        """Ask the job's delegate. If there is none, or it cannot place this node, probe all nodes."""
-        context, replicas = self._context, self._job.replicas
-        if delegates := await find_delegates(context, request.job):
-            request.stride = sketch_stride(await context.workers.urgent(replicas.large_chunks, own))
-            try:
-                return await ask_delegates(context, delegates, request, PlacementReply, PLACEMENT_TIMEOUT)
-            except TryAgain as error:
-                self._job.log.debug("node_does_not_answer", node=delegates[0], why=error.message)
-        return await self._own_census.place(request, await context.workers.urgent(replicas.sample, own))
+    async def _request_assignment(self, request: PlacementRequest) -> PlacementReply:
+        """Ask the job's delegate. If it cannot reach this node, which may be so for the next too, ask this node."""
+        context = self._context
+        delegates = await find_delegates(context, request.job)
+        try:
+            return await ask_delegates(context, delegates, request, PlacementReply, PLACEMENT_TIMEOUT)
+        except TryAgain as error:
+            if delegates == [context.node]:
+                raise
+            self._job.log.debug("node_does_not_answer", node=delegates[0], why=error.message)
+        return await ask_node(context, context.node, request, PlacementReply, PLACEMENT_TIMEOUT)
 
 
 def replication_request(context: DaemonContext, node: str, job: str, command: StartReplication) -> ReplicateRequest:

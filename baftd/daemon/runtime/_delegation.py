@@ -3,6 +3,8 @@
 When a job is preempted, every node has the same questions at the same time. Each sends its own to the delegate, which
 combines equal ones into rounds and replies with a summary. This needs neither Redis nor an election: any daemon can be
 a delegate, and nodes that choose different ones only cause more requests.
+
+Clusters of every size work this way. Each node is its own last choice, and on a single node its only one.
 """
 
 from __future__ import annotations
@@ -14,28 +16,17 @@ from collections.abc import Awaitable, Callable, Container, Hashable, Iterable
 from typing import Any, TypeVar
 
 from baftd.checkpoint.model.membership import NodeLease, running_nodes
+from baftd.daemon.runtime.context import BackgroundTasks
 from baftd.wire._cluster_timing import round_seconds
 
-MAX_DIRECT_NODES = 4
-"""In a cluster up to this size, a delegate would only add a hop."""
 MAX_CANDIDATES = 8
 """The delegates that a node tries before it becomes its own."""
 SPACING_PER_NODE = 0.005
 MAX_SPACING = 1.0
 """Seconds between the starts of two rounds for the same question."""
 MIN_POLLING_SPACING = 0.25
-_OLDER_RELEASES = ("0.1.", "0.2.", "0.3.", "0.4.", "0.5.")
 
 T = TypeVar("T")
-
-
-def can_delegate(leases: Iterable[NodeLease]) -> bool:
-    """Return False if nodes should ask each other directly.
-
-    That includes a cluster with daemons before 0.6.0, whose replica holders and parity groups the others have to match.
-    """
-    live = [lease.info for lease in leases if lease.alive]
-    return len(live) > MAX_DIRECT_NODES and not any(node.version.startswith(_OLDER_RELEASES) for node in live)
 
 
 def rank_candidates(leases: Iterable[NodeLease], job: str, leader: str, members: Container[str]) -> list[str]:
@@ -54,22 +45,25 @@ def rank_candidates(leases: Iterable[NodeLease], job: str, leader: str, members:
 
 
 def round_spacing(nodes: int) -> float:
-    """Return the least seconds between the starts of rounds. It bounds the requests that each node receives."""
-    return min(SPACING_PER_NODE * nodes, MAX_SPACING)
+    """Return the least seconds between the starts of rounds. It bounds the requests that the others receive."""
+    others = max(nodes - 1, 0)
+    return min(SPACING_PER_NODE * others, MAX_SPACING)
 
 
 def polling_spacing(nodes: int) -> float:
     """Return the same for a question that all nodes keep asking. Its rounds must not overlap in the largest jobs."""
-    return 0.0 if nodes <= MAX_DIRECT_NODES else max(MIN_POLLING_SPACING, round_seconds(nodes))
+    return max(MIN_POLLING_SPACING, round_seconds(nodes))
 
 
 class SharedRounds:
     """Combines equal calls. Each gets the result of a round that began after it, so no answer is stale.
 
-    Rounds may overlap, since one that waits for an unresponsive node must not delay the next.
+    Rounds may overlap, since one that waits for an unresponsive node must not delay the next. A round outlives
+    its callers, but not the daemon.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, tasks: BackgroundTasks) -> None:
+        self._tasks = tasks
         self._next: dict[Hashable, asyncio.Future[Any]] = {}
         self._spacing: dict[Hashable, asyncio.Future[None]] = {}
         """Done once the next round may start."""
@@ -77,8 +71,7 @@ class SharedRounds:
     async def join(self, key: Hashable, spacing: float, work: Callable[[], Awaitable[T]]) -> T:
         """Return the result of the next round for `key`, which runs the `work` of its first caller."""
         if key not in self._next:
-            task = self._next[key] = asyncio.ensure_future(self._run(key, spacing, work))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # Its callers may be gone.
+            self._next[key] = self._tasks.start_shared(self._run(key, spacing, work))
         result: T = await asyncio.shield(self._next[key])
         return result
 

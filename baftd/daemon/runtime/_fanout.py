@@ -10,13 +10,11 @@ from itertools import takewhile
 from math import floor, inf, log2
 from typing import Generic, TypeVar
 
-from msgspec.structs import replace
-
 from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import StoredShard
-from baftd.daemon.runtime._delegation import can_delegate, rank_candidates, round_spacing
+from baftd.daemon.runtime._delegation import rank_candidates, round_spacing
 from baftd.daemon.runtime._progress import DIGESTS, Kinds
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import BaftError, ProtocolError, Unreachable
@@ -157,13 +155,9 @@ async def ask_nodes(
 
 
 async def find_delegates(context: DaemonContext, job: str) -> list[str]:
-    """Return the delegates to try in turn, ending with this node, or none if it should ask all nodes directly."""
-    if not context.coordinator.is_multi_node:
-        return []
-    view = await _recent_nodes(context)
-    if not view.derive(can_delegate):
-        return []
-    others = takewhile(lambda node: node != context.node, _candidates(context, view, job))
+    """Return the delegates to try in turn, ending with this node."""
+    candidates = _candidates(context, await _recent_nodes(context), job)
+    others = takewhile(lambda node: node != context.node, candidates)
     return [*others, context.node]
 
 
@@ -196,11 +190,13 @@ async def ask_delegates(
     *,
     hedge_after: float | None = None,
     follow: Kinds = (),
+    skip_on: type[BaftError] = Unreachable,
 ) -> T:
-    """Return the first reply. The next delegate is asked if one is unreachable, and its other errors are raised.
+    """Return the first reply of the delegates, which are asked in turn.
 
     Args:
         hedge_after: Seconds after which a second delegate is asked too, so that a lost one delays nothing for long.
+        skip_on: The errors after which the next delegate is asked. Others are raised, as is that of the last delegate.
     """
     untried = list(delegates)
     pending: list[asyncio.Task[T]] = []
@@ -214,29 +210,27 @@ async def ask_delegates(
             for task in [task for task in pending if task.done()]:
                 pending.remove(task)
                 is_last = not untried and not pending
-                if is_last or not isinstance(task.exception(), Unreachable):
+                if is_last or not isinstance(task.exception(), skip_on):
                     return task.result()
     finally:
         for task in pending:
             task.cancel()
 
 
+async def ask_any_delegate(context: DaemonContext, request: DelegatedRequest, reply_type: type[T]) -> T:
+    """Have a delegate put a short question to all nodes. It is safe to repeat, so any error leads to the next one."""
+    delegates = await find_delegates(context, request.job)
+    hedge_after = HEDGE_DELAY + await delegate_spacing(context)
+    return await ask_delegates(
+        context, delegates, request, reply_type, DELEGATE_TIMEOUT, hedge_after=hedge_after, skip_on=BaftError
+    )
+
+
 async def ask_through_delegate(
-    context: DaemonContext,
-    request: DelegatedRequest,
-    reply_type: type[T],
-    directly: Callable[[], Awaitable[T]],
+    context: DaemonContext, request: DelegatedRequest, reply_type: type[T], directly: object
 ) -> T:
-    """Have the job's delegate ask all nodes. If there is none, or it fails, call `directly`."""
-    if delegates := await find_delegates(context, request.job):
-        hedge_after = HEDGE_DELAY + await delegate_spacing(context)
-        try:
-            return await ask_delegates(
-                context, delegates, request, reply_type, DELEGATE_TIMEOUT, hedge_after=hedge_after
-            )
-        except BaftError as error:
-            context.log.debug("node_does_not_answer", job=request.job, node=delegates[0], why=error.message)
-    return await directly()
+    """See `ask_any_delegate`."""
+    return await ask_any_delegate(context, request, reply_type)
 
 
 async def idle_seconds(
@@ -253,9 +247,8 @@ async def idle_seconds(
     # Nodes ask with slightly different limits. A round number lets them share a round.
     rounded = 2.0 ** floor(log2(enough)) if 0 < enough < inf else max(enough, 0.0)
     query = IdleQuery(node=context.node, job=job, kinds=list(kinds), enough=rounded)
-    directly = partial(answer_idle_query, context, replace(query, enough=enough))
     try:
-        reply = await ask_through_delegate(context, query, InventoryReply, directly)
+        reply = await ask_any_delegate(context, query, InventoryReply)
     except Unreachable:
         return own
     return min(own, _least_idle(reply.idle, kinds))
@@ -345,18 +338,14 @@ async def expedite_writes(context: DaemonContext, nodes: Iterable[str], job: str
 
 
 async def expedite_all_writes(context: DaemonContext, job: str) -> bool:
-    """Call `expedite_writes` for all other nodes. Return True if a trainer there has died, finished or left."""
-    request = SpreadEnd(node=context.node, job=job)
-
-    async def directly() -> InventoryReply:
-        return await spread_end(context, job, await live_peers(context))
-
-    return (await ask_through_delegate(context, request, InventoryReply, directly)).broken
+    """Have `expedite_writes` called for all live nodes. Return True if a trainer has died, finished or left."""
+    reply = await ask_any_delegate(context, SpreadEnd(node=context.node, job=job), InventoryReply)
+    return reply.broken
 
 
-async def spread_end(context: DaemonContext, job: str, nodes: Iterable[str]) -> InventoryReply:
-    """Call `expedite_writes`, and combine the replies."""
-    answers = await expedite_writes(context, nodes, job)
+async def spread_end(context: DaemonContext, job: str) -> InventoryReply:
+    """Call `expedite_writes` for this node and all other live ones, and combine the replies."""
+    answers = await expedite_writes(context, [context.node, *await live_peers(context)], job)
     return InventoryReply(broken=any(reply.broken for reply in answers.replies.values()))
 
 
@@ -366,8 +355,7 @@ async def count_shards(
     """Wait until all live nodes have digested their sealed slots, and count their shards of `checkpoints`."""
     wanted = sorted((checkpoint.epoch, checkpoint.step) for checkpoint in checkpoints)
     query = ShardCountQuery(node=context.node, job=job, checkpoints=wanted, sure=sure)
-    if not (delegates := await find_delegates(context, job)):
-        return await answer_shard_count(context, query)
+    delegates = await find_delegates(context, job)
     # The delegate waits for as long as any node digests, and the channel's heartbeats reveal its loss.
     return await ask_delegates(context, delegates, query, ShardCount, LONG_DELEGATE_TIMEOUT)
 

@@ -38,7 +38,7 @@ S = TypeVar("S", RanksSummary, EvidenceSummary)
 
 async def ask_gatherer(context: DaemonContext, job: str, query: Query, summary_type: type[S]) -> S:
     """Return a summary of answers that the job's nodes give after this call. Raises `Unreachable`."""
-    delegates = await find_delegates(context, job) or [context.node]
+    delegates = await find_delegates(context, job)
     count = await _count_nodes(context, job)
     spacing = polling_spacing(count)
     timeout = spacing + _live_timeout(query, count) + REPLY_MARGIN
@@ -65,7 +65,7 @@ class Gatherer:
 
     def __init__(self, context: DaemonContext) -> None:
         self._context = context
-        self._rounds = SharedRounds()
+        self._rounds = SharedRounds(context.tasks)
         self._sent: dict[tuple[str, int], dict[str, Evidence]] = {}
         """By job and epoch, the evidence of the nodes that wait for the next round. They need not be asked."""
 

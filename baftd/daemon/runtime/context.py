@@ -70,7 +70,7 @@ class BackgroundTasks:
     """Keeps references to the daemon's background tasks, logs their failures and cancels them at shutdown."""
 
     def __init__(self, counters: Counters, log: Logger) -> None:
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._counters = counters
         self._log = log
 
@@ -80,6 +80,13 @@ class BackgroundTasks:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: work.close())  # it never runs if the task is cancelled before it starts
+        return task
+
+    def start_shared(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine whose result or exception goes to whoever still awaits it. Await it through a shield."""
+        task = start_optional_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         return task
 
     async def _guard(self, work: Coroutine[Any, Any, object], name: str) -> None:

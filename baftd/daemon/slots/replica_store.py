@@ -26,17 +26,10 @@ from baftd.memory.copy_files import ChunkKey, ReplicaFiles, StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.file_range import FileRange
 
-__all__ = ["MAX_AUX_BYTES", "ChunkLocation", "LocalShard", "ReplicaStore", "digests_of"]
+__all__ = ["MAX_AUX_BYTES", "ChunkLocation", "LocalShard", "ReplicaStore"]
 
 MAX_AUX_BYTES = 8 << 20
 """Maximum bytes per shard in an auxiliary-state replica, which costs a few milliseconds of CPU."""
-SAMPLE_CHUNKS = 64
-"""Number of chunk digests that nodes exchange to find out which of them hold the same tensors."""
-
-
-def digests_of(shard: ShardMetadata) -> Iterator[bytes]:
-    """Iterate over a shard's chunk digests in order."""
-    return (shard.digests[at : at + DIGEST_BYTES] for at in range(0, len(shard.digests), DIGEST_BYTES))
 
 
 def _stored_bytes(copy: StoredReplica) -> int:
@@ -74,8 +67,6 @@ class ReplicaStore:
         self._readers: Counter[tuple[int, int]] = Counter()
         self.requested_in: dict[int, int] = {}
         """Rank -> the epoch of the last attempt that asked this node to hold its replica."""
-        self._digest_cache: tuple[frozenset[bytes], frozenset[bytes]] = (frozenset(), frozenset())
-        """The root digests of the shards last examined, and the digests of all their chunks."""
         self._placement = Placement(None)
 
     @property
@@ -222,17 +213,6 @@ class ReplicaStore:
         held = [self._machine.find_slot(rank, checkpoint) for rank in self._machine.tables]
         return [LocalShard(slot.shard, slot.index) for slot in held if slot is not None and slot.shard is not None]
 
-    def count_shared_chunks(self, checkpoint: CheckpointId, chunks: Sequence[bytes]) -> int:
-        """Count the digests in `chunks` that occur in local slots of `checkpoint`.
-
-        The result is cached, because every node asks for every replicated step.
-        """
-        shards = [one.shard for one in self.local_shards(checkpoint)]
-        roots = frozenset(shard.root_digest for shard in shards)
-        if self._digest_cache[0] != roots:
-            self._digest_cache = roots, frozenset(digest for shard in shards for digest in digests_of(shard))
-        return sum(digest in self._digest_cache[1] for digest in chunks)
-
     def chunks(self, own: Sequence[LocalShard], *, tensors: bool = False) -> dict[ChunkKey, ChunkLocation]:
         """Map (digest, length) to the location of each chunk of these shards, or of their tensors only.
 
@@ -254,11 +234,6 @@ class ReplicaStore:
         chunks = list(self.chunks(own, tensors=True))
         largest = max((length for _, length in chunks), default=0)
         return [digest for digest, length in chunks if 2 * length >= largest]
-
-    def sample(self, own: Sequence[LocalShard]) -> list[bytes]:
-        """Return evenly spaced `large_chunks`, by which other nodes estimate how much of the data they already hold."""
-        large = self.large_chunks(own)
-        return large[:: -(-len(large) // SAMPLE_CHUNKS) or 1]
 
     # ------------------------------------------------------------------ sending
 

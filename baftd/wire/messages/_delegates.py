@@ -1,7 +1,4 @@
-"""Requests to a job's delegate, which are sent only if no daemon is older than 0.6.0.
-
-See `baftd.daemon.runtime._delegation`.
-"""
+"""Requests to a job's delegate. See `baftd.daemon.runtime._delegation`."""
 
 from __future__ import annotations
 
@@ -50,9 +47,8 @@ class PlacementReply(Message, tag="placement_reply"):
     """Reply to `PlacementRequest`. See `HolderChoice` and `ParityLayout`."""
 
     ring_id: Count
-    """Changes when a node appears, is labeled or is upgraded, which moves the replicas of all."""
+    """Changes when a node appears or is labeled, which moves the replicas of all."""
     valid_for: Seconds
-    is_legacy: bool = False
     has_node_outside: bool = False
     """Whether the attempt has a node outside the sender's domain."""
     has_twin_inside: bool = False

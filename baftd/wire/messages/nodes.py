@@ -340,24 +340,18 @@ class ReplicaProbeRequest(NodeMessage, tag="keeper_request"):
     job: Job
     token: WireToken
     step: Count = 0
-    chunks: list[Digest] = []
-    """Digests of a sample of large chunks from the sender's shards at `step`."""
     measure: bool = False
     """Also report `shard_bytes` and `capacity`."""
     stride: Count = 0
-    """If set, the sender is a delegate. Also report `sketch` with this stride, `has_step` and `ranks`."""
+    """If set, also report `sketch` with this stride, `has_step` and `ranks`."""
 
 
 class ReplicaProbeReply(Message, tag="keeper_reply"):
     """Reply to `ReplicaProbeRequest`."""
 
     takes_part: bool = False
-    alike: Count = 0
-    """Number of the sampled chunks that the node's own slots contain at the same step."""
     stopping: bool = False
     """The daemon is shutting down, so its node may be about to lose its memory."""
-    spreads: bool = False
-    """The daemon pairs distant nodes and knows `ReplicateRequest.priority`. Releases up to 0.4.0 do neither."""
     shard_bytes: Count = 0
     """The size of the node's own shards at that step."""
     capacity: Count = 0

@@ -9,7 +9,8 @@ import pytest
 from baftd.checkpoint.redundancy import _job_placement
 from baftd.checkpoint.redundancy._holder_search import MAX_FULL_NODES, MAX_SUBSTITUTES
 from baftd.checkpoint.redundancy._job_placement import JobPlacement, is_outside, make_sketch, sketch_stride
-from baftd.checkpoint.redundancy.placement import HolderRing, PlacementCandidate, choose_holders
+from baftd.checkpoint.redundancy.placement import HolderRing, PlacementCandidate
+from tests.support.placement import choose_holders
 
 
 def chunks(owner: object, count: int) -> list[bytes]:

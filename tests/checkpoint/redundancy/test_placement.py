@@ -7,7 +7,8 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority, ReplicaBudget
-from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups, rank_holders
+from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups
+from tests.support.placement import rank_holders
 
 
 def place(racks, *, twins=1, overlap=64, copies=1):

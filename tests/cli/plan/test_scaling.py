@@ -11,10 +11,11 @@ import pytest
 
 from baftd.capacity import reshard
 from baftd.checkpoint.planning.assignment import assign_to_all_holders
-from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
+from baftd.checkpoint.redundancy.placement import PlacementCandidate
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, ReplicaPlan
 from baftd.checkpoint.sharding.layout import LayoutBuilder
 from tests.support.cli import Cli
+from tests.support.placement import rank_holders
 
 
 def declare(name: str, tensors: int, shards: int, replicas: int) -> str:

@@ -20,14 +20,10 @@ from baftd.daemon.replication import patches
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.daemon.slots import replica_store
-from baftd.daemon.slots.replica_store import digests_of
 from baftd.errors import Degraded, NoRoom, TryAgain, VerificationFailed
 from baftd.memory.copy_files import StoredReplica
 from baftd.wire.messages.nodes import (
     FetchRequest,
-    ReplicaProbeReply,
-    ReplicaProbeRequest,
     ReplicateReply,
     ReplicateRequest,
 )
@@ -239,30 +235,6 @@ def test_a_copy_is_lent_no_longer_where_nobody_waits_for_the_answer(
                 b.job.replicas.release_buffer(
                     0, place, StoredReplica(replace(held.shard, step=step), (1,), ((0, 1),), place)
                 )
-
-    asyncio.run(body())
-
-
-def test_hundreds_of_nodes_that_ask_what_is_alike_cost_what_one_does(
-    shm_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each asks all others, of every step that is copied: a node may hold 100,000 chunks."""
-
-    async def body() -> None:
-        async with two_nodes(shm_path, make_slot(shm_path, step=9)) as (a, _, _):
-            (held,) = a.job.machine.inventory().shards
-            chunks, read = list(digests_of(held.shard)), []
-            monkeypatch.setattr(replica_store, "digests_of", lambda shard: read.append(shard) or digests_of(shard))
-            monkeypatch.setattr(a.job.machine, "participates_in", lambda token: True)
-            token = wire_token(held.shard.token)
-            for number in range(512):
-                ask = ReplicaProbeRequest(
-                    node=f"node-{number}", job=JOB, token=token, step=9, chunks=[*chunks, bytes(16)]
-                )
-                assert ReplicaReceiver(a.context).describe_participation(a.job, ask) == ReplicaProbeReply(
-                    takes_part=True, alike=len(chunks), spreads=True
-                )
-            assert len(read) == 1
 
     asyncio.run(body())
 

@@ -15,31 +15,52 @@ from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.node.slots import Slot
 from baftd.daemon.replication._census import MEMBERSHIP_TTL, REQUEST_TIMEOUT, UNRESPONSIVE_NODE_TIMEOUT
+from baftd.daemon.replication._placement_service import PlacementService
+from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.replicator import Replicator
-from baftd.errors import Unreachable
+from baftd.errors import TryAgain, Unreachable
+from baftd.wire.messages._delegates import PlacementRequest
 from baftd.wire.messages.nodes import (
     NodeReply,
     NodeRequest,
+    RankPresence,
+    RendezvousRequest,
     ReplicaProbeReply,
     ReplicaProbeRequest,
     ReplicateReply,
     ReplicateRequest,
 )
-from tests.support.bulk_nodes import two_nodes
+from tests.support.bulk_nodes import JOB, two_nodes
 from tests.support.images import make_slot
 
 
+def serve_placements(node, monkeypatch):
+    """Let a node answer its own requests as the delegate of its job."""
+    service, receiver = PlacementService(node.context), ReplicaReceiver(node.context)
+
+    async def handle(sender, message):
+        if isinstance(message, PlacementRequest):
+            return await service.place(message)
+        return await receiver.probe(node.job, message)
+
+    monkeypatch.setattr(node.job.machine, "participates_in", lambda token: True)
+    node.context.handle_peer_request = handle
+    return service
+
+
 def test_a_node_out_of_reach_does_not_hold_every_copy_up(shm_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its lease is good, for others reach it; this node has another one to keep its copies."""
+    """Its lease is good, for others reach it. The first delegate cannot reach this node, which then takes a census."""
     waited: list[float] = []
     kept: asyncio.Queue[str] = asyncio.Queue()
 
     async def ask(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+        if isinstance(message, PlacementRequest):
+            raise TryAgain(f"node {node} has not found node node-a among the nodes of the attempt.")
         if node == "node-c":
             waited.append(timeout)
             raise Unreachable(f"node {node} does not answer.")
         if isinstance(message, ReplicaProbeRequest):
-            return ReplicaProbeReply(takes_part=True, alike=1)
+            return ReplicaProbeReply(takes_part=True, has_step=True)
         assert isinstance(message, ReplicateRequest)
         kept.put_nowait(node)
         return ReplicateReply(complete=True)
@@ -54,6 +75,10 @@ def test_a_node_out_of_reach_does_not_hold_every_copy_up(shm_path: Path, monkeyp
             monkeypatch.setattr(links, "request", ask)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
             monkeypatch.setattr(a.context, "clock", lambda: clock[0])
+            a.context.leaders[JOB] = "node-b"
+            service, ranks = serve_placements(a, monkeypatch), [RankPresence(rank=1, pid=7)]
+            for name in ("node-b", "node-c"):
+                service.on_rendezvous(RendezvousRequest(JOB, held.shard.token.incarnation, 2, ranks, node=name))
             protector = Replicator(a.context, a.job)
             for clock[0] in (0.0, MEMBERSHIP_TTL / 2, MEMBERSHIP_TTL):
                 protector.start(StartReplication(held.shard.token, held.shard.checkpoint, (held.shard,)))
@@ -93,6 +118,7 @@ def test_what_the_event_loop_changes_is_read_by_it(shm_path: Path, monkeypatch: 
                 readers.add(threading.current_thread())
                 return truth(rank, checkpoint)
 
+            serve_placements(a, monkeypatch)
             monkeypatch.setattr(a.job.machine, "find_slot", holding)
             monkeypatch.setattr(a.job.machine, "copy_failed", lambda *args: failed.set() or Effects())
             Replicator(a.context, a.job).start(StartReplication(held.shard.token, held.shard.checkpoint, (held.shard,)))

@@ -5,27 +5,43 @@ from types import SimpleNamespace
 
 import pytest
 
-from baftd import __version__
+from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.daemon.runtime._delegation import SharedRounds, can_delegate, rank_candidates
-from baftd.daemon.runtime._fanout import ask_delegates
-from baftd.errors import Degraded, Unreachable
+from baftd.daemon.runtime._delegation import SharedRounds, rank_candidates, round_spacing
+from baftd.daemon.runtime._fanout import ask_delegates, find_delegates
+from baftd.daemon.runtime.context import BackgroundTasks
+from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.wire.messages import Ack
 from baftd.wire.messages._delegates import SpreadEnd
 
 
-def lease(name: str, version: str = __version__, *, alive: bool = True, stopped: bool = False) -> NodeLease:
-    return NodeLease(NodeInfo(name, "0" * 32, version=version), alive, 0.0, stopped)
+def lease(name: str, *, stopped: bool = False) -> NodeLease:
+    return NodeLease(NodeInfo(name, "0" * 32), True, 0.0, stopped)
 
 
 CLUSTER = [lease(f"n{index}") for index in range(64)]
 
 
-def test_nodes_ask_directly_in_a_small_cluster_or_beside_an_older_daemon() -> None:
-    assert can_delegate(CLUSTER[:5])
-    assert not can_delegate(CLUSTER[:4])
-    assert not can_delegate([*CLUSTER, lease("old", "0.5.0")])
-    assert can_delegate([*CLUSTER, lease("old", "0.5.0", alive=False)])
+@pytest.mark.parametrize("size", [1, 2, 4, 64])
+def test_a_node_is_its_own_last_delegate_in_a_cluster_of_any_size(size) -> None:
+    async def nodes(*, max_age):
+        return NodeView(CLUSTER[:size])
+
+    leader = f"n{size - 1}"
+    context = SimpleNamespace(
+        node="n0",
+        leaders={"job": leader},
+        roster=lambda job: None,
+        settings=SimpleNamespace(node_lease=10),
+        coordinator=SimpleNamespace(nodes=nodes),
+    )
+    delegates = asyncio.run(find_delegates(context, "job"))
+    assert (delegates[0], delegates[-1]) == (leader, "n0")
+    assert len(set(delegates)) == len(delegates)
+
+
+def test_a_single_node_does_not_wait_between_rounds() -> None:
+    assert round_spacing(1) == 0 < round_spacing(2)
 
 
 def test_the_leader_goes_first_and_other_jobs_nodes_last() -> None:
@@ -38,7 +54,7 @@ def test_the_leader_goes_first_and_other_jobs_nodes_last() -> None:
 
 def test_a_call_gets_the_result_of_a_round_that_begins_after_it() -> None:
     async def body() -> None:
-        rounds, begun, release = SharedRounds(), asyncio.Event(), asyncio.Event()
+        rounds, begun, release = SharedRounds(BackgroundTasks(None, None)), asyncio.Event(), asyncio.Event()
         numbers = iter(range(10))
 
         async def work() -> int:
@@ -57,7 +73,29 @@ def test_a_call_gets_the_result_of_a_round_that_begins_after_it() -> None:
     asyncio.run(asyncio.wait_for(body(), 20))
 
 
-def ask(*behaviors: str) -> list[str]:
+def test_a_round_outlives_its_caller_but_not_the_daemon() -> None:
+    async def body() -> None:
+        tasks, begun, ended = BackgroundTasks(None, None), asyncio.Event(), asyncio.Event()
+
+        async def work() -> None:
+            begun.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                ended.set()
+
+        caller = asyncio.ensure_future(SharedRounds(tasks).join("key", 0.0, work))
+        await begun.wait()
+        caller.cancel()
+        await asyncio.wait([caller])
+        assert not ended.is_set()
+        await tasks.close()
+        assert ended.is_set()
+
+    asyncio.run(asyncio.wait_for(body(), 20))
+
+
+def ask(*behaviors: str, **options) -> list[str]:
     """Ask delegates that are named after what they do, and return those that were asked."""
     asked = []
 
@@ -70,7 +108,7 @@ def ask(*behaviors: str) -> list[str]:
         return Ack()
 
     context, request = SimpleNamespace(node="own", ask=answer), SpreadEnd(node="own", job="job")
-    asyncio.run(asyncio.wait_for(ask_delegates(context, behaviors, request, Ack, 60, hedge_after=0.05), 20))
+    asyncio.run(asyncio.wait_for(ask_delegates(context, behaviors, request, Ack, 60, hedge_after=0.05, **options), 20))
     return asked
 
 
@@ -80,3 +118,4 @@ def test_the_next_delegate_stands_in_for_one_that_is_down_or_hangs() -> None:
         ask("down", "down")
     with pytest.raises(Degraded):
         ask("refuses", "answers")
+    assert ask("refuses", "answers", skip_on=BaftError) == ["refuses", "answers"]

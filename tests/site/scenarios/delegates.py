@@ -1,4 +1,4 @@
-"""Jobs in a cluster that is large enough for one daemon to ask all nodes on behalf of the others."""
+"""One daemon asks all nodes on behalf of the others. These clusters are large enough to tell that from the counts."""
 
 from collections import Counter, defaultdict
 from signal import SIGKILL, SIGSTOP, SIGTERM
