@@ -56,10 +56,4 @@ class RealJobs:
         return {
             *((job, f"epoch {one.epoch}") for job, one in reply.progress.items()),
             *((job.job, f"pid {client.pid}") for job in reply.jobs for client in job.clients),
-            # A daemon before 0.5.0 reports no epoch.
-            *(
-                (job, f"step {one.step}")
-                for job, one in reply.progress.items()
-                if job in reply.finished and not one.epoch
-            ),
         }

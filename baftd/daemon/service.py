@@ -97,7 +97,6 @@ from baftd.wire.messages import (
     BubblesRequest,
     Declare,
     ErrorReply,
-    FetchChunks,
     Finish,
     GcRequest,
     Hello,
@@ -149,7 +148,7 @@ SIGNAL_ITERATIONS = 3
 """Event loop iterations within which the handler of a delivered signal has run."""
 _QUERIES = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
 _LONG_COMMANDS = ListRequest | VerifyRequest | GcRequest
-_LONG_CALLS = Declare | FetchChunks | LeaseChunks | ListShards | Save | Finish | PinRequest
+_LONG_CALLS = Declare | LeaseChunks | ListShards | Save | Finish | PinRequest
 
 
 @dataclass

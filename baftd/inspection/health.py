@@ -63,8 +63,6 @@ def job_health(status: StatusReply, name: str) -> Literal["degraded", "warning",
     incident = status.progress[name].incident if state else None
     if "warning" in severities or state == "failed" or (incident is not None and incident.is_ongoing):
         return "warning"
-    if not state and job is not None:  # a daemon before 0.3.0 reports only its own ranks
-        return "healthy" if any(client.state == "training" for client in job.clients) else ""
     return "healthy" if state in ("training", "paused") else ""
 
 
@@ -106,7 +104,7 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
 
 def rank_state(job: JobStatus, client: ClientStatus) -> str:
     """Return a rank's state as it is shown to people, for whom one that was terminated has not died."""
-    was_terminated = client.was_terminated or job.outcome == "stopped"  # Releases up to 0.5.0 report only the latter.
+    was_terminated = client.was_terminated or job.outcome == "stopped"  # Older state files record only the latter.
     return "terminated" if client.state == "dead" and was_terminated else client.state
 
 

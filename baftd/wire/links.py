@@ -23,7 +23,6 @@ import msgspec
 import zmq
 import zmq.asyncio
 
-from baftd import __version__
 from baftd.checkpoint.model.membership import PROTOCOL_HINT, NodeInfo, describe_protocol_mismatch
 from baftd.errors import BaftError, Fenced, FormatError, JobNameError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.settings.addresses import is_loopback, join_address, parse_address
@@ -240,18 +239,10 @@ class Links:
         try:
             reply = await (self._ask_self if node == self.node else self._ask)(node, message, timeout)
         finally:
-            link = self._links.get(node)
             self._end_request(node)
-        if not isinstance(reply, ErrorReply):
-            return reply
-        if reply.field == "type" and link is not None and link.peer.version not in ("", __version__):
-            raise ProtocolError(
-                f"its daemon runs baftd {link.peer.version}, which does not support the {type(message).__name__} of "
-                f"baftd {__version__} on node {self.node}.",
-                field="type",
-                hint=f"Upgrade the daemon of node {node}, then try again.",
-            )
-        raise codec.reply_error(reply)
+        if isinstance(reply, ErrorReply):
+            raise codec.reply_error(reply)
+        return reply
 
     def _end_request(self, node: str) -> None:
         self._asking[node] -= 1

@@ -8,6 +8,7 @@ from baftd import __version__
 from baftd.checkpoint.sharding.layout import LayoutBuilder, RankPosition
 from baftd.checkpoint.sharding.ranges import full_box
 from baftd.wire.messages import ClientStatus, JobStatus, LayoutReply, PacingStatus, RankLayout, RankPacing, StatusReply
+from baftd.wire.messages.progress import JobProgress
 
 MIB = 1 << 20
 
@@ -18,7 +19,6 @@ FOUR_STAGES = {
     "tensors": [{"name": "w.{i}", "each": {"i": 4}, "along": {"i": "pp"}, "shape": [1 << 20], "dtype": "F32"}],
 }
 """4 MiB on each of four stages."""
-
 
 STATUS = StatusReply(
     node="node-a",
@@ -47,6 +47,7 @@ STATUS = StatusReply(
             slot_bytes=12 << 20,
         )
     ],
+    progress={"gpt": JobProgress(state="training", step=12)},
 )
 
 

@@ -9,7 +9,6 @@ from baftd import __version__
 from baftd.protocol import PROTOCOL
 
 __all__ = [
-    "FIRST_RELEASE",
     "PROTOCOL_HINT",
     "NodeInfo",
     "NodeLease",
@@ -18,8 +17,6 @@ __all__ = [
     "running_nodes",
 ]
 
-FIRST_RELEASE = "0.1.0"
-"""The release without pins, snapshots on demand and incremental checkpoints."""
 PROTOCOL_HINT = "End the cluster's jobs and stop all of its daemons, then start them with one version."
 
 

@@ -40,12 +40,7 @@ def assign_shards(plan: RestorePlan, rank_nodes: Mapping[int, str]) -> dict[int,
 
 
 def assign_readers(
-    plan: RestorePlan,
-    stores: Mapping[str, str],
-    leader: str,
-    *,
-    outdated: Container[str] = (),
-    avoided: Container[str] = (),
+    plan: RestorePlan, stores: Mapping[str, str], leader: str, *, avoided: Container[str] = ()
 ) -> dict[int, str]:
     """Map saved ranks to the node that reads their shard without keeping it.
 
@@ -53,23 +48,18 @@ def assign_readers(
 
     Args:
         stores: Each live node -> the ID of its durable tier.
-        outdated: The nodes that can only send their shards. The leader and the other nodes with shards stand in.
         avoided: The nodes that get no shard that another node could read.
     """
     by_store: dict[str, list[tuple[int, str]]] = {}
     for node in sorted(stores):
-        if node not in outdated and node not in avoided:
+        if node not in avoided:
             by_store.setdefault(stores[node], []).append((0, node))
-    holders = {stored.source.node for stored in plan.sources.values() if stored.source.tier != "durable"}
-    stand_ins = [(0, node) for node in sorted({leader, *holders}) if node not in outdated]
     readers = {}
     for rank, stored in sorted(plan.sources.items(), key=lambda item: -item[1].shard.image_length):
         holder = stored.source.node or leader
         is_shared = stored.source.tier == "durable" and stores.get(holder) in by_store
         if is_shared:
             readers[rank] = _take_least_loaded(by_store[stores[holder]], stored.shard.image_length)
-        elif holder in outdated:
-            readers[rank] = _take_least_loaded(stand_ins, stored.shard.image_length)
         else:
             readers[rank] = holder
     return readers

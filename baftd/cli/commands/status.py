@@ -193,7 +193,7 @@ def _print_status(reply: StatusReply, job: str | None, where: str, *, verbose: b
     if where and not reply.jobs and not _has_role(reply.node, others):
         notes.append(f"No job {job} on {where}." if job else f"No job on {where}.")
     notes += _ended_notes(ended, others)
-    # Daemons before 0.3.0 report only where a job runs.
+    # A reply has the progress of only so many jobs of other nodes.
     notes += [_runs_on(name, nodes) for name, nodes in reply.elsewhere.items() if name not in others]
     if notes:
         for note in (*notes, ""):
@@ -297,11 +297,10 @@ def _node_lines(nodes: Sequence[NodeStatus]) -> Iterator[str]:
 
 def _print_job(job: JobStatus, reply: StatusReply, where: str, *, verbose: bool) -> None:
     has_coordinator = reply.coordinator_away is None
-    progress = reply.progress.get(job.job)
-    # A daemon before 0.3.0 knows only the states of its own ranks.
-    state = progress.state if progress is not None else "/".join(sorted({client.state for client in job.clients}))
+    progress = reply.progress.get(job.job)  # A daemon keeps the records of only so many jobs.
+    state = progress.state if progress is not None else "unknown"
     step = job.highest_step if progress is None else max([progress.step, *job.committed.values()])
-    print_wrapped(_headline(reply, job.job, state or "no local ranks", step, job.world))
+    print_wrapped(_headline(reply, job.job, state, step, job.world))
     lines = [*_progress_lines(reply, job.job, where)] if progress is not None else []
     lines += [*_checkpoint_lines(job, step, has_coordinator=has_coordinator), _snapshot_summary(job)]
     if job.pacing is not None:

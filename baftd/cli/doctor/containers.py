@@ -14,7 +14,7 @@ __all__ = ["check_shared_memory"]
 
 def check_shared_memory(shm_dir: Path, status: StatusReply) -> list[Finding]:
     """Return a failure if the daemon's `shm_dir` is neither at its own path nor at this process's `shm_dir`."""
-    if not status.shm_dir_id:  # release 0.1.0 does not report it
+    if not status.shm_dir_id:  # The daemon has not measured its memory yet.
         return []
     for path in (status.shm_dir, shm_dir):
         with contextlib.suppress(PermissionError):

@@ -1,7 +1,6 @@
 """Have all nodes verify a checkpoint's shards, or write them to the durable tier, without moving them into slots.
 
-This is the side of the daemon that leads. `baftd.daemon.recovery._shard_worker` is that of each node. A daemon before
-0.6.0 does no such work, so other nodes read its shards over the network.
+This is the side of the daemon that leads. `baftd.daemon.recovery._shard_worker` is that of each node.
 """
 
 from __future__ import annotations
@@ -31,11 +30,9 @@ from baftd.daemon.runtime._fanout import MAX_REQUEST_SECONDS, ask_node, ask_node
 from baftd.daemon.runtime._progress import LOADS, WRITES
 from baftd.daemon.runtime.context import start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.errors import BaftError, Degraded, ProtocolError
+from baftd.errors import BaftError, Degraded
 from baftd.wire.messages.nodes import (
     BadShard,
-    InventoryReply,
-    InventoryRequest,
     OperationReply,
     OperationRequest,
     ShardWorkReply,
@@ -71,7 +68,6 @@ class ShardOperation:
         self._request = OperationRequest(job.name, secrets.token_hex(8), pauses_retention, node=job.context.node)
         self._stores: dict[str, str] = {job.context.node: ""}
         """Each node that takes part -> the ID of its durable tier."""
-        self._outdated: set[str] = set()
         self._unresponsive: set[str] = set()
         self._finished_bytes = 0
         self._running_bytes: dict[str, int] = {}
@@ -92,21 +88,12 @@ class ShardOperation:
         finally:
             await cancel_and_wait(renewing)
             request = structs.replace(self._request, has_ended=True, slots="release" if self.slots else "")
-            answers = await ask_nodes(self._context, self._current_nodes, request, OperationReply)
+            answers = await ask_nodes(self._context, sorted(self._stores), request, OperationReply)
             answers.log_errors(self._context, self._job.name)
 
     def include(self, leases: Iterable[NodeLease]) -> None:
         """Add the live nodes among `leases` to the operation."""
         self._stores.update({lease.info.name: lease.info.store for lease in leases if lease.alive})
-
-    @property
-    def has_outdated_nodes(self) -> bool:
-        """Whether any daemon is from before 0.6.0."""
-        return bool(self._outdated)
-
-    @property
-    def _current_nodes(self) -> list[str]:
-        return sorted(self._stores.keys() - self._outdated)
 
     async def _keep_renewing(self) -> None:
         while True:
@@ -115,16 +102,11 @@ class ShardOperation:
 
     async def renew(self) -> None:
         """Renew the operation on all nodes. One that misses this fails later, if its work is needed."""
-        context = self._context
         request = structs.replace(self._request, slots=self.slots)
-        answers = await ask_nodes(context, self._current_nodes, request, OperationReply)
-        self._outdated.update(node for node, error in answers.errors.items() if isinstance(error, ProtocolError))
+        answers = await ask_nodes(self._context, sorted(self._stores), request, OperationReply)
         self._unresponsive = set(answers.errors)
         for node in self._running_bytes.keys() & answers.replies.keys():
             self._running_bytes[node] = answers.replies[node].done
-        if self._request.pauses_retention:  # An older daemon does that only together with holding its slots.
-            hold = InventoryRequest(node=context.node, job=self._job.name, hold=True, rescue=True, epochs=False)
-            await ask_nodes(context, self._outdated, hold, InventoryReply)
 
     # ------------------------------------------------------------------ verifying
 
@@ -231,7 +213,7 @@ class ShardOperation:
             self.total = 0
 
     def _assign(self, plan: RestorePlan, avoided: Collection[str]) -> dict[int, str]:
-        return assign_readers(plan, self._stores, self._context.node, outdated=self._outdated, avoided=avoided)
+        return assign_readers(plan, self._stores, self._context.node, avoided=avoided)
 
     async def _distribute(
         self, plan: RestorePlan, readers: Mapping[int, str], write_as: FencingToken | None = None

@@ -12,7 +12,6 @@ from baftd.checkpoint.model.ids import check_job_name
 from baftd.daemon.handlers._delegate import DelegateHandler
 from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.interim.coordinator import ClusterCoordinator
-from baftd.daemon.job._liveness import is_alive_here
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery._inventory_request import pack_requested, read_requested
@@ -239,7 +238,6 @@ class PeerHandler:
             broken=any(
                 client.state is not ClientState.TRAINING or not self._clients.check_alive(client) for client in known
             ),
-            advances=is_alive_here(report),
             report=report,
             reached=job.highest_step,
             digests=job.equality.answer(message.digests),

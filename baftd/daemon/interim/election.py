@@ -23,8 +23,6 @@ FIRST_CANDIDATES = 8
 """The nodes that are asked first if that of rank 0 is not known. It is usually among them."""
 SECONDS_PER_CONNECTION = 0.005
 """What the host allows itself for connecting to each node, in addition to the time for an answer."""
-_OLDER_RELEASES = ("0.1.", "0.2.")
-"""Version prefixes of the daemons that would log a probe as an invalid request."""
 
 _Replies = Mapping[str, InterimProbeReply]
 
@@ -80,10 +78,9 @@ async def _ask(
     is_enough: Callable[[_Replies], bool],
 ) -> tuple[_Replies, list[str]]:
     """Ask nodes concurrently until the replies are enough. Return them, and why the other nodes gave none."""
-    errors = [f"node {one.name} runs baftd {one.version}" for one in nodes if one.version.startswith(_OLDER_RELEASES)]
-    names = [one.name for one in nodes if not one.version.startswith(_OLDER_RELEASES)]
+    names = [node.name for node in nodes]
     answers = await ask_nodes(context, names, probe, InterimProbeReply, timeout, until=is_enough)
-    return answers.replies, errors + [error.message.rstrip(".") for error in answers.errors.values()]
+    return answers.replies, [error.message.rstrip(".") for error in answers.errors.values()]
 
 
 def _not_found(ranks: Iterable[int], errors: Sequence[str]) -> Unreachable:

@@ -12,5 +12,5 @@ async def request_exact_step(context: DaemonContext, job: str, token: FencingTok
     """Request a step of the attempt that all ranks keep in memory. Log a failure."""
     try:
         await context.coordinator.submit(job, WantOlder(token, step))
-    except BaftError as error:  # such as an interim coordinator of an earlier release
+    except BaftError as error:
         context.log.warning("durable_write_failed", job=job, step=step, why=str(error), note="it stays in memory")

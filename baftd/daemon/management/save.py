@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from msgspec import structs
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.membership import FIRST_RELEASE, running_nodes
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job._durable_write import required_view
@@ -55,7 +54,7 @@ class JobSaver:
             UsageError: The job is unknown.
             NothingRestorable: The job is not running and has no checkpoint.
             TryAgain: The job is starting, or its ranks took no common snapshot in time.
-            Degraded: The trainers cannot take snapshots on demand, or the durable write failed.
+            Degraded: The durable write failed.
         """
         return await self._delegate(
             DelegatedSave(
@@ -85,8 +84,6 @@ class JobSaver:
             return await self._save_running(request, signaled, step, await self._requester.broadcast(name, signaled))
         view = await required_view(context, name)
         token = view.token
-        if any(node.version == FIRST_RELEASE for node in running_nodes(await context.coordinator.nodes())):
-            await read_catalog(context, name)  # refuses, and names the node
         replies = await self._requester.broadcast(name, token) if token is not None else {}
         ranks = _ranks(replies)
         if token is not None and ranks:
@@ -128,12 +125,7 @@ class JobSaver:
         context, name = self._context, request.job
         view = await required_view(context, name)
         step = max(step, view.restored.step if view.restored is not None else 1)
-        outdated = [rank.rank for rank in _ranks(replies) if not rank.accepts_requests]
-        if any(node.version == FIRST_RELEASE for node in running_nodes(await context.coordinator.nodes())):
-            answered = {rank.rank for rank in _ranks(replies)}  # such a daemon does not pass the request on
-            outdated = sorted({*outdated, *(set(range(view.lineage[0].world)) - answered)})
-        if not outdated:
-            view, replies = await self._wait_for_commit(request, token, step, replies)
+        view, replies = await self._wait_for_commit(request, token, step, replies)
         if view.token != token:
             raise TryAgain(f"job {name} was restarted while it was being saved.", hint="Repeat the command.")
         holder = next((node for node, reply in replies.items() if reply.ranks), None)
@@ -141,15 +133,7 @@ class JobSaver:
             return await self._save_stopped(request, await read_catalog(context, name))
         if view.committed is not None and view.committed.step >= step:
             return await self._persist(request, view, view.committed, holder)
-        error: BaftError
-        if outdated:
-            error = Degraded(
-                f"job {name} cannot take a snapshot on demand, because of baftd 0.1.0 in {format_ranks(outdated)}.",
-                hint="Upgrade the daemons of these ranks and restart the job with this version of baftd, or call "
-                "ckpt.save() in the training script.",
-            )
-        else:
-            error = _timeout_error(request, step, view.lineage[0].world, replies)
+        error = _timeout_error(request, step, view.lineage[0].world, replies)
         error.message += " " + await self._persist_fallback(request, view, holder)
         raise error
 

@@ -34,14 +34,14 @@ def _chosen_by(spec: RestoreSpec) -> ChosenBy:
 
 
 def find_undone_rollback(job: LocalJob, message: Restored) -> UsageError | None:
-    """Return an error if a rank has kept an abandoned checkpoint of its own, as trainers before 0.6.0 do."""
+    """Return an error if a rank has kept an abandoned checkpoint of its own."""
     if choose_checkpoint(message.initial_step, message.step, job.machine.history.rollback) != "rolled_back":
         return None
     return UsageError(
         f"job {job.name} was rolled back and resumes from step {message.step}, but rank {message.rank} would continue "
         f"from the script's checkpoint of step {message.initial_step}.",
-        hint="Do not load that checkpoint, or upgrade the trainer's baftd. A direct caller of Session.resume() must "
-        "also pass follows_rollback=True. To continue from that checkpoint on purpose, pass fresh=True for one launch.",
+        hint="Do not load that checkpoint. A direct caller of Session.resume() must also pass follows_rollback=True. "
+        "To continue from that checkpoint on purpose, pass fresh=True for one launch.",
     )
 
 

@@ -226,8 +226,6 @@ class Selection(Restore):
     async def _choose_holders(self) -> dict[int, str]:
         """Map the ranks whose shards are loaded into slots now to their nodes."""
         context, sources = self._context, self.plan.sources
-        if self._operation.has_outdated_nodes:  # They can save a step only from slots.
-            return {rank: held.source.node for rank, held in sources.items() if held.source.tier == "peer"}
         if context.coordinator.is_multi_node or await find_oversized(context, self._job.name, sources):
             return {}
         # All ranks will run on this node.

@@ -69,7 +69,7 @@ class RendezvousLeader:
             try:
                 rendezvous.report_ranks(
                     message.incarnation, message.world, node, message.ranks, clock(), lost=message.lost,
-                    complete=bool(message.complete),
+                    complete=message.complete,
                 )  # fmt: skip
             except RankError as error:  # two nodes disagree, so this attempt can never complete
                 rendezvous.fail(message.incarnation, error)
@@ -88,7 +88,7 @@ class RendezvousLeader:
             remaining = until - clock()
             # Reply at once when all ranks have arrived, so that a later leader knows that absent ranks are lost, not
             # late.
-            complete = message.complete is False and not phase.missing
+            complete = not message.complete and not phase.missing
             if remaining <= 0 or job.closed or complete or (phase.kind != message.known and phase.kind != "waiting"):
                 return _to_wire(phase)
             try:

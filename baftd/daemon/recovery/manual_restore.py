@@ -148,7 +148,7 @@ class ManualRestoreHandler:
     async def _check_command(self, command: _Command, message: RestoreRequest, peer: Peer | None) -> None:
         """Cancel the restore and raise `TryAgain`, unless the command is known to be waiting now.
 
-        That cannot be known of a command before 0.6.0 on another host, which sends no queries.
+        That cannot be known of a request from another host without `command`, such as the dry run of `baftd export`.
         """
         if peer is not None:
             report = command.progress(self._context.clock()) or ResumeProgress(phase="restoring")

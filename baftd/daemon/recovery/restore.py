@@ -42,7 +42,6 @@ from baftd.checkpoint.recovery.distribution import (
     redundant_slots,
     split_plan,
 )
-from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, newest_restorable, restorable
 from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._restore_spec import RestoreSpec
@@ -81,7 +80,7 @@ from baftd.wire.records import inventory_record, plan_record
 __all__ = ["Restore"]
 
 LOAD_TIMEOUT = 3600.0
-"""Seconds without progress for a node to load its shards. Older daemons report none. A dead node is detected sooner."""
+"""Seconds without progress for a node to load its shards. A dead node is detected sooner."""
 
 
 class Restore:
@@ -436,12 +435,9 @@ class Restore:
                 await self._context.coordinator.source_failed(job.name, token, source)
                 continue
             job.log.warning("source_failed", **fields)
-            planned = plan.sources[shard.rank].source
-            # For a rebuild from parity, daemons of 0.2.0 name the member that failed.
-            holder = planned.node if shard.tier == "peer" and ParityRebuild.from_source(planned) else shard.node
             origin = f"node {shard.node}" if shard.node else "the durable tier"
             cause = f"node {node} could not load rank {shard.rank} from {origin}: {shard.reason}"
-            unavailable[shard.rank, shard.tier, shard.node] = unavailable[shard.rank, shard.tier, holder] = cause
+            unavailable[shard.rank, shard.tier, shard.node] = cause
 
     def _is_unavailable(self, held: StoredShard) -> bool:
         source = (held.shard.rank, held.source.tier, held.source.node)

@@ -80,10 +80,6 @@ class JobSurvey:
     @property
     def live_attempt(self) -> dict[str, str]:
         """Return `live_trainers` if `baftd status` would call their attempt alive, and otherwise nothing."""
-        replies = self.holdings.values()
-        if any(one.report is None and (one.living or one.broken) for one in replies):  # a daemon before 0.5.0
-            is_alive = any(one.advances for one in replies) and not any(one.broken for one in replies)
-            return self.live_trainers if is_alive else {}
         reports = {node: one.report for node, one in self.holdings.items() if one.report is not None}
         if not judge_attempt(reports, is_complete=not self.unreachable, leases=self.leases).alive:
             return {}

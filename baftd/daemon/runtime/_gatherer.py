@@ -100,7 +100,7 @@ class Gatherer:
             ask_nodes(context, others, request, NodeSnapshotReply, _live_timeout(query, len(others))),
             ask_nodes(context, query.suspects, request, NodeSnapshotReply, query.timeout),
         )
-        # A node that has only lost Redis still answers, if only with an error, as a daemon of 0.1.0 does.
+        # A node that has only lost Redis still answers, if only with an error.
         unreachable = [node for node, error in suspects.errors.items() if isinstance(error, Unreachable)]
         return summarize_ranks(live.replies | suspects.replies, query.world, unreachable)
 
@@ -115,8 +115,7 @@ async def ask_for_evidence(
     context: DaemonContext, nodes: Sequence[str], job: str, epoch: int, timeout: float = EVIDENCE_TIMEOUT
 ) -> dict[str, Evidence]:
     """Return the evidence about an epoch of those `nodes` that have any and answer in time."""
-    # With `status`, an older daemon also answers without I/O.
-    request = CapacityRequest(node=context.node, status=True, evidence_of=(job, epoch))
+    request = CapacityRequest(node=context.node, evidence_of=(job, epoch))
     peers = [node for node in nodes if node != context.node]
     answers = await ask_nodes(context, peers, request, CapacityReply, timeout)
     found = {node: reply.evidence for node, reply in answers.replies.items()}

@@ -185,7 +185,7 @@ def replica_groups(placements: tuple[TensorPlacement, ...]) -> tuple[ReplicaGrou
             chunks = state if is_optimizer_state(entry.name) else weights
             chunks.append((first, first + DIGEST_BYTES * placement.chunk_count))
         if state:
-            key.update(b"state")  # daemons before 0.5.0 digest both kinds together, under the plain key
+            key.update(b"state")  # Stored shards of releases before 0.5.0 have both kinds under the plain key.
             found.append(ReplicaGroup(key.digest()[GROUP_BYTES:], tuple(state)))
         if weights:
             found.append(ReplicaGroup(key.digest(), tuple(weights)))

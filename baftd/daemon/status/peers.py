@@ -66,7 +66,7 @@ class PeerReports:
     @property
     def is_complete(self) -> bool:
         """Return whether every other live node has recently reported its jobs."""
-        return sum(report.jobs is not None for report in self.reports().values()) == len(self._peers)
+        return len(self.reports()) == len(self._peers)
 
     def unresponsive(self) -> dict[str, str]:
         """Return why each node that was recently asked in vain did not answer."""

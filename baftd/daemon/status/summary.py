@@ -19,7 +19,7 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import describe_settings_mismatch
 from baftd.checkpoint.model.records import token_from_record
 from baftd.daemon.durable._shutdown import format_pending
-from baftd.daemon.job._liveness import RUNNING, present_ranks
+from baftd.daemon.job._liveness import RUNNING
 from baftd.daemon.job.adaptation import recorded_adaptation
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
@@ -35,7 +35,6 @@ from baftd.daemon.status.peers import REPORT_TIMEOUT
 from baftd.daemon.status.progress import summarize_job
 from baftd.daemon.status.ranks import notable_ranks, rank_progress
 from baftd.daemon.status.tracker import MAX_JOBS, RETENTION, ActivityTracker
-from baftd.errors import BaftError
 from baftd.inspection._account import has_moved_on
 from baftd.inspection._runs import with_account, with_roster
 from baftd.inspection.health import RUNNING_STATES
@@ -200,7 +199,7 @@ def _useful_holders(replicator: Replicator | None, nodes: NodeView, *, parity: b
 
 
 def _has_trainers(report: JobReport) -> bool:
-    return report.state in (*RUNNING, "starting") and bool(present_ranks(report))
+    return report.state in (*RUNNING, "starting") and bool(report.present)
 
 
 def _describe_fenced(job: LocalJob | None) -> str:
@@ -280,11 +279,10 @@ class StatusReporter:
             _until(deadline, peers.refresh(wait=deadline - loop.time()) if wants_survey else None),
             self._activity.memory.refresh(),
         )
-        deadline = max(deadline, loop.time() + REPORT_TIMEOUT / 2)
-        elsewhere = await _until(deadline, self._remote_jobs(message.job) if nodes and message.remains else None)
         # built last: the queries above may be the first to find the coordinator unreachable
         reply = self._build_status(self._shown(message.job), nodes, probes, dict(recoverable))
-        reply.elsewhere = elsewhere or {}
+        if nodes and message.remains:
+            reply.elsewhere = self._remote_jobs(message.job)
         if wants_survey:
             self._drop_erased_steps(reply.jobs)
         self._add_progress(reply, message.job)
@@ -417,31 +415,14 @@ class StatusReporter:
             faults=context.faults.current(),
         )
 
-    async def _remote_jobs(self, only: str | None) -> dict[str, list[str]]:
+    def _remote_jobs(self, only: str | None) -> dict[str, list[str]]:
         """Return the nodes of each job that trains on other nodes only. Call this after those have reported."""
-        if all(reply.jobs is not None for reply in self._activity.peers.reports().values()):
-            training = {
-                name: sorted(node for node, report in reports.items() if _has_trainers(report))
-                for name, reports in self._activity.cluster_reports().items()
-                if only in (None, name) and name not in self._jobs
-            }
-            return {name: nodes for name, nodes in sorted(training.items()) if nodes}
-
-        # A daemon before 0.3.0 reports no jobs, so all nodes are asked about each.
-        async def nodes_of(name: str) -> list[str]:
-            view = await self._context.coordinator.view(name)
-            if view.token is None or view.finished:
-                return []
-            found = await self._restorer.survey(name, shards=False, hold=False, quick=True)
-            return sorted(set(found.live_trainers.values()))
-
-        try:
-            names = [only] if only is not None else sorted(await self._context.coordinator.jobs())
-        except BaftError:  # the next status reports that the coordinator is unreachable
-            return {}
-        names = [name for name in names if name not in self._jobs]
-        answers = await asyncio.gather(*map(nodes_of, names), return_exceptions=True)
-        return {name: nodes for name, nodes in zip(names, answers, strict=True) if isinstance(nodes, list) and nodes}
+        training = {
+            name: sorted(node for node, report in reports.items() if _has_trainers(report))
+            for name, reports in self._activity.cluster_reports().items()
+            if only in (None, name) and name not in self._jobs
+        }
+        return {name: nodes for name, nodes in sorted(training.items()) if nodes}
 
     def _job_status(self, job: LocalJob, nodes: NodeView, recoverable: NodeLossStatus | None) -> JobStatus:
         """Build the status of one job. `recoverable` is the result of `recoverable_state`."""

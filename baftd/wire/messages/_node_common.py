@@ -18,4 +18,4 @@ class NodeMessage(Message, kw_only=True):
     to: Text = ""
     """The intended recipient, set by the control channel. It stops a node that took over an address from replying."""
     nonce: Count = 0
-    """Set by the control channel, and the same when it resends the request. Releases before 0.4.0 send none."""
+    """Set by the control channel, and the same when it resends the request."""

@@ -108,7 +108,7 @@ class RankPresence(Struct, frozen=True, kw_only=True):
     initial_step: Count | None = None
     """`Restored.initial_step`, or None if the daemon has not received it."""
     choice: Choice | None = None
-    """`Restored.choice`. Daemons before 0.6.0 send none."""
+    """`Restored.choice`."""
 
 
 class RendezvousRequest(NodeMessage, tag="start_news"):
@@ -128,8 +128,8 @@ class RendezvousRequest(NodeMessage, tag="start_news"):
     """The ranks received "ready", but the shards to resume from are not on this node."""
     known: Literal["", "waiting", "ready", "trains", "failed"] = ""
     """The last phase that this node received."""
-    complete: bool | None = None
-    """Whether a leader, possibly an earlier one, reported that all ranks had arrived. None from older daemons."""
+    complete: bool = False
+    """Whether a leader, possibly an earlier one, reported that all ranks had arrived."""
 
 
 class RendezvousReply(Message, tag="start_phase"):
@@ -181,9 +181,9 @@ class InventoryRequest(NodeMessage, tag="holdings_request"):
     """Report these ranks' shards of the checkpoint that the epoch starts from, although no process has loaded them."""
     digests: DigestQuery | None = None
     waits_for_store: bool = False
-    """Wait for a throttled object store. Releases before 0.6.0 report it as unreadable."""
+    """Wait for a throttled object store, instead of reporting it as unreadable."""
     epochs: bool = True
-    """Include the job's epochs. Releases before 0.6.0 ignore this field and the following ones, and send everything."""
+    """Include the job's epochs."""
     known_epochs: list[Digest] = []
     """Omit the epochs with these digests. See `baftd.checkpoint.model._epoch_digests`."""
     durable_from: Count = 0
@@ -217,8 +217,6 @@ class InventoryReply(Message, tag="holdings"):
     """Live trainers of the running attempt."""
     broken: bool = False
     """A trainer of the running attempt on this node has died, finished or left."""
-    advances: bool = False
-    """Whether `report` alone shows a live attempt. Before 0.5.0, whether a trainer here has stepped recently."""
     reached: Count = 0
     """The highest step that this node has seen."""
     durable_problem: Text = ""
@@ -226,12 +224,12 @@ class InventoryReply(Message, tag="holdings"):
     relocated: Text = ""
     """Why the job must not start: its durable directory was renamed or copied from another job."""
     idle: dict[Text, float] = {}
-    """Seconds since each kind of work last moved the job's data on this node. Releases before 0.4.0 send none."""
+    """Seconds since each kind of work last moved the job's data on this node."""
     slots: list[SlotNeed] = []
     """Those of the newest attempt's registered ranks on this node, by rank. A spare allocates the same."""
     digests: DigestReport | None = None
     report: JobReport | None = None
-    """What the node reports for `baftd status`, if it has the job open. Releases before 0.5.0 send none."""
+    """What the node reports for `baftd status`, if it has the job open."""
 
 
 class LoadShardsRequest(NodeMessage, tag="bring"):
@@ -277,7 +275,7 @@ class LoadShardsReply(Message, tag="bring_reply"):
     streamed: list[Rank] = []
     """The shards that were too large for slots, and were opened as partial shards. The node cannot serve them."""
     accepts_subset: bool = False
-    """Otherwise a request with `is_subset` must be followed by one with the whole plan, as before 0.6.0."""
+    """Otherwise a request with `is_subset` must be followed by one with the whole plan."""
 
 
 class ShardSourcesRequest(NodeMessage, tag="shard_sources"):
@@ -456,7 +454,7 @@ class RunProbeReply(Message, tag="run_probe_reply"):
 
 
 class GatherRequest(NodeMessage, tag="gather_request"):
-    """Have the receiver put a question to all nodes of a job. Reply: `GatherReply`. Refused before 0.6.0."""
+    """Have the receiver put a question to all nodes of a job. Reply: `GatherReply`."""
 
     job: Job
     query: Query
@@ -491,11 +489,11 @@ class CapacityRequest(NodeMessage, tag="room_request"):
     """Ask how much memory a node has available for replicas. Reply: `CapacityReply`."""
 
     status: bool = False
-    """Ask for the node's status instead, which needs no I/O. Daemons before 0.3.0 ignore this and report none."""
+    """Ask for the node's status instead, which needs no I/O."""
     lease_expired: bool = False
     """The receiver's lease has expired in the sender's Redis."""
     evidence_of: tuple[Job, Count] | None = None
-    """Ask only for the evidence about a job's epoch. Daemons before 0.5.0 ignore this."""
+    """Ask only for the evidence about a job's epoch."""
 
 
 class CapacityReply(Message, tag="room"):
@@ -504,8 +502,8 @@ class CapacityReply(Message, tag="room"):
     free: Count
     """Bytes of shared memory available for slots and replicas. Not measured for a status request."""
     faults: list[HostFault] = []
-    jobs: list[JobReport] | None = None
-    """None unless the status was requested."""
+    jobs: list[JobReport] = []
+    """Empty unless the status was requested."""
     renews_lease: bool = False
     """In reply to `lease_expired`: the node has been renewing its lease, so it uses another Redis."""
     evidence: Evidence | None = None
@@ -744,7 +742,7 @@ class RankSnapshotState(Struct, frozen=True, kw_only=True):
     finished_step: Count
     sealed_step: Count
     """The newest step of this attempt that the rank holds in a slot, or 0."""
-    accepts_requests: bool
+    accepts_requests: bool = True
     waiting: bool = False
     """See `Ping.waiting`."""
     silent: float = 0.0
@@ -764,7 +762,7 @@ class PersistNewest(NodeMessage, tag="persist_newest"):
 
     job: Job
     only_after_loss: bool = False
-    """Instead, write the newest restorable step, if the job has crashed and lost a node. Ignored before 0.6.0."""
+    """Instead, write the newest restorable step, if the job has crashed and lost a node."""
 
 
 # ---------------------------------------------------------------- interim coordination
@@ -877,24 +875,3 @@ NodeReply: TypeAlias = (
 
 msgspec.msgpack.Decoder(NodeRequest)
 msgspec.msgpack.Decoder(NodeReply)
-
-
-# Names from release 0.1.0, kept for compatibility.
-Bring = LoadShardsRequest
-BringReply = LoadShardsReply
-StartNews = RendezvousRequest
-StartPhase = RendezvousReply
-RankHere = RankPresence
-Living = LiveTrainer
-KeeperRequest = ReplicaProbeRequest
-KeeperReply = ReplicaProbeReply
-Keep = ReplicateRequest
-Kept = ReplicateReply
-Encode = EncodeParityRequest
-Rebuild = RebuildRequest
-Portion = RebuildOffer
-RoomRequest = CapacityRequest
-Room = CapacityReply
-NameCheckpoint = FinalizeRequest
-Holdings = InventoryReply
-HoldingsRequest = InventoryRequest

@@ -35,9 +35,3 @@ def test_shard_is_read_only_where_it_is_reachable():
     stores = {"a": "", "b": "first", "c": "first", "d": "second"}
     assert assign_readers(plan, stores, "a") == {0: "b", 1: "c", 2: "d", 3: "d"}
     assert assign_readers(plan, stores, "a", avoided={"b", "d"}) == {0: "c", 1: "c", 2: "d", 3: "d"}
-
-
-def test_nodes_of_the_job_stand_in_for_an_older_daemon():
-    plan = plan_of(("memory", "old", 1), ("durable", "old", 1), ("memory", "c", 1))
-    stores = {node: node for node in ("a", "b", "c", "old")}
-    assert assign_readers(plan, stores, "a", outdated={"old"}) == {0: "a", 1: "c", 2: "c"}

@@ -28,7 +28,9 @@ from tests.support.cli import Cli, Serve
 
 def with_job(**changes: Any) -> StatusReply:
     """Return `STATUS` with these fields of its job replaced."""
-    return msgspec.structs.replace(STATUS, jobs=[msgspec.structs.replace(STATUS.jobs[0], **changes)])
+    job = msgspec.structs.replace(STATUS.jobs[0], **changes)
+    progress = JobProgress(state="training", step=job.highest_step)
+    return msgspec.structs.replace(STATUS, jobs=[job], progress={job.job: progress})
 
 
 def run_status(cli: Cli, *flags: str) -> tuple[int, str]:
@@ -86,10 +88,7 @@ def test_verbose_only_adds_lines(cli: Cli, serve: Serve) -> None:
         ("starting", ["joining"], {"world": 0}, "starting, step 12, world size unknown", 0),
         ("stopped", ["left", "left"], {}, "stopped, step 12, 2 ranks", 0),
         ("failed", ["dead", "left"], {}, "failed, step 12, 2 ranks   warning", 0),
-        # Daemons before 0.3.0 report no state.
-        ("", ["training", "training"], {}, "training, step 12, 2 ranks   healthy", 0),
-        ("", ["training", "dead"], {}, "dead/training, step 12, 2 ranks   warning", 0),
-        ("", [], {}, "no local ranks, step 12, 2 ranks", 0),
+        ("", [], {}, "unknown, step 12, 2 ranks", 0),
     ],
 )
 def test_headline(
