@@ -47,7 +47,7 @@ STATUS = StatusReply(
             slot_bytes=12 << 20,
         )
     ],
-    progress={"gpt": JobProgress(state="training", step=12)},
+    progress={"gpt": JobProgress(state="training", step=12, step_age=0.0)},
 )
 
 

@@ -39,6 +39,7 @@ from baftd.inspection._account import has_moved_on
 from baftd.inspection._runs import with_account, with_roster
 from baftd.inspection.health import RUNNING_STATES
 from baftd.settings import SETTINGS
+from baftd.system.procfs import status_fields, status_size
 from baftd.wire._cluster_timing import round_seconds
 from baftd.wire.messages import (
     ClientStatus,
@@ -73,13 +74,8 @@ async def _until(deadline: float, work: Coroutine[Any, Any, T] | None) -> T | No
 
 def private_rss_bytes() -> int:
     """Return the resident bytes of this process, excluding the slots' shared pages."""
-    sizes: dict[str, int] = {}
-    with open("/proc/self/status", encoding="ascii") as file:
-        for line in file:
-            name, _, value = line.partition(":")
-            if name in ("VmRSS", "RssShmem"):
-                sizes[name] = int(value.split()[0]) * 1024
-    return sizes.get("VmRSS", 0) - sizes.get("RssShmem", 0)
+    status = status_fields("self")
+    return status_size(status, "VmRSS") - status_size(status, "RssShmem")
 
 
 def _current_clients(job: LocalJob) -> dict[int, Client]:

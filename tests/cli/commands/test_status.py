@@ -29,7 +29,7 @@ from tests.support.cli import Cli, Serve
 def with_job(**changes: Any) -> StatusReply:
     """Return `STATUS` with these fields of its job replaced."""
     job = msgspec.structs.replace(STATUS.jobs[0], **changes)
-    progress = JobProgress(state="training", step=job.highest_step)
+    progress = JobProgress(state="training", step=job.highest_step, step_age=2.0)
     return msgspec.structs.replace(STATUS, jobs=[job], progress={job.job: progress})
 
 
@@ -47,6 +47,7 @@ def test_default_layout(cli: Cli, serve: Serve) -> None:
     serve({StatusRequest: with_job(highest_step=1204, world=8, committed=committed, pacing=PACING, node_loss=loss)})
     assert cli("status")[1].splitlines() == [
         "gpt   training, step 1204, 8 ranks   healthy",
+        "  last step 2 s ago",
         "  memory   step 1203   1 step behind",
         "  peer     step 1201   3 steps behind",
         "  durable  step 900    304 steps behind",
@@ -245,7 +246,8 @@ def test_status_of_a_job_that_has_ended_names_the_next_command(
 ) -> None:
     clients = [ClientStatus(rank=rank, pid=7, state=state, slots=[]) for rank, state in enumerate(states)]
     job = msgspec.structs.replace(STATUS.jobs[0], clients=clients)
-    serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job])})
+    progress = {job.job: JobProgress(state="failed")}
+    serve({StatusRequest: msgspec.structs.replace(STATUS, jobs=[job], progress=progress)})
     assert (f"`baftd restore --job {job.job} --dry-run`" in cli("status")[1]) is reported
 
 
