@@ -25,7 +25,7 @@ DCP_METADATA_FILE = FileLimit("the metadata of a DCP directory", 2 << 30)
 MAX_VALUE_LENGTH = 1 << 16
 """Characters in the value of a setting."""
 MAX_TOKEN_LENGTH = 1024
-"""Characters in a number or an unquoted key."""
+"""Characters in a number."""
 MAX_NESTING = 32
 """Levels of TOML and JSON."""
 MAX_PICKLE_NESTING = 100

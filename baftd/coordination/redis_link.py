@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import json
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -27,7 +28,7 @@ from baftd.input_files import read_limited
 from baftd.limits import CREDENTIALS_FILE
 from baftd.settings.addresses import join_address
 from baftd.settings.redis_url import parse_sentinel_url, redact_redis_url, redis_endpoints
-from baftd.text import decode_text, detect_encoding
+from baftd.text import decode_text
 
 __all__ = ["MAX_BACKOFF", "Address", "RedisLink", "Script", "info_fields", "parsing_reply"]
 
@@ -62,10 +63,10 @@ class Address:
         password = _read_password("redis_password_file", password_file)
         sentinel_password = _read_password("redis_sentinel_password_file", sentinel_password_file)
         try:  # Read it now, because the connection error would not name the file.
-            encoding = detect_encoding(read_limited(ca, CREDENTIALS_FILE)) if ca else "UTF-8"
+            encoding = json.detect_encoding(read_limited(ca, CREDENTIALS_FILE)).upper() if ca else "UTF-8"
         except OSError:
             raise UsageError(f"redis_ca {ca} cannot be read.") from None
-        if encoding != "UTF-8":  # OpenSSL reads the file itself
+        if not encoding.startswith("UTF-8"):  # OpenSSL reads the file itself
             raise UsageError(f"redis_ca {ca} is {encoding} text.", hint="Save the file with UTF-8 encoding.")
         return cls(url, password, str(ca or ""), sentinel_password)
 

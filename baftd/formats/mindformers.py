@@ -24,7 +24,6 @@ from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import FormatError
 from baftd.formats.mindspore_cuts import Cut, coordinates
 from baftd.limits import LARGEST, MAX_DIMENSIONS
-from baftd.text import check_json_nesting
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -176,8 +175,9 @@ def _find_holders(data: bytes, shape: tuple[int, ...], source: str) -> dict[Box,
 
 
 def _decode(data: bytes, source: str, kind: type[_T]) -> _T:
-    check_json_nesting(data, source, FormatError)
     try:
         return msgspec.json.decode(data, type=kind)
+    except RecursionError:
+        raise FormatError(f"{source} is malformed: it is nested too deeply.") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise FormatError(f"{source} is malformed: {error}.") from error

@@ -14,6 +14,7 @@ import pytest
 from baftd import input_files, limits
 from baftd.convert.dcp.pickling import loads
 from baftd.errors import FormatError, UsageError
+from baftd.formats.mindformers import parse_metadata
 from baftd.text import parse_json, parse_toml
 from tests.support.cli import Cli
 
@@ -42,7 +43,12 @@ TEXTS = {
     "padded arrays": ("clients = " + '[[], "]", ' * 5000, "32 levels"),
     "dotted key": ("a . " * 50_000 + "a = 1", "32 levels"),
     "quoted key": ("[" + '"a".' * 50_000 + "a]", "32 levels"),
+    "escaped key": ('"\\"".' * 50_000 + "a = 1", "32 levels"),
+    "unfinished key": ("a = {" + "'a'." * 200_000, "32 levels"),
+    "header and key": ("[" + "a." * 20 + "a]\n" + "a." * 20 + "a = 1", "32 levels"),
     "mixed nesting": ("a = " + "{a.a.a.a = " * 20 + "1" + "}" * 20, "32 levels"),
+    "decimal integer": ("world = [-" + "9" * 500_000 + "]", "1,024 characters"),
+    "fraction": ("world = 0." + "9" * 500_000, "1,024 characters"),
     "integer": ("world = 0x" + "f" * 6000, "1,024 characters"),
 }
 
@@ -67,6 +73,22 @@ def test_brackets_and_dots_in_strings_and_comments_are_not_nesting() -> None:
     assert parse_toml(text, "f") == {"a": f'"{noise}\\', "b": noise, "c": f"'{noise}'"}
     value = {"a\\": f'"{noise}', "": ["", noise]}
     assert parse_json(json.dumps(value), "f") == value
+
+
+def test_a_name_with_many_dots_and_a_long_password_are_read() -> None:
+    values = {"name": "layers.0." * 25, "redis": f"redis://:{'5a' * 1000}@host"}
+    assert parse_toml("".join(f'{key} = "{value}"\n' for key, value in values.items()), "f") == values
+
+
+@pytest.mark.parametrize("depth", [40, 900, 100_000])
+def test_deep_json_is_refused_whether_or_not_the_parser_overflows(cli: Cli, depth: int) -> None:
+    Path("a.json").write_text('{"world": ' + "[" * depth + "]" * depth + "}")
+    assert "32 levels" in refusal(cli, "plan", "--layout", "a.json")
+
+
+def test_deep_mindformers_metadata_is_refused() -> None:
+    with pytest.raises(FormatError, match="nested too deeply"):
+        parse_metadata(b'{"unknown": ' + b"[" * 1_000_000, "metadata.json")
 
 
 def test_json_may_nest_exactly_to_the_limit() -> None:

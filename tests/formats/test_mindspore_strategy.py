@@ -119,7 +119,7 @@ def test_flipped_bits_are_read_or_refused() -> None:
         (b"\x08\x02", "no parameters"),
         (b"\xff" * 30, "more than 64 bits"),
         (b'{"current_stage": 1, "current_stage": 2}', "duplicate key 'current_stage'"),
-        (b"{" + b'"a":[' * 100_000, "nested too deeply"),
+        (b'{"a":[' * 100_000, "nested too deeply"),
         (b'{"current_stage": true, "parallel_layout_item": {}}', "not an integer"),
         (b'{"current_stage": 1, "parallel_layout_item": []}', "not a JSON object"),
         ("{é".encode("latin-1"), "not UTF-8 text"),

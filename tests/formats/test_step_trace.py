@@ -66,7 +66,7 @@ def test_as_people_save_it(data: bytes) -> None:
         (TRACE_TEXT.replace("6,600000.000", "6,nan").encode(), "f, line 3: Computing is 'nan'"),
         (TRACE_TEXT.replace("6,600000.000", "6,inf").encode(), "f, line 3: Computing is 'inf'"),
         (TRACE_TEXT.encode()[:-130], "f, line 3: Bubble is ''"),
-        (TRACE_TEXT.encode("utf-16")[:-1], "f:5: the file is not UTF-16LE text"),
+        (TRACE_TEXT.encode("utf-16")[:-1], "f:5: the file is not UTF-16-LE text"),
         (b"\xff" + TRACE_TEXT.encode(), "f:1: the file is not UTF-8 text"),
         (f'{TRACE_HEADER}\n"5'.encode(), "f: it is not valid CSV"),
         (b"{}", "f: it has no column"),

@@ -14,6 +14,7 @@ from baftd.formats.mindspore_strategy import parse_strategy
 from baftd.formats.step_trace import parse_step_trace
 from baftd.settings import load_settings
 from baftd.storage.objectstore.credentials import AccessKeys, find_keys, find_region
+from baftd.text import decode_text
 from baftd.wire.keys import load_keys, read_allowed
 from scripts.harness.daemon import ROOT
 
@@ -79,6 +80,25 @@ def test_ascii_formats_tolerate_comments_in_other_encodings(tmp_path: Path, name
     assert read(tmp_path / name, "# 注释\n".encode("gbk") + data) == read(tmp_path / name, data)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("text", ["", "a", "é", "ab", "a\n", "é中", "a一", "a😀"])
+def test_a_short_file_needs_no_mark(text: str, encoding: str) -> None:
+    assert decode_text(text.encode(encoding), "f") == text
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("text", ["", "a", "一", "密码\n", "😀"])
+def test_a_file_with_a_mark_may_begin_with_any_character(text: str, encoding: str) -> None:
+    assert decode_text(f"\ufeff{text}".encode(encoding), "f") == text
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+def test_an_undecodable_file_is_located_but_not_quoted(encoding: str) -> None:
+    with pytest.raises(UsageError, match="f:3: the file is not UTF-") as caught:
+        decode_text("hunter2\r\n\n\ud800hunter2".encode(encoding, "surrogatepass"), "f")
+    assert "hunter2" not in str(caught.value)
+
+
 def test_key_list_concatenated_from_several_files(tmp_path: Path) -> None:
     lines = [f"a {KEY}\n".encode(), f"b {KEY[::-1]}\r\n".encode("utf-8-sig"), f"c {KEY}".encode("utf-16")]
     assert read(tmp_path / "allowed", b"".join(lines)) == (
@@ -91,6 +111,11 @@ def test_utf16_certificate_is_refused(tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_text("-----BEGIN CERTIFICATE-----\n", "utf-16")
     with pytest.raises(UsageError, match="UTF-16"):
         Address.read(REDIS, None, tmp_path / "ca.pem")
+
+
+def test_utf8_certificate_with_a_mark_is_accepted(tmp_path: Path) -> None:
+    (tmp_path / "ca.pem").write_text("-----BEGIN CERTIFICATE-----\n", "utf-8-sig")
+    assert Address.read(REDIS, None, tmp_path / "ca.pem").ca == str(tmp_path / "ca.pem")
 
 
 @pytest.mark.parametrize("name", ["baftd.toml", "layout.toml", "layout.json"])

@@ -201,7 +201,7 @@ def test_names_that_the_terminal_cannot_show(
 def test_files_that_are_none(cli: Cli, tmp_path: Path) -> None:
     for name, content, code, words in (
         ("a.layout", b"nonsense", 4, "Declaration files must end with .toml or .json."),
-        ("a.toml", b"\xff", 2, "is not UTF-8 text (byte 0)"),
+        ("a.toml", b"\xff", 2, "is not UTF-8 text"),
         ("a.json", b"{", 2, "is not valid JSON"),
         ("b.toml", b"world = 1", 2, "`tensors` is missing"),
     ):
