@@ -127,7 +127,7 @@ def _read_file(path: Path, display_name: str) -> Iterator[tuple[str, object, str
         raise SettingsError(f"{where}: invalid TOML: {shorten(str(error))}.", hint=hint) from None
     lines = _key_line_numbers(text)
     seen: dict[str, str] = {}
-    # An empty table is the only value of these settings that trainers before 0.5.0 do not refuse.
+    # `baftd init` of 0.5.0 and 0.6.0 wrote these two settings as empty tables.
     if tree.get("unattended") == {}:
         tree["unattended"] = True
     if tree.get("compile_cache") == {}:

@@ -676,10 +676,6 @@ class Settings:
     )  # fmt: skip
     log_format: str = _setting(_choice("logfmt", "json"), "logfmt", "format of the daemon's log", kind="logfmt or json")
 
-    origins: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
-    """The origin of each value ("--node", "BAFTD_NODE", "./baftd.toml:3") by setting name. Defaults are omitted."""
-
-    # Newer settings follow `origins`, whose position as an argument is released.
     unattended: bool = _setting(
         _boolean, "false", "end hangs, roll back a divergence, wait out an outage and try spares without an operator",
         kind="true or false", reader="run", show=_show_boolean,
@@ -693,6 +689,9 @@ class Settings:
         "leave gaps in a snapshot's copy for reads such as `loss.item()`; auto: where they are known to help",
         kind="auto, true or false", reader="trainer", show=lambda gaps: "auto" if gaps is None else _show_boolean(gaps),
     )  # fmt: skip
+
+    origins: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
+    """The origin of each value ("--node", "BAFTD_NODE", "./baftd.toml:3") by setting name. Defaults are omitted."""
 
     @property
     def socket(self) -> Path:

@@ -31,8 +31,6 @@ from baftd.text import decode_text
 _TOML, _CONF = Path("baftd.toml"), Path("redis.conf")
 _REQUIRED = ("redis", "redis_password_file", "keys_dir")
 _DURABLE = ("durable_dir", "durable_url")
-_UNATTENDED = "unattended = {}  # means true; trainers before baftd 0.5.0 ignore this form, and refuse any other\n"
-_COMPILE_CACHE = "compile_cache = {}  # means compile-cache next to this file; trainers before 0.5.0 refuse a path\n"
 _KEPT = "No file is overwritten: correct or remove it, or use an empty directory."
 
 
@@ -71,16 +69,17 @@ def _write_settings(given: Settings) -> Settings:
     required = (url, given.redis_password_file or here / "redis-password", given.keys_dir or here / "keys")
     durable = {name: chosen[name] for name in _DURABLE if name in chosen} or {"durable_dir": str(here / "checkpoints")}
     values = {**dict(zip(_REQUIRED, required, strict=True)), **durable}
-    if given.compile_cache is not None:
+    if "compile_cache" not in given.origins:
+        values["compile_cache"] = here / "compile-cache"
+    elif given.compile_cache is not None:
         values["compile_cache"] = given.compile_cache
     lines = {name: f"{name} = {json.dumps(str(value), ensure_ascii=False)}" for name, value in values.items()}
     text = "".join(f"{line}\n" for line in lines.values()).replace("\x7f", r"\u007f")
     if re.search("[\ud800-\udfff]", text):
         raise UsageError("baftd.toml cannot hold a path that is not valid UTF-8.", hint="Use another directory.")
-    if "compile_cache" not in given.origins:
-        text += _COMPILE_CACHE
-    is_on = given.unattended or "unattended" not in given.origins
-    _create(_TOML, text + (_UNATTENDED if is_on else ""), mode=0o644)
+    if given.unattended or "unattended" not in given.origins:
+        text += "unattended = true\n"
+    _create(_TOML, text, mode=0o644)
     stored = load_settings(environ={})
     if missing := [lines[name] for name in _REQUIRED if not getattr(stored, name)]:
         raise UsageError("baftd.toml exists, but not for a cluster.", hint=f"Add these lines: {'; '.join(missing)}")

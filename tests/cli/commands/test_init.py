@@ -19,6 +19,14 @@ from scripts.harness.daemon import wait_until
 from scripts.harness.redis_server import free_port, needs_server
 
 FILES = ["baftd.toml", "redis-password", "redis.conf", "keys/node.key", "keys/allowed"]
+SETTINGS_OF_0_6_0 = """\
+redis = "redis://127.0.0.1:1"
+redis_password_file = "DIRECTORY/redis-password"
+keys_dir = "DIRECTORY/keys"
+durable_dir = "DIRECTORY/checkpoints"
+compile_cache = {}  # means compile-cache next to this file; trainers before 0.5.0 refuse a path
+unattended = {}  # means true; trainers before baftd 0.5.0 ignore this form, and refuse any other
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -107,6 +115,20 @@ def test_the_default_address_is_never_loopback(cli, monkeypatch, resolved, chose
     monkeypatch.setattr(socket, "gethostbyname", lambda name: resolved)
     assert cli("init")[0] == 0
     assert load_settings().redis == f"redis://{chosen}:6379"
+
+
+def test_the_settings_have_plain_values(cli, tmp_path):
+    assert cli("init")[0] == 0
+    assert Path("baftd.toml").read_text().endswith(f'compile_cache = "{tmp_path}/compile-cache"\nunattended = true\n')
+
+
+def test_the_file_of_0_5_0_and_0_6_0_means_the_same_as_a_new_one(cli, tmp_path):
+    assert cli("init", "--redis", "redis://127.0.0.1:1")[0] == 0
+    expected = load_settings()
+    Path("baftd.toml").write_text(SETTINGS_OF_0_6_0.replace("DIRECTORY", str(tmp_path)))
+    assert load_settings() == expected
+    before = contents()
+    assert (cli("init")[0], contents()) == (0, before)
 
 
 def test_an_object_store_replaces_the_default_directory(cli):
