@@ -38,9 +38,7 @@ def check_epoch_end(
     with open_launcher() as launcher:
         run = launcher.run(Plan(timeout=timeout, job=verdict.job, last_step=step), count)
         if is_restarted := run.trace.reached_limit:
-            run = launcher.run(
-                Plan(timeout=timeout, job=verdict.job, max_steps=1, epoch_loop="" if ends else "skip"), 1
-            )
+            run = launcher.run(Plan(timeout=timeout, job=verdict.job, max_steps=1, skips_epoch=not ends), 1)
     if is_restarted and not run.failure:
         return verdict
     show_output(run.output)

@@ -61,10 +61,10 @@ def run_check(
             show_output(run.output)
             raise _explain(run, name, options.job, problem)
 
-    plan = Plan(timeout=options.timeout, job=options.job, reports_seeks=True)
+    plan = Plan(timeout=options.timeout, job=options.job)
     report(f"run 1: {options.steps} steps without interruption.")
     with open_launcher() as launcher:
-        reference = launcher.run(replace(plan, max_steps=options.steps, epoch_loop="report"), options.steps)
+        reference = launcher.run(replace(plan, max_steps=options.steps), options.steps)
     steps = reference.trace.steps
     require(reference, "run 1", _too_short(steps, options))
     if len(steps) < options.steps:

@@ -5,7 +5,7 @@ The check writes one `Plan`. Each session appends records to a file of its own, 
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -44,10 +44,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     """Stop after this many saved steps."""
     last_step: int | None = None
     """Stop at the first saved step that is not below this one."""
-    epoch_loop: Literal["", "report", "skip"] = ""
-    """Send `EpochLoop`, which older checks cannot read; or yield nothing from `batches()` and stop at its next call."""
-    reports_seeks: bool = False
-    """Send `Sought`, which older checks cannot read."""
+    skips_epoch: bool = False
+    """Yield nothing from `batches()`, and stop at its next call."""
 
 
 class _Record(Struct, frozen=True, tag=True):

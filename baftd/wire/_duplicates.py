@@ -1,7 +1,7 @@
 """Recognize the messages that a trainer sends again after a reconnect, so that each takes effect once.
 
 A trainer cannot know what arrived before its connection broke. It repeats every unanswered request under the same ID,
-and its one-way messages since the last commit. All releases do so. This module does no I/O.
+and its one-way messages since the last commit. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -246,7 +246,7 @@ class OnDemandSaver:
         token, rank = self._state.token, self._state.identity.rank
         if self._training and token is not None:
             self._sigterm_request = self._make_request(self._step)
-            self._link.send_best_effort(lambda: TerminationNotice(token, rank, self._settings.exit_wait), now=True)
+            self._link.send_best_effort(lambda: TerminationNotice(token, rank), now=True)
 
     def needs_another_step(self) -> bool:
         """Return whether a terminating rank must continue training to reach a step that all ranks can save."""
@@ -284,7 +284,7 @@ class OnDemandSaver:
         self._secured_step = step
         if not self._training or token is None or self._link.state is not LinkState.UP or self._state.fenced:
             return
-        message = TerminationRequest(token, self._state.identity.rank, step, exit_wait=self._settings.exit_wait)
+        message = TerminationRequest(token, self._state.identity.rank, step)
         if is_terminating():
             message.exits_within = max(0.0, timeout)
         began = self._clock()

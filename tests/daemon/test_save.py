@@ -13,7 +13,6 @@ import pytest
 from baftd.memory.control import ControlPage
 from baftd.wire.messages import (
     Ack,
-    Hello,
     Message,
     RankLost,
     Save,
@@ -32,17 +31,11 @@ from tests.support.fakes.wire_rank import JOB, T, WireRank, together, train
 
 
 class Rank(WireRank):
-    """A rank that records snapshot requests. With `on_demand` False, it behaves as a trainer of release 0.1.0."""
+    """A rank that records snapshot requests."""
 
-    def __init__(self, dirs: RunDirs, rank: int, *, on_demand: bool) -> None:
+    def __init__(self, dirs: RunDirs, rank: int) -> None:
         super().__init__(dirs, rank, 2, "ab" * 16)
-        self.on_demand = on_demand
         self.received: list[Message] = []
-
-    def request(self, message: Message, kind: type[T], timeout: float = 20.0) -> T:
-        if isinstance(message, Hello):
-            message.accepts_snapshot_requests = self.on_demand
-        return super().request(message, kind, timeout)
 
     def _next(self, deadline: float, what: str) -> Message:
         self.received.append(super()._next(deadline, what))
@@ -66,12 +59,12 @@ class Rank(WireRank):
 
 
 @contextmanager
-def training(dirs: RunDirs, zygote: Zygote, *, durable: bool = True, on_demand: bool = True) -> Iterator[list[Rank]]:
+def training(dirs: RunDirs, zygote: Zygote, *, durable: bool = True) -> Iterator[list[Rank]]:
     """Start a daemon and two ranks with two slots each, which have committed step 50 and finished step 57."""
     settings = {"durable_dir": str(dirs.durable), "durable_every": "1000000 steps"} if durable else {}
     with ExitStack() as stack:
         stack.enter_context(Daemon(dirs, zygote=zygote, interval="50 steps", slots="2", **settings))
-        ranks = [stack.enter_context(closing(Rank(dirs, rank, on_demand=on_demand))) for rank in range(2)]
+        ranks = [stack.enter_context(closing(Rank(dirs, rank))) for rank in range(2)]
         for rank in ranks:
             rank.hello()
         together(ranks, lambda rank: rank.resume())
@@ -149,17 +142,6 @@ def test_timeout_names_the_missing_ranks(run_dirs: RunDirs, node_zygote: Zygote,
     assert code == 75
     for text in ("step 57 or later", "rank 1: step not finished", "rank 0: no snapshot", "step 50, is durable"):
         assert text in error
-
-
-@pytest.mark.full
-def test_released_trainers_get_no_requests(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli) -> None:
-    with training(run_dirs, node_zygote, on_demand=False) as ranks:
-        code, _, error = cli("save", "--job", JOB)
-        train(ranks, 100, 100)
-        assert cli.json("save", "--job", JOB)[1]["step"] == 100
-    assert code == 5
-    assert "baftd 0.1.0 in ranks 0-1. The newest checkpoint, step 50, is durable." in error
-    assert not [one for rank in ranks for one in rank.received if isinstance(one, SnapshotRequest)]
 
 
 def test_stopped_job(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli) -> None:

@@ -16,13 +16,11 @@ import numpy.typing as npt
 import pytest
 
 from baft_client import ArrayCheckpointer, Part, attach_arrays
-from baft_client.connection import handshake
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.restore.shard_reader import ShardReader
 from baftd.checkpoint.planning.reshard import ReadGeometry
 from baftd.checkpoint.serialization.shard import CHUNK
 from baftd.errors import BaftError, Degraded, TryAgain
-from baftd.wire.messages import Resume
 from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
@@ -231,20 +229,6 @@ def test_replicated_tensor_is_read_from_a_local_shard(zygote: Zygote) -> None:
         with launch(cluster, [C, A], replicated=True) as ranks:
             assert on_all(ranks, Rank.resume) == [1, 1]
             assert_about([partial_fetched(rank.node) for rank in ranks], [0, 0])
-
-
-@pytest.mark.full
-def test_trainer_that_cannot_request_chunks_gets_full_shards(zygote: Zygote, monkeypatch: pytest.MonkeyPatch) -> None:
-    def resume_message(*, rank: int, partial_shards: bool, **fields: Any) -> Resume:
-        return Resume(rank=rank, partial_shards=rank != 2, **fields)
-
-    with make_cluster(zygote) as cluster:
-        save_step(cluster, [A, B])
-        monkeypatch.setattr(handshake, "Resume", resume_message)
-        with launch(cluster, [A, B, C]) as ranks:
-            assert on_all(ranks, Rank.resume) == [1, 1, 1]
-            assert [slot_ranks(rank.node) for rank in ranks] == [{0}, {1}, {0, 1}]
-            assert ranks[2].partial_bytes == 0
 
 
 @pytest.mark.full

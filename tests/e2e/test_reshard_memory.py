@@ -24,7 +24,7 @@ from baftd.checkpoint.sharding.ranges import Box
 from baftd.convert.importer import ForeignShard, import_checkpoint
 from baftd.errors import Degraded, TryAgain
 from baftd.storage.filesystem.tier import DirectoryTier
-from baftd.wire.messages import PrefetchRequest, ResumePlan
+from baftd.wire.messages import PrefetchRequest
 from baftd.wire.messages._chunk_lease import LeaseChunks
 from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import look_for, wait_until
@@ -163,19 +163,6 @@ def test_repeated_and_outdated_requests_leave_a_lease_intact(
         with launch(cluster, [A]) as (rank,):
             assert rank.resume() == 1
     assert len(sent) > 2
-
-
-def test_old_and_new_trainers_share_one_fetch(node_zygote: Zygote, monkeypatch: pytest.MonkeyPatch) -> None:
-    def disable_leases(message: Any, reply: Any, send: object) -> None:
-        if isinstance(reply, ResumePlan) and message.rank == 1:
-            reply.leases_chunks = False
-
-    after_each_reply(monkeypatch, disable_leases)
-    with Cluster(1, zygote=node_zygote) as cluster:
-        import_matrix(cluster, 1)
-        with launch(cluster, [A, A, A]) as ranks:
-            assert on_all(ranks, Rank.resume) == {1}
-        assert fetched_chunks(cluster[A]) == TOTAL // CHUNK
 
 
 @pytest.mark.full

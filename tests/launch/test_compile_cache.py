@@ -26,7 +26,6 @@ from tests.support.tmpfs import small_tmpfs
 
 POISONED = """
 import os, pathlib, numpy, baft_client
-assert "BAFTD_COMPILE_CACHE" not in os.environ
 cache, attempt = os.environ.get("TRITON_CACHE_DIR"), int(os.environ["BAFT_RESTART_COUNT"])
 print("uses", bool(cache), flush=True)
 assert not (cache and os.path.exists(cache)), "half-written library"

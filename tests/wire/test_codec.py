@@ -278,16 +278,3 @@ def test_a_flipped_byte_of_a_real_message_is_a_message_or_a_protocol_error(
     data[index % len(data)] = value
     for changed in (bytes(data), bytes(data[: index % len(data)])):
         decoded(codec.decode_request, [changed])
-
-
-def test_releases_that_put_a_cause_in_text_are_understood_and_understand() -> None:
-    old_skip = {"type": "skip", "token": msgspec.to_builtins(TOKEN), "rank": 0, "step": 4, "reason": "no_slot: busy"}
-    skip = codec.decode_request(packed(old_skip))
-    assert isinstance(skip, messages.Skip)
-    assert skip.kind == "no_slot"
-    for field, must_register in (("declare", True), ("seal", False)):
-        error = codec.decode_reply(packed({"type": "error", "code": "usage", "message": "x", "field": field}))
-        assert isinstance(error, ErrorReply)
-        assert error.must_register is must_register
-    sent = msgspec.msgpack.decode(codec.encode(ErrorReply("usage", "x", must_register=True)))
-    assert sent["field"] == "declare"

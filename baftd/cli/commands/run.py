@@ -225,13 +225,11 @@ def _command_environment(settings: Settings) -> dict[str, str]:
     names = [
         name
         for name, setting in SETTINGS.items()
-        if settings.origin(name) == setting.flag and setting.reader != "daemon"
+        if settings.origin(name) == setting.flag and setting.reader not in ("daemon", "run")
     ]
     # The command may change its directory, and would then miss a baftd.toml that sets these two.
     names += ["run_dir", "save_signal"] if settings.save_signal else ["run_dir"]
-    environment = {**os.environ, **{SETTINGS[name].variable: settings.shown(name) for name in names}}
-    own = {setting.variable for setting in SETTINGS.values() if setting.reader == "run"}  # old trainers refuse these
-    return {name: value for name, value in environment.items() if name not in own}
+    return {**os.environ, **{SETTINGS[name].variable: settings.shown(name) for name in names}}
 
 
 def _describe_daemon(settings: Settings, status: StatusReply, started: bool) -> None:

@@ -165,12 +165,9 @@ class DedupHandler:
         unsplittable: Sequence[int],
         *,
         aux_bytes: int = 0,
-        node_plans: bool = False,
         fingerprints: DeclaredFingerprints | None = None,
     ) -> DedupPlan | None:
         """Register the entries that a rank holds and return the plan, or None if every rank saves all its entries.
-
-        `node_plans` is True if the rank can restore a checkpoint whose nodes have different plans.
 
         Raises `TryAgain` while the plan depends on ranks that have not registered or on this rank's digests, and
         `UsageError` for an invalid entry.
@@ -181,7 +178,7 @@ class DedupHandler:
         available = await context.workers.urgent(context.available_memory, job.name)
         registration = _Registration(entries, tuple(unsplittable), fingerprints is not None)
         aux_capacity = aux_capacity_for(aux_bytes)
-        current = self._current_round(job, client, token, node_plans)
+        current = self._current_round(job, client, token)
         if not current.synchronized:
             current.registered[client.rank] = registration
             current.aux_capacity = max(current.aux_capacity, aux_capacity)
@@ -231,17 +228,13 @@ class DedupHandler:
             )
         return current.result.result()
 
-    def _current_round(self, job: LocalJob, client: Client, token: FencingToken, node_plans: bool) -> _Round:
+    def _current_round(self, job: LocalJob, client: Client, token: FencingToken) -> _Round:
         """Return the round of the attempt, and start one if there is none or its ranks have changed."""
         current = self._rounds.get(job)
         if current is not None and current.token != token:
             current = None
         ranks = self._local_ranks(job, client, token) | (current.ranks if current is not None else frozenset())
-        possible = (
-            self._context.settings.deduplicate != "never"
-            and len(ranks) > 1
-            and (len(ranks) == client.world or node_plans)
-        )
+        possible = self._context.settings.deduplicate != "never" and len(ranks) > 1
         if current is None or (current.ranks, current.can_deduplicate) != (ranks, possible):
             reason = (
                 (recorded_text(job, token, "dedup_reason") if current is None else current.reason) if possible else ""

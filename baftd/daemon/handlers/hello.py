@@ -60,6 +60,7 @@ class HelloHandler:
             ]
             validate_new_rank(job.name, client.rank, client.pid, client.world, self._context.node, others)
         client = job.clients.add(client)
+        client.exit_wait = message.exit_wait
         client.duplicates.on_hello(message)
         self._context.server.filter_duplicates(peer, client.duplicates)
         job.on_orphan_reconnect(client.writer)
@@ -77,7 +78,6 @@ class HelloHandler:
             fenced=fenced,
             lock_path=client.lock_path,
             lock_file_id=file_id(client.lock_path),
-            reserves_buffers=True,
             fixed_interval=self._context.settings.interval is not None,
             overhead_budget=self._context.settings.overhead_budget,
         )
@@ -87,8 +87,6 @@ class HelloHandler:
             self._reattach(job, client)
         elif token is None:
             self._rendezvous.update(job, client.attempt_id)
-        client.exit_wait = message.exit_wait or client.exit_wait
-        client.accepts_snapshot_requests = message.accepts_snapshot_requests
         return client
 
     def _identify(self, job: LocalJob, peer: Peer, message: Hello, token: FencingToken | None) -> Client:

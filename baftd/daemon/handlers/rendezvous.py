@@ -25,7 +25,6 @@ from baftd.wire._cluster_timing import admission_seconds
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages import (
     Ack,
-    ErrorReply,
     Restored,
     Resume,
     ResumeProgress,
@@ -73,7 +72,6 @@ class RendezvousClient:
         """Handle a rank's request for the checkpoint to resume from."""
         job.clients.check_alive(client)  # it holds its lock by now, so even an immediate exit is then noticed
         client.resume.resume_id = message.id
-        client.resume.accepts_partial_shards = message.partial_shards
         if client.resume.has_plan and self._shards.can_read(job, client):
             self._shards.send_plan(job, client)  # the request was repeated after a reconnect
             return
@@ -189,10 +187,8 @@ class RendezvousClient:
         """Act on the leader's reply. Return True if the rendezvous is over."""
         attempt.last_phase = phase.phase
         attempt.all_arrived = attempt.all_arrived or not phase.missing
-        if phase.phase == "failed":
-            # Older daemons may send no error.
-            unknown = ErrorReply(code="error", message=f"job {job.name} failed to start.")
-            self._fail(job, attempt, reply_error(phase.error or unknown))
+        if phase.error is not None:
+            self._fail(job, attempt, reply_error(phase.error))
             return True
         if phase.phase == "trains":
             self._release_ranks(job, attempt)

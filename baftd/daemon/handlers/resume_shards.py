@@ -21,8 +21,6 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import Fenced, TryAgain, Unreachable
 from baftd.wire.messages import (
-    Ack,
-    FetchChunks,
     RankShard,
     Reply,
     ResumePlan,
@@ -56,7 +54,7 @@ def waiting_ranks(job: LocalJob, attempt_id: str) -> list[Client]:
 
 
 class ResumeShards:
-    """Handles `LoadShardsRequest`, `ShardSourcesRequest`, `ListShards`, `LeaseChunks` and `FetchChunks`."""
+    """Handles `LoadShardsRequest`, `ShardSourcesRequest`, `ListShards` and `LeaseChunks`."""
 
     def __init__(self, context: DaemonContext, snapshots: SnapshotHandler) -> None:
         self._context = context
@@ -91,7 +89,7 @@ class ResumeShards:
         job.machine.leftovers.restore_evicts_replicated = token if message.evict_replicated else None
         loaded = self._keep_or_drop_result(job, token, plan)
 
-        remote = self._remote_sources(job, token, plan, message.chunk_sources)
+        remote = self._remote_sources(job, plan, message.chunk_sources)
         streamed: list[int] = []
         verified: dict[int, SlotShard] = {}
         if message.chunk_sources:  # Do not verify again what the leader's previous request has just loaded.
@@ -174,8 +172,6 @@ class ResumeShards:
     async def _find_streamed(self, job: LocalJob, token: FencingToken, plan: RestorePlan) -> list[int]:
         """Return the ranks whose shards were assigned to this node's slots, but must be opened as partial shards."""
         waiting = waiting_ranks(job, token.incarnation)
-        if not all(client.resume.accepts_partial_shards for client in waiting):
-            return []
         absent = {
             rank: held for rank, held in plan.sources.items() if not job.machine.find_slot(rank, held.shard.checkpoint)
         }
@@ -185,12 +181,9 @@ class ResumeShards:
         copies = MIN_COPIES_WITH_REPLICAS if self._context.replicates else MIN_COPIES
         return sorted(await find_oversized(self._context, job.name, absent, copies))
 
-    def _remote_sources(
-        self, job: LocalJob, token: FencingToken, plan: RestorePlan, record: bytes
-    ) -> dict[int, list[StoredShard]]:
-        """Return the chunk sources of each shard to open as a partial shard. Trainers of 0.1.0 need full shards."""
-        waiting = waiting_ranks(job, token.incarnation)
-        if not record or not all(client.resume.accepts_partial_shards for client in waiting):
+    def _remote_sources(self, job: LocalJob, plan: RestorePlan, record: bytes) -> dict[int, list[StoredShard]]:
+        """Return the chunk sources of each shard to open as a partial shard."""
+        if not record:
             return {}
         sources: dict[int, list[StoredShard]] = {}
         for stored in read_inventory(record).shards:
@@ -216,10 +209,10 @@ class ResumeShards:
         loaded = self._loaded.get(job.name)
         if loaded is None or loaded.token.incarnation != client.attempt_id:
             return False
-        can_list_others = loaded.leader is not None and client.resume.lists_shards and client.rank in loaded.images
+        can_list_others = loaded.leader is not None and client.rank in loaded.images
         if loaded.needs_all_shards and not loaded.is_complete and not can_list_others:
             return False
-        return not loaded.has_partial_shards or (client.resume.accepts_partial_shards and job.name in self._partial)
+        return not loaded.has_partial_shards or job.name in self._partial
 
     def send_plan(self, job: LocalJob, client: Client) -> None:
         """Answer the rank's pending `Resume` request, once it `can_read`."""
@@ -233,11 +226,7 @@ class ResumeShards:
         if job.name in self._partial:
             self._partial[job.name].add_reader(client.rank)
         has_own_shard = plan.world == client.world
-        lists_shards = client.resume.lists_shards and loaded.needs_all_shards and plan.checkpoint is not None
-        if lists_shards:
-            shards = loaded.shards_of(client.rank) if has_own_shard else []
-        else:
-            shards = loaded.shards()
+        lists_shards = loaded.needs_all_shards and plan.checkpoint is not None
         reply = ResumePlan(
             id=request_id,
             token=wire_token(loaded.token),
@@ -250,9 +239,8 @@ class ResumeShards:
             durable=self._context.tier is not None,
             seconds=self._context.clock() - client.resume.requested_at,
             world=plan.world if plan.checkpoint else 0,
-            shards=shards,
+            shards=loaded.shards_of(client.rank) if lists_shards and has_own_shard else [],
             divided=plan.is_deduplicated and not loaded.reshard,
-            leases_chunks=True,
             lists_shards=lists_shards,
             rollback=job.machine.history.rollback,
         )
@@ -268,16 +256,14 @@ class ResumeShards:
             )
         return ShardSourcesReply(chunk_sources=sources)
 
-    async def answer_reader(
-        self, job: LocalJob, client: Client, message: ListShards | FetchChunks | LeaseChunks
-    ) -> None:
+    async def answer_reader(self, job: LocalJob, client: Client, message: ListShards | LeaseChunks) -> None:
         """List the shards, or fetch the chunks of partial shards, that a rank is about to read."""
         token = self._snapshots.authorize(job, client, message.token, message.rank)
         try:
             if isinstance(message, ListShards):
                 reply: Reply = await self._list_shards(job, client, token, message)
             else:
-                reply = await self._fetch_chunks(job, client, message)
+                reply = await self._lease_chunks(job, client, message)
         except TryAgain as error:
             failed = job.stats.failed_attempt
             if failed is None or failed[0] != token:
@@ -314,7 +300,7 @@ class ResumeShards:
         loaded.images.update(await self._partial_shards(job, loaded.token).open_or_raise(missing))
 
     async def _ask_for_sources(self, job: LocalJob, loaded: LoadResult) -> dict[int, list[StoredShard]]:
-        if loaded.leader is None:  # a later restore of this attempt is under way, under an older daemon
+        if loaded.leader is None:  # A later restore of this attempt has loaded only a part of the plan so far.
             return {}
         request = ShardSourcesRequest(node=self._context.node, job=job.name, token=wire_token(loaded.token))
         timeout = self._context.settings.rendezvous_timeout
@@ -341,12 +327,10 @@ class ResumeShards:
             hint=_RESTART_HINT,
         )
 
-    async def _fetch_chunks(
-        self, job: LocalJob, client: Client, message: FetchChunks | LeaseChunks
-    ) -> Ack | ChunksLeased:
+    async def _lease_chunks(self, job: LocalJob, client: Client, message: LeaseChunks) -> ChunksLeased:
         context, partial, started = self._context, self._partial.get(job.name), self._context.clock()
         if partial is None or client.rank not in partial.readers:
-            if isinstance(message, LeaseChunks) and not message.wanted:
+            if not message.wanted:
                 return ChunksLeased(id=message.id, count=0)
             raise self._removed_error(job, client)
 
@@ -357,9 +341,6 @@ class ResumeShards:
         def on_progress() -> None:
             context.call_in_loop(send_progress)
 
-        if isinstance(message, FetchChunks):
-            await partial.fetch(message.chunks, on_progress)
-            return Ack(id=message.id)
         count = await partial.lease(message, on_progress)
         context.workers.progress.record(job.name, "transfer")  # also if another rank had fetched the chunks
         return ChunksLeased(id=message.id, count=count)

@@ -183,9 +183,14 @@ class SnapshotHandler:
         division = None
         if message.dedup:
             division = await self._dedup.register(
-                job, client, token, held, message.uncut, aux_bytes=message.small_bytes, node_plans=message.node_dedup,
+                job,
+                client,
+                token,
+                held,
+                message.uncut,
+                aux_bytes=message.small_bytes,
                 fingerprints=message.fingerprints,
-            )  # fmt: skip
+            )
         plan = b"" if division is None else division.plan
         shares = () if division is None else division.slices[client.rank]
 

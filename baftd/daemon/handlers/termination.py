@@ -31,13 +31,13 @@ from baftd.daemon.runtime._fanout import expedite_all_writes
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
-from baftd.wire.messages import Ack, TerminationNotice, TerminationRequest
+from baftd.wire.messages import Ack, TerminationRequest
 
 __all__ = ["NOTICE_GRACE", "TerminationHandler"]
 
 COMMIT_TIMEOUT = 3.0
 """Seconds without progress of the last snapshot after which the newest committed step is persisted. A step's time
-is added, up to the same amount. A trainer that takes snapshots on demand then waits on, until half of `exit_wait`.
+is added, up to the same amount. The trainer then waits on, until half of `exit_wait`.
 """
 NOTICE_GRACE = 2.0
 """Seconds within which trainers that were signaled together with the daemon must report it. Launchers forward the
@@ -83,17 +83,15 @@ class TerminationHandler:
         self._pending_queries: dict[str, asyncio.Task[bool]] = {}
         """Job -> the running query to other nodes."""
 
-    def on_notice(self, client: Client, message: TerminationNotice | TerminationRequest) -> None:
+    def on_notice(self, client: Client) -> None:
         """Record that a trainer received a termination notice and is sealing its last snapshot."""
         client.terminating = True
-        time_left = message.exits_within if isinstance(message, TerminationRequest) else 0.0  # for older trainers
-        client.exit_wait = message.exit_wait or max(time_left, self._context.settings.exit_wait)
 
     def request_snapshot(self, job: LocalJob, client: Client, sealed: int = 0) -> int:
         """Ask all ranks for the trainer's newest finished step or a later one, and return the step to wait for."""
         if client.token == job.token:
             job.end.is_signaled = True
-        if not client.accepts_snapshot_requests or client.token is None or client.token != job.token:
+        if client.token is None or client.token != job.token:
             return sealed
         step = max(sealed, finished_step(job, client))
         self._requester.request_once(job, client.token, step)
@@ -133,7 +131,7 @@ class TerminationHandler:
 
     async def on_ending(self, job: LocalJob, client: Client, message: TerminationRequest) -> None:
         """Handle a trainer that has sealed what it could, and reply once that state is safe."""
-        self.on_notice(client, message)  # even if it sent no notice before
+        self.on_notice(client)  # even if it sent no notice before
         try:
             await self._secure_last_step(job, client, message)
         finally:
@@ -145,7 +143,7 @@ class TerminationHandler:
         token = self._snapshots.authorize(job, client, message.token, message.rank)
         step = self.request_snapshot(job, client, message.step)  # the notice may have been lost
         job.recorder.on_termination_request(client, step)
-        must_wait = context.tier is not None or (client.accepts_snapshot_requests and step > committed_step(job))
+        must_wait = context.tier is not None or step > committed_step(job)
         rank_died = must_wait and await self._has_dead_rank(job, client)
         causes = {"signal": True, "rank_died": rank_died, "drain": context.is_ending_for_drain(job.name)}
         durable = context.tier is not None and job.end_of(token).needs("persist", **causes)
@@ -185,14 +183,14 @@ class TerminationHandler:
             if stages - reached or (is_digesting and job.verifier.is_busy):
                 reached, progress_at = reached | stages, now
             if now - progress_at >= timeout:
-                is_hopeless = job.end_of(token).lost_rank is not None or not client.accepts_snapshot_requests
+                is_hopeless = job.end_of(token).lost_rank is not None
                 if is_hopeless or now - began >= client.exit_wait / 2:
                     break
                 fallback = await self._request_newest(job, client, after=fallback)
             elif _waits_for_write(job, client, step):
                 fallback = await self._request_newest(job, client, after=fallback)  # frees the older write's slots
             await job.wait_until(lambda: not is_pending(), PROGRESS_INTERVAL)
-        if is_pending() and client.accepts_snapshot_requests:
+        if is_pending():
             job.log.warning("last_step_not_committed", rank=client.rank, step=step, committed=committed_step(job))
 
     async def _has_lost_node(self, job: LocalJob) -> bool:

@@ -19,7 +19,6 @@ from baftd.errors import UsageError
 from baftd.wire.messages import (
     Begin,
     Declare,
-    FetchChunks,
     Finish,
     Hello,
     Leave,
@@ -92,9 +91,8 @@ class TrainerHandler:
         if isinstance(message, Resume):
             if message.job != client.job or message.rank != client.rank:
                 raise UsageError(f"{client} of job {client.job} asked to resume rank {message.rank} of {message.job}.")
-            client.resume.lists_shards = message.lists_shards and message.partial_shards
             self._rendezvous.resume(job, client, message)
-        elif isinstance(message, ListShards | FetchChunks | LeaseChunks):
+        elif isinstance(message, ListShards | LeaseChunks):
             await self.shards.answer_reader(job, client, message)
         elif isinstance(message, Restored):
             await self._rendezvous.restored(job, client, message)
@@ -121,7 +119,7 @@ class TrainerHandler:
             self.shards.stop_reading(job, client)
             await self._snapshots.finish(job, client, message)
         elif isinstance(message, TerminationNotice):
-            self.terminations.on_notice(client, message)
+            self.terminations.on_notice(client)
             self.terminations.request_snapshot(job, client)
             job.final_replication.advance()
         elif isinstance(message, SaveSignalNotice):

@@ -35,14 +35,12 @@ MAX_SILENCE = 86400.0
 def finished_step(job: LocalJob, client: Client) -> int:
     """Return the newest step that a live trainer has finished.
 
-    Its messages can lag by a heartbeat, so the step is read from the control page. Trainers of release 0.1.0 update
-    that page only when they take a snapshot.
+    Its messages can lag by a heartbeat, so the step is read from the control page.
     """
-    reported = client.step if client.accepts_snapshot_requests else max(client.step, job.planner.latest_step + 1)
     with contextlib.suppress(FormatError, OSError), ControlPage.open(job.arena.control_path(client.rank)) as page:
         if client.token is not None and page.get("epoch") == client.token.epoch:
-            return max(reported, page.get("step"))
-    return reported  # the rank has not registered yet
+            return max(client.step, page.get("step"))
+    return client.step  # the rank has not registered yet
 
 
 @dataclass(frozen=True)
@@ -111,7 +109,7 @@ class SnapshotRequester:
                 rank=client.rank,
                 finished_step=finished_step(job, client),
                 sealed_step=sealed.get(client.rank, 0),
-                accepts_requests=client.accepts_snapshot_requests,
+                accepts_requests=True,
                 waiting=client.waiting,
                 silent=min(MAX_SILENCE, self._context.clock() - self._context.server.last_heard(client.peer)),
             )
@@ -122,7 +120,7 @@ class SnapshotRequester:
     def on_reconnect(self, job: LocalJob, client: Client) -> None:
         """Repeat the active request to a trainer that may have missed it."""
         request = self._active_request(job)
-        if request is not None and client.accepts_snapshot_requests and client.token == request.token:
+        if request is not None and client.token == request.token:
             self._context.server.send(client.peer, SnapshotRequest(token=wire_token(request.token), step=request.step))
 
     def on_begin(self, job: LocalJob, client: Client) -> None:
@@ -161,8 +159,7 @@ class SnapshotRequester:
 
     def _notify_trainers(self, job: LocalJob, message: SnapshotRequest) -> None:
         for client in _trainers(job):
-            if client.accepts_snapshot_requests:
-                self._context.server.send(client.peer, message)
+            self._context.server.send(client.peer, message)
 
 
 def _trainers(job: LocalJob) -> list[Client]:

@@ -168,7 +168,7 @@ class PartialShards:
         return images, bad
 
     async def open_or_raise(self, sources: Mapping[int, Sequence[StoredShard]]) -> dict[int, SlotShard]:
-        """Like `open`, when it is too late to choose another checkpoint. Raises like `fetch`."""
+        """Like `open`, when it is too late to choose another checkpoint. Raises like `lease`."""
         retry: RetryWindow | None = None
         while True:
             images, bad = await self.open(sources)
@@ -179,23 +179,17 @@ class PartialShards:
             if not any(failure.absent for failure in failures) or not await retry.wait():
                 raise _NoSource(self._job.name, sources[bad[0].rank][0].shard, failures)
 
-    async def fetch(self, chunks: Iterable[tuple[int, Collection[int]]], on_progress: Callable[[], None]) -> None:
-        """Make chunks readable until `close`, for a trainer before 0.6.0. Worker threads call `on_progress`.
+    async def lease(self, message: LeaseChunks, on_progress: Callable[[], None]) -> int:
+        """Replace a reader's lease, and return how many of the wanted chunks it may read.
 
-        The chunks are given as (saving rank, chunk indices).
+        Worker threads call `on_progress`.
 
         Raises:
             UsageError: A shard or chunk does not exist.
-            NoRoom: The chunks do not fit in memory.
+            NoRoom: Not even one chunk fits in memory.
             Degraded: All sources of a shard have failed.
             TryAgain: The attempt has ended.
         """
-        wanted = self._expand(to_runs((rank, number) for rank, numbers in chunks for number in numbers))
-        await self._pin(wanted)
-        await self._fetch_all(wanted, on_progress)
-
-    async def lease(self, message: LeaseChunks, on_progress: Callable[[], None]) -> int:
-        """Replace a reader's lease, and return how many of the wanted chunks it may read. Raises like `fetch`."""
         rank = message.rank
         requests = self._readers[rank]
         async with requests.lock:

@@ -50,10 +50,6 @@ class ResumeState:
     requested_at: float = 0.0
     options: tuple[bool, bool, bool] = (False, False, False)
     """The request's fresh, takeover and reshard."""
-    accepts_partial_shards: bool = False
-    """Whether the trainer can request the chunks that it reads."""
-    lists_shards: bool = False
-    """Whether it asks for the shards of other ranks only when it needs them."""
     resume_id: int | None = None
     """The ID of its `Resume` request, until that is answered."""
     restored_id: int | None = None
@@ -95,8 +91,6 @@ class Client:
     """Whether the last snapshot that the trainer attempted was sealed, which means that it passed the mutation
     check.
     """
-    accepts_snapshot_requests: bool = False
-    """See `Hello.accepts_snapshot_requests`."""
     pid_visible: bool = True
     """Whether the daemon can see the PID. If not, liveness comes from the trainer's lock or heartbeats."""
     lock_path: str = ""

@@ -27,5 +27,5 @@ def final_save_status(job: LocalJob, pacing: PacingStatus | None) -> FinalSaveSt
         node_bytes=sum(sizes),
         disk_rate=rate,
     )
-    exit_wait = min(client.exit_wait or settings.exit_wait for client in trainers)
+    exit_wait = min(client.exit_wait for client in trainers)
     return FinalSaveStatus(seconds, sum(sizes), rate, measured is not None, exit_wait, job.durable.meter.is_store_busy)

@@ -151,7 +151,6 @@ __all__ = [
     "Declare",
     "Declared",
     "DeviceInfo",
-    "Ending",
     "Entry",
     "ErrorReply",
     "Fence",
@@ -187,7 +186,6 @@ __all__ = [
     "Pong",
     "PrefetchRequest",
     "Progress",
-    "RankImage",
     "RankLayout",
     "RankLost",
     "RankPacing",
@@ -213,15 +211,11 @@ __all__ = [
     "SaveSignalNotice",
     "Saved",
     "ScheduleInfo",
-    "ScheduleSaid",
     "Seal",
     "ShardLocations",
-    "ShardPlaces",
     "Share",
     "Skip",
-    "SlotImage",
     "SlotInfo",
-    "SlotPlace",
     "SlotShard",
     "SnapshotRequest",
     "StatusReply",
@@ -232,7 +226,6 @@ __all__ = [
     "TerminationRequest",
     "Tier",
     "Timings",
-    "Told",
     "TraceReply",
     "TraceRequest",
     "UnpinReply",
@@ -251,7 +244,7 @@ SupervisorRequest: TypeAlias = (
 )
 
 Request: TypeAlias = (
-    Hello | Resume | FetchChunks | Restored | Declare | ReserveBuffers | Begin | Seal | Skip | Save | Finish
+    Hello | Resume | Restored | Declare | ReserveBuffers | Begin | Seal | Skip | Save | Finish
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | RestoreQuery | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest
@@ -271,13 +264,3 @@ Reply: TypeAlias = (
 
 msgspec.msgpack.Decoder(Request)  # reject an undecodable union at import time
 msgspec.msgpack.Decoder(Reply)
-
-
-# Names from release 0.1.0, kept for compatibility.
-SlotImage = SlotShard
-RankImage = RankShard
-SlotPlace = SlotInfo
-ShardPlaces = ShardLocations
-ScheduleSaid = ScheduleInfo
-Told = TerminationNotice
-Ending = TerminationRequest

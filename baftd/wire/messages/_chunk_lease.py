@@ -16,7 +16,7 @@ ChunkRun: TypeAlias = tuple[Rank, Count, Count]
 class LeaseChunks(Message, tag="lease_chunks"):
     """End the rank's previous lease, and make as many of `wanted` readable as its share of the memory allows.
 
-    Send it only if `ResumePlan.leases_chunks`. Reply: `ResumeProgress` (several), then `ChunksLeased` or `ErrorReply`.
+    Reply: `ResumeProgress` (several), then `ChunksLeased` or `ErrorReply`.
     """
 
     token: WireToken

@@ -56,11 +56,6 @@ class ErrorReply(Message, tag="error"):
     must_register: bool = False
     """The trainer's grants are void, and it must send `Declare` again. This answers no request."""
 
-    def __post_init__(self) -> None:
-        # Releases up to 0.2.0 send and read this as a value of `field`.
-        if self.must_register or self.field == "declare":
-            self.must_register, self.field = True, "declare"
-
 
 class Welcome(Message, tag="welcome"):
     """Reply to `Hello`."""
@@ -80,11 +75,9 @@ class Welcome(Message, tag="welcome"):
     fixed_interval: bool = False
     """Whether `interval` is configured, so that `overhead_budget` does not determine it."""
     overhead_budget: float = 0.0
-    """The daemon's setting, or 0 if it is not reported."""
+    """The daemon's setting."""
     lock_file_id: Text = ""
     """Device and inode of `lock_path`, with which the trainer checks that it shares the daemon's memory."""
-    reserves_buffers: bool = False
-    """The daemon accepts `ReserveBuffers`."""
 
 
 class ResumeProgress(Message, tag="resume_progress"):
@@ -148,17 +141,15 @@ class ResumePlan(Message, tag="resume_plan"):
     world: Count = 0
     """Number of ranks that saved `step`, or 0 for a fresh start."""
     shards: list[RankShard] = []
-    """The shards of all saving ranks in rank order, including ranks beyond the new world size. Set only with
-    `Resume.reshard` or `divided`. When resharding to another world size, `source` is None.
+    """With `lists_shards`, the shards with the state that this rank saved, in rank order. When resharding to another
+    world size there are none, and `source` is None.
     """
     divided: bool = False
     """The checkpoint is deduplicated and this attempt does not reshard. The rank reads its replicated tensors from
     `shards`, and its auxiliary state and unreplicated tensors from `source`.
     """
-    leases_chunks: bool = False
-    """The daemon accepts `LeaseChunks`. Releases before 0.6.0 accept only `FetchChunks`."""
     lists_shards: bool = False
-    """`shards` has only those with the state that this rank saved, and `ListShards` gives all. See `Resume`."""
+    """The rank may read other ranks' shards (`Resume.reshard` or `divided`). `ListShards` gives all."""
     rollback: Rollback | None = None
     """Which of the script's own checkpoints are abandoned."""
 
@@ -253,9 +244,3 @@ class Saved(Message, tag="saved"):
     aborted: tuple[Count, Text] | None = None
     refused: tuple[Count, Text] | None = None
     """As in `Pong`. They are set only if `Finish` gets an earlier step than it has asked for."""
-
-
-# Names from release 0.1.0, kept for compatibility.
-SlotImage = SlotShard
-RankImage = RankShard
-SlotPlace = SlotInfo

@@ -56,7 +56,7 @@ class StatusRequest(Message, tag="status_request"):
     """Also ask all nodes for the progress of the ranks of `job`."""
     local: bool = False
     """Leave out the other nodes and the rosters, so that the cost does not depend on the cluster. `look` then adds only
-    the settings, and `ranks` only `RanksSummary.notable`. Ignored before 0.6.0."""
+    the settings, and `ranks` only `RanksSummary.notable`."""
 
 
 class ListRequest(Message, tag="list_request"):
@@ -272,7 +272,7 @@ class NodeStatus(Struct):
     problem: Text = ""
     """Why the node cannot hold replicas, if that was checked."""
     bulk: Text = ""
-    """The address from which it sends shards. Empty in the reply of an older daemon."""
+    """The address from which it sends shards."""
     retired: bool = False
     """It is down, but the jobs have since committed steps without it."""
 
@@ -441,12 +441,12 @@ class LayoutReply(Message, tag="layout_reply"):
     interval_steps: Count = 0
     """The configured snapshot interval. If this and `interval_seconds` are 0, it adapts to the overhead budget."""
     interval_seconds: float = 0.0
-    overhead_budget: float | None = None
+    overhead_budget: float = 0.0
     """Fraction of the step time that snapshots may cost, from this node's settings."""
     memory_limit: Count = 0
     """The daemon's `memory_limit` in bytes, or 0 if it is off."""
     available_memory: Count | None = None
-    """Bytes that the job may hold on this node, including those that it holds. None from daemons before 0.6.0."""
+    """Bytes that the job may hold on this node, including those that it holds."""
     optional_memory: Count | None = None
     """The same for optional slots, which leave the memory for the trainers' peaks."""
 
@@ -525,7 +525,3 @@ class GcReply(Message, tag="gc_reply"):
     bytes: Count
     durable_problem: Text = ""
     """Why the durable tier could not be scanned in full."""
-
-
-# Names from release 0.1.0, kept for compatibility.
-ShardPlaces = ShardLocations

@@ -131,8 +131,6 @@ class CopyPlan(Message, tag="copy_plan"):
     """Copy rate outside windows in bytes per second, or 0 for no copying."""
     timed: Annotated[list[tuple[Count, Count, Count]], Meta(max_length=1 << 16)] = []
     """Timed windows as (begin, end, bytes), in ns after the step boundary. Only for adapters that use them."""
-    budget: float = 0.0
-    """Always 0. A 0.1.0 trainer drops a snapshot whose barrier waits longer than a nonzero fraction of the time."""
     why: Text = ""
     staged: Count = 0
     """Bytes to copy to the rank's staging buffer in device memory first. The update does not wait for their transfer to
@@ -214,7 +212,7 @@ class PacingStatus(Struct, frozen=True, kw_only=True):
     """Young/Daly interval between durable checkpoints in seconds, from the failure rate. None before any failure."""
     ranks: list[RankPacing] = []
     measured: bool | None = None
-    """Whether step times bear out `expected`. If False, all but its stalls is assumed. None from older daemons."""
+    """Whether step times bear out `expected`. If False, all but its stalls is assumed."""
 
 
 class BubblesRequest(Message, tag="bubbles_request"):
@@ -293,7 +291,3 @@ class TraceReply(Message, tag="trace_reply"):
     kept: tuple[Count, Count]
     steps: list[RankStep]
     spans: list[DaemonSpan]
-
-
-# Names from release 0.1.0, kept for compatibility.
-ScheduleSaid = ScheduleInfo

@@ -19,7 +19,7 @@ class SnapshotRequest(Message, tag="snapshot_request"):
 
     The request overrides the cadence, so that ranks that are a step apart meet at a common step.
     It ends when a step >= `step` is committed in memory, when it is withdrawn, or when `exit_wait` and at least three
-    steps have passed. It is sent only to trainers that set `Hello.accepts_snapshot_requests`.
+    steps have passed.
     """
 
     token: WireToken
@@ -65,6 +65,6 @@ class SaveReply(Message, tag="save_reply"):
     note: Text = ""
     """Why less was done than requested."""
     divergence: Text | None = None
-    """Why a restart would skip this step, or "". None for a running job, and from daemons up to 0.4.0."""
+    """Why a restart would skip this step, or "". None for a running job."""
     fallback: Text = ""
     """If a restart would skip this step, a sentence on the last good one."""

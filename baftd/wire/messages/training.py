@@ -50,12 +50,10 @@ class Hello(Message, tag="hello"):
     token: WireToken | None = None
     """Set when the process already trains under a token (the daemon or the connection was restarted)."""
     strict: bool = False
-    accepts_snapshot_requests: bool = False
-    """The trainer decodes `SnapshotRequest`. Release 0.1.0 disconnects on a message type that it does not know."""
     pid_namespace: Count = 0
     """Inode of the process's PID namespace, or 0 if unknown. It distinguishes containers that use the same PIDs."""
     exit_wait: Annotated[float, Meta(ge=0)] = 0.0
-    """The trainer's setting, or 0 from a release that does not send it."""
+    """Seconds for which the trainer waits for its last step to be saved when it exits early."""
 
 
 class Resume(Message, tag="resume"):
@@ -70,13 +68,9 @@ class Resume(Message, tag="resume"):
     takeover: bool = False
     """Fence a previous attempt that is still alive instead of waiting for it."""
     reshard: bool = False
-    """Allow a world size or layout that differs from the checkpoint's. `ResumePlan.shards` then lists the shards of all
+    """Allow a world size or layout that differs from the checkpoint's. `ListShards` then gives the shards of all
     saving ranks. If one rank sets it, it applies to all.
     """
-    partial_shards: bool = False
-    """The trainer accepts partial shards and requests their chunks with `FetchChunks`."""
-    lists_shards: bool = False
-    """The trainer also sends `ListShards` if it needs shards that `ResumePlan.shards` omits."""
 
 
 class Restored(Message, tag="restored"):
@@ -97,7 +91,7 @@ class Restored(Message, tag="restored"):
     own_step: Count = 0
     """The step of the script's own checkpoint, whether or not it is used, or 0."""
     choice: Choice | None = None
-    """What became of that checkpoint. None from a trainer before 0.6.0."""
+    """What became of that checkpoint. None if the rank has started without a daemon, and joins it late."""
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
@@ -147,8 +141,6 @@ class Declare(Message, tag="declare"):
     """The pipeline schedule that this rank runs. None if there is no pipeline or the adapter does not recognize it."""
     dedup: bool = True
     """If False, the rank saves all of its entries, whatever the `redundancy` setting. All ranks must agree."""
-    node_dedup: bool = False
-    """The rank can restore checkpoints whose nodes have different deduplication plans."""
     device: DeviceInfo | None = None
     spare_slots: Count = 0
     """Additional slots for a host that starts the next snapshot before its device has finished the previous one. They
@@ -164,7 +156,7 @@ class Declare(Message, tag="declare"):
 class ReserveBuffers(Message, tag="reserve_buffers"):
     """Replace the rank's reservation for bounce buffers. Reply: `Ack` or `ErrorReply` (no_room).
 
-    Send it only if `Welcome.reserves_buffers` is set. The reservation ends with the session.
+    The reservation ends with the session.
     """
 
     allocated: Count
@@ -231,10 +223,6 @@ class Skip(Message, tag="skip"):
     kind: Text = ""
     """The one-word cause under which the skip is counted, such as "no_slot"."""
 
-    def __post_init__(self) -> None:
-        # Releases up to 0.2.0 send and read the kind only as a prefix of `reason`.
-        self.kind = self.kind or self.reason.partition(":")[0]
-
 
 class Save(Message, tag="save"):
     """Make the newest committed step >= `step` durable now. Reply: `Saved`."""
@@ -268,8 +256,6 @@ class TerminationNotice(Message, tag="told"):
 
     token: WireToken
     rank: Rank
-    exit_wait: Annotated[float, Meta(ge=0)] = 0.0
-    """The trainer's setting, or 0 from a release that does not send it."""
 
 
 class TerminationRequest(Message, tag="ending"):
@@ -284,8 +270,6 @@ class TerminationRequest(Message, tag="ending"):
     step: Count
     exits_within: float = 0.0
     """Seconds for which the trainer waits, if the signal then ends it without running any of its code. Otherwise 0."""
-    exit_wait: Annotated[float, Meta(ge=0)] = 0.0
-    """As in `TerminationNotice`, which may have been lost."""
 
 
 class Leave(Message, tag="leave"):
@@ -296,8 +280,3 @@ class Leave(Message, tag="leave"):
     reason: Text = ""
     orderly: bool = False
     """The script closed the session or was interrupted, as opposed to failing."""
-
-
-# Names from release 0.1.0, kept for compatibility.
-Told = TerminationNotice
-Ending = TerminationRequest

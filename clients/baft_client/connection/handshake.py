@@ -24,8 +24,6 @@ from baftd.errors import BaftError, Fenced, ProtocolError, Unreachable, UsageErr
 from baftd.settings import Settings
 from baftd.telemetry import Logger, get_logger
 from baftd.wire.messages import (
-    Ack,
-    FetchChunks,
     Message,
     Progress,
     RankShard,
@@ -34,7 +32,7 @@ from baftd.wire.messages import (
     ResumePlan,
     ResumeProgress,
 )
-from baftd.wire.messages._chunk_lease import Chunk, ChunksLeased, LeaseChunks, by_rank, to_runs
+from baftd.wire.messages._chunk_lease import Chunk, ChunksLeased, LeaseChunks, to_runs
 from baftd.wire.messages._shard_list import ListShards, ShardList
 
 __all__ = ["Handshake", "ProgressLogger", "request_reply"]
@@ -103,15 +101,7 @@ class Handshake:
             self._state.steps.initial = initial_step
             self._start_without_daemon()
             return Resumed(step=0, updates=0, epoch=0, image=None, initial_step=initial_step)
-        message = Resume(
-            job=identity.job,
-            rank=identity.rank,
-            fresh=fresh,
-            takeover=takeover,
-            reshard=reshard,
-            partial_shards=True,
-            lists_shards=True,
-        )
+        message = Resume(job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard)
         with closing(_RestoreWait(self._log, self.waiting)) as progress:
             limit = self._rendezvous_timeout(wait)
             plan = request_reply(self._link, message, limit, ResumePlan, log=self._log, progress=progress)
@@ -129,7 +119,7 @@ class Handshake:
                 self._log.warning("passed_over" if plan.step else "starting_over", why=line)
         image: ShardReader | DedupShardReader | None = None
         shards: SavedShards | None = None
-        if plan.shards or plan.lists_shards:
+        if plan.lists_shards:
             self._reader = opened = self._open_reader(lambda engine: self._open_shards(plan, engine))
             if plan.divided:
                 with self._reporting_failure():
@@ -215,11 +205,6 @@ class Handshake:
         timeout = self._rendezvous_timeout(self._settings.connect_timeout)
 
         def lease(wanted: Sequence[Chunk], planned: Sequence[Chunk] | None, finished: Sequence[Chunk]) -> int:
-            if not plan.leases_chunks:
-                if wanted:
-                    fetch = FetchChunks(token=plan.token, rank=identity.rank, chunks=list(by_rank(wanted).items()))
-                    request_reply(self._link, fetch, timeout, Ack, log=self._log)
-                return len(wanted)
             message = LeaseChunks(
                 token=plan.token,
                 rank=identity.rank,
@@ -249,7 +234,7 @@ class Handshake:
             world=plan.world,
             step=plan.step,
             lease=lease,
-            list_all=list_all if plan.lists_shards else None,
+            list_all=list_all,
             rank=identity.rank,
         )
 

@@ -145,8 +145,6 @@ class SessionState(ConnectionHandler):
         """Returns `Ping.unpinned`."""
         self.buffer_bytes = 0
         """The size of this rank's bounce buffers."""
-        self.reserves_buffers = False
-        """See `Welcome`."""
         self.progress = StallDetector()
         """Guarded by `changed`."""
         self.aborted: tuple[int, str] | None = None
@@ -294,7 +292,7 @@ class SessionState(ConnectionHandler):
         assert self.link is not None
         try:
             reply = self.link.request(IdleRequest(limit), limit, patient=False)
-        except BaftError as error:  # The daemon is away, which ends the wait, or it is older than 0.5.0.
+        except BaftError as error:  # The daemon is away, which ends the wait.
             self._log.debug("progress_unknown", why=str(error))
             return 0.0
         return reply.seconds if isinstance(reply, IdleReply) else 0.0
@@ -404,7 +402,6 @@ class SessionState(ConnectionHandler):
             client_version=__version__,
             token=self.token,
             strict=identity.strict,
-            accepts_snapshot_requests=True,
             pid_namespace=pid_namespace(),
             exit_wait=identity.exit_wait,
         )
@@ -459,7 +456,6 @@ class SessionState(ConnectionHandler):
             self._plan_generation = 0
             self._drop_unused_grants()
             self.changed.notify_all()
-        self.reserves_buffers = welcome.reserves_buffers
         if self.buffer_bytes:
             self.report_buffers()
         if again:
@@ -471,7 +467,7 @@ class SessionState(ConnectionHandler):
 
     def report_buffers(self) -> None:
         """Send `buffer_bytes` to the daemon, without waiting. Any thread."""
-        if self.reserves_buffers and self.link is not None and self.phase == "training":
+        if self.link is not None and self.phase == "training":
             self.link.send_best_effort(lambda: ReserveBuffers(self.buffer_bytes), now=True)
 
     def _drop_unused_grants(self) -> None:
@@ -576,15 +572,11 @@ class SessionState(ConnectionHandler):
             self.no_grant_reason, self.allocating, self.grant_pending = "", False, False
 
     def _on_declared(self, reply: Declared) -> None:
-        # A daemon before 0.4.0 may answer a resent request twice, and the training thread maps the first reply's slots.
-        if self._declared is None or self._declared.id != reply.id:
-            self._declared, self._slot_count = reply, len(reply.slots)
-            self.progress.shard_bytes = max((slot.bytes for slot in reply.slots), default=0)
-            self._grants.clear()  # they are for slots that are being replaced
-            self._used.clear()
-        elif self._declared.slots != reply.slots:
-            self._invalidate_registration()
-            return
+        self._declared = reply
+        self._slot_count = len(reply.slots)
+        self.progress.shard_bytes = max((slot.bytes for slot in reply.slots), default=0)
+        self._grants.clear()  # they are for slots that are being replaced
+        self._used.clear()
         for grant in reply.grants:
             self._add_grant(grant)
 
@@ -622,7 +614,8 @@ class SessionState(ConnectionHandler):
         log("cadence_heard_late", step=step, note="this step and earlier ones cannot be committed")
         self.steps.record_skip(step)
         stride = self.boundaries.max_stride
-        self.outbox.post(Skip(token=self.token, rank=self.identity.rank, step=step, reason=why, max_stride=stride))
+        skip = Skip(token=self.token, rank=self.identity.rank, step=step, reason=why, kind="cadence", max_stride=stride)
+        self.outbox.post(skip)
 
     def _handle_error_reply(self, reply: ErrorReply) -> None:
         error = reply_error(reply)

@@ -69,8 +69,7 @@ class CheckProbe:
 
     def sought(self, *, is_too_early: bool) -> None:
         """Report a resume that skips the trained batches, or that would later in the epoch."""
-        if self._plan.reports_seeks:
-            self._write(protocol.Sought(self._job, self._rank, is_too_early))
+        self._write(protocol.Sought(self._job, self._rank, is_too_early))
 
     def sealed(self, step: int, tensors: Mapping[str, Any], aux_state: bytes, ignored: Collection[str]) -> None:
         """Report a sealed slot: a buffer for each tensor, and the auxiliary state without the `ignored` patterns."""
@@ -94,7 +93,7 @@ class CheckProbe:
             self._wait_for_kill()
 
     def failed(self, step: int, reason: str, *, is_refused: bool) -> None:
-        """Report why `step` was not saved. An older check shows this record as a warning."""
+        """Report why `step` was not saved."""
         fields = {"step": str(step), "why": _valid(reason), "kind": "refused" if is_refused else "skipped"}
         if self._plan.job in (None, self._job):
             self._write(protocol.Logged(self._job, self._rank, "not_checked", fields))
@@ -103,9 +102,9 @@ class CheckProbe:
         """Return whether this call of `batches()` must yield nothing. The run ends at the call after such a one."""
         if self._has_skipped_epoch:
             self.finishing()
-        if is_first_of_loop and self._plan.epoch_loop == "report":
+        if is_first_of_loop:
             self._write(protocol.EpochLoop(self._job, self._rank))
-        self._has_skipped_epoch = self._plan.epoch_loop == "skip" and self.claim()
+        self._has_skipped_epoch = self._plan.skips_epoch and self.claim()
         return self._has_skipped_epoch
 
     def finishing(self) -> None:

@@ -197,7 +197,7 @@ class LayoutRegistrar:
         """See `HostMemory.reserve`. Only a request waits, and raises `Degraded` if it is refused. Any thread."""
         state = self._state
         state.buffer_bytes = allocated
-        if requested and state.reserves_buffers:
+        if requested:
             try:
                 self._link.request(ReserveBuffers(allocated, requested), self._settings.declare_timeout, patient=False)
             except Unreachable:
@@ -206,4 +206,4 @@ class LayoutRegistrar:
                 raise Degraded(error.message, hint=error.hint) from error
         else:
             state.report_buffers()
-        return state.reserves_buffers
+        return True

@@ -139,7 +139,6 @@ class RegisteredLayout:
             uncut=[index for index, source in enumerate(sources) if source.device],
             schedule=schedule,
             dedup=not caller_copies,
-            node_dedup=True,
             device=info,
             spare_slots=spare_slots,
             sparse_slots=not always_pins or any(source.device for source in sources),

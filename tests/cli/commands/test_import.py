@@ -117,8 +117,7 @@ def test_the_next_start_begins_from_it(cli: Cli, daemon: Daemon, exported: Path)
             check_image(image_bytes(rank.plan.source), rank.rank)
         together(ranks, WireRank.leave)
     with start_of(cli.dirs, 2, "c" * 32, reshard=True) as ranks:
-        assert ranks[1].plan is not None
-        assert [shard.rank for shard in ranks[1].plan.shards] == list(range(8))
+        assert [shard.rank for shard in ranks[1].all_shards] == list(range(8))
         together(ranks, lambda rank: rank.restored())
     assert daemon.status().counters["internal_errors"] == 0
 

@@ -23,7 +23,7 @@ def state() -> SessionState:
 
 
 @pytest.mark.parametrize("while_mapping", [False, True])
-@pytest.mark.parametrize("message", [declared(5, 3), Grant(TOKEN, 3, 1), ErrorReply("usage", "", must_register=True)])
+@pytest.mark.parametrize("message", [Grant(TOKEN, 3, 1), ErrorReply("usage", "", must_register=True)])
 def test_replaced_slots_cause_a_new_registration(state: SessionState, message: Reply, while_mapping: bool) -> None:
     state.on_message(first := declared(5, 0))
     if while_mapping:
@@ -35,11 +35,3 @@ def test_replaced_slots_cause_a_new_registration(state: SessionState, message: R
     state.on_message(second := declared(6, 3))
     state.end_registration(second)
     assert (state.must_register, state.take_grant()) == (False, Grant(TOKEN, 3, 1))
-
-
-def test_a_repeated_reply_does_not_renew_a_used_grant(state: SessionState) -> None:
-    state.on_message(first := declared(5, 0))
-    state.end_registration(first)
-    assert state.take_grant() is not None
-    state.on_message(declared(5, 0))
-    assert (state.must_register, state.take_grant()) == (False, None)

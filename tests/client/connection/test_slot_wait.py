@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from baft_client.connection.state import SLOT_WORK_PHASES, SLOT_WORK_TIMEOUT, Identity, SessionState
-from baftd.errors import ProtocolError
+from baftd.errors import Unreachable
 from baftd.wire.messages import NoGrant, WireToken
 from baftd.wire.messages._idle import IdleReply
 
@@ -21,7 +21,7 @@ BACKSTOP = SLOT_WORK_PHASES * (1 + SLOT_WORK_TIMEOUT)
         pytest.param(0, False, 0, 11, id="short timeout"),
         pytest.param(float("inf"), False, 0, BACKSTOP, id="no timeout"),
         pytest.param(30, True, 0, BACKSTOP, id="allocation"),
-        pytest.param(30, False, None, BACKSTOP, id="daemon before 0.5.0"),
+        pytest.param(30, False, None, BACKSTOP, id="the query fails"),
     ],
 )
 def test_duration_of_the_wait_for_a_slot_that_is_never_granted(timeout, allocating, last_progress, expected):
@@ -29,7 +29,7 @@ def test_duration_of_the_wait_for_a_slot_that_is_never_granted(timeout, allocati
 
     def request(message, timeout, patient):
         if last_progress is None:
-            raise ProtocolError("unknown message type.", field="type")
+            raise Unreachable("no answer.")
         return IdleReply(min(message.limit, max(0, sum(waits) - last_progress)))
 
     state = SessionState(Identity("job", 0, 1, TOKEN.incarnation, 1, 1), on_fenced=print, on_demand=print)

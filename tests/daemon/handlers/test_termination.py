@@ -22,7 +22,7 @@ from baftd.daemon.job.recorder import TERMINATION_TIMEOUT, ActivityRecorder
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import Client, ClientState
-from baftd.wire.messages import TerminationNotice, TerminationRequest, WireToken
+from baftd.wire.messages import TerminationRequest, WireToken
 from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot
@@ -79,31 +79,29 @@ def signaled_trainer(monkeypatch: pytest.MonkeyPatch) -> tuple[TerminationHandle
     job.machine.last_view.committed = CheckpointId(1, 4)
     job.recorder = ActivityRecorder(context, job.machine, job.clients, job.files)
     client = Client("job", token.incarnation, 0, 2, 1, 1, MagicMock(), token=token, process=MagicMock())
-    client.state, client.accepts_snapshot_requests = ClientState.TRAINING, True
+    client.state = ClientState.TRAINING
     return TerminationHandler(context, MagicMock(authorize=lambda *_: token), MagicMock(), MagicMock()), job, client
 
 
-@pytest.mark.parametrize(
-    ("fields", "seconds"),
-    [({"exit_wait": 120}, 120), ({"exit_wait": 10, "exits_within": 9}, 10), ({"exits_within": 120}, 120), ({}, 20)],
-    ids=["longer", "shorter", "older trainer", "oldest trainer"],
-)
-def test_the_trainer_sets_the_deadline(monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], seconds: int) -> None:
+@pytest.mark.parametrize("seconds", [120, 10], ids=["longer", "shorter"])
+def test_the_trainer_sets_the_deadline(monkeypatch: pytest.MonkeyPatch, seconds: int) -> None:
     handler, job, client = signaled_trainer(monkeypatch)
+    client.exit_wait = seconds
     job.progress.interval_seconds.return_value = 0
     job.context.clock = lambda: sum(call.args[1] for call in job.wait_until.call_args_list)
-    asyncio.run(handler.on_ending(job, client, TerminationRequest(TOKEN, 0, 5, **fields)))
+    asyncio.run(handler.on_ending(job, client, TerminationRequest(TOKEN, 0, 5)))
     assert job.context.clock() == seconds / 2  # the wait for a common step
     job.context.clock = count(seconds + TERMINATION_TIMEOUT).__next__
     assert [job.recorder.was_terminated(client, rank_lost=True) for _ in range(2)] == [True, False]
 
 
-@pytest.mark.parametrize(("exit_wait", "seconds"), [(120, 120), (0, 20)])
+@pytest.mark.parametrize("seconds", [120, 0])
 def test_a_signaled_daemon_stays_for_as_long_as_its_trainer_waits(
-    monkeypatch: pytest.MonkeyPatch, exit_wait: int, seconds: int
+    monkeypatch: pytest.MonkeyPatch, seconds: int
 ) -> None:
     handler, job, client = signaled_trainer(monkeypatch)
-    handler.on_notice(client, TerminationNotice(TOKEN, 0, exit_wait))
+    client.exit_wait = seconds
+    handler.on_notice(client)
     job.context.clock = count().__next__
     asyncio.run(handler.wait_for_trainers(cast("Any", [client])))
     assert job.context.clock() == seconds + termination.NOTICE_GRACE + 1

@@ -76,15 +76,16 @@ def saved_by(dirs: RunDirs, world: int, incarnation: str = A, last: int = 3) -> 
         together(ranks, WireRank.leave)
 
 
-def checked(plan: ResumePlan, world: int, step: int) -> list[SlotShard]:
-    """The images of a plan, which must be those of `world` ranks at `step`, whole."""
-    assert (plan.step, plan.world) == (step, world)
-    assert [shard.rank for shard in plan.shards] == list(range(world))
-    for shard in plan.shards:
+def checked(rank: WireRank, world: int, step: int) -> list[SlotShard]:
+    """The images that a rank was given, which must be those of `world` ranks at `step`, whole."""
+    assert rank.plan is not None
+    assert (rank.plan.step, rank.plan.world) == (step, world)
+    assert [shard.rank for shard in rank.all_shards] == list(range(world))
+    for shard in rank.all_shards:
         data = image_bytes(shard.image)
         body = data[4096:][: len(data) - 4096 - len(b"small state of rank 0")]
         assert body == content_of(step, shard.rank, len(data))[: len(body)], f"rank {shard.rank} at step {step}"
-    return [shard.image for shard in plan.shards]
+    return [shard.image for shard in rank.all_shards]
 
 
 def plans(ranks: Sequence[WireRank]) -> list[ResumePlan]:
@@ -97,8 +98,8 @@ def test_four_ranks_saved_and_two_go_on(run_dirs: RunDirs, daemon: Daemon) -> No
     with contextlib.suppress(UsageError), start_of(run_dirs, 2, B):
         pytest.fail("two ranks were given what four had saved, and had not asked for it")
     with start_of(run_dirs, 2, C, reshard=True) as ranks:
-        for plan in plans(ranks):
-            checked(plan, 4, 3)
+        for rank, plan in zip(ranks, plans(ranks), strict=True):
+            checked(rank, 4, 3)
             assert plan.source is None
             assert plan.tier == "memory"
             assert plan.epoch == 1
@@ -130,8 +131,8 @@ def test_two_ranks_saved_and_four_go_on_from_the_durable_tier(run_dirs: RunDirs,
         path.unlink() if path.is_file() else path.rmdir()
     daemon.start()
     with start_of(run_dirs, 4, B, reshard=True) as ranks:
-        for plan in plans(ranks):
-            checked(plan, 2, 3)
+        for rank, plan in zip(ranks, plans(ranks), strict=True):
+            checked(rank, 2, 3)
             assert (plan.source, plan.tier) == (None, "durable")
         train(ranks, 4, 5)
         together(ranks, lambda rank: rank.finish(5))
@@ -144,11 +145,11 @@ def test_another_layout_in_an_equal_world_is_given_all_images(run_dirs: RunDirs,
     saved_by(run_dirs, 2)
     with start_of(run_dirs, 2, B, reshard=True) as ranks:
         for rank, plan in zip(ranks, plans(ranks), strict=True):
-            images = checked(plan, 2, 3)
+            images = checked(rank, 2, 3)
             assert plan.source == images[rank.rank]
         together(ranks, WireRank.restored)
         together(ranks, lambda rank: rank.declare(tensors(rank.rank, elements=90_000)))
-        checked(plans(ranks)[0], 2, 3)  # the layout is another, so other slots were made: these stay
+        checked(ranks[0], 2, 3)  # the layout is another, so other slots were made: these stay
         train(ranks, 4, 5)
         slots = {place.path for rank in ranks if rank.declared is not None for place in rank.declared.slots}
         wait_until(lambda: {str(p) for p in look_for(run_dirs.shm, "*.slot-*")} == slots, "the old layout's slots gone")
@@ -170,13 +171,13 @@ def test_the_daemon_dies_in_the_middle_of_a_start(run_dirs: RunDirs, daemon: Dae
         if moment == "declared":
             together(ranks, lambda rank: rank.declare(tensors(rank.rank)))
         daemon.restart()
-        images = checked(plans(ranks)[0], 6 - world, 3)
+        images = checked(ranks[0], 6 - world, 3)
         for rank in ranks:  # else a process that lives may be filling a slot, which nobody takes from it
             rank.hello()
             rank.leave()
     # What was brought is where it was, and the next start is given it again, in whatever world.
     with start_of(run_dirs, 3, C, reshard=True) as ranks:
-        assert {image.path for image in checked(plans(ranks)[0], 6 - world, 3)} == {image.path for image in images}
+        assert {image.path for image in checked(ranks[0], 6 - world, 3)} == {image.path for image in images}
         train(ranks, 4, 5)
         wait_until(lambda: ranks_in_memory(run_dirs) == {0, 1, 2}, lambda: f"still there: {shm_names(run_dirs)}")
         together(ranks, lambda rank: rank.finish(5))
@@ -189,7 +190,7 @@ def test_a_process_goes_on_with_the_daemon_that_came_back(run_dirs: RunDirs, dae
     saved_by(run_dirs, 3)
     with start_of(run_dirs, 2, B, reshard=True) as ranks:
         daemon.restart()
-        checked(plans(ranks)[0], 3, 3)
+        checked(ranks[0], 3, 3)
         for rank in ranks:
             rank.hello()
         train(ranks, 4, 5)
@@ -228,7 +229,7 @@ def test_a_rank_that_cannot_load_condemns_only_what_is_wrong(
 
 def _cannot_load(run_dirs: RunDirs, spoiled: bool) -> None:
     with start_of(run_dirs, 2, B, reshard=True) as ranks:
-        images = checked(plans(ranks)[0], 4, 3)
+        images = checked(ranks[0], 4, 3)
         if spoiled:
             with Path(images[3].path).open("r+b") as file:
                 file.seek(images[3].offset + 4096 + 11)
@@ -238,7 +239,7 @@ def _cannot_load(run_dirs: RunDirs, spoiled: bool) -> None:
         assert ("The data of rank 3 was corrupt" in str(failed.value)) == spoiled
         together(ranks, WireRank.leave)
     with start_of(run_dirs, 2, C, reshard=True) as ranks:
-        checked(plans(ranks)[0], 4, 2 if spoiled else 3)
+        checked(ranks[0], 4, 2 if spoiled else 3)
         reasons = " ".join(plans(ranks)[0].passed_over)
         assert ("step 3 (fencing epoch 1): no verified shard of rank 3" in reasons) == spoiled
 
@@ -254,7 +255,7 @@ def test_an_operator_s_restore_and_then_another_world(run_dirs: RunDirs, started
     assert isinstance(reply, RestoreReply)
     assert (reply.step, reply.world, len(reply.sources)) == (2, 4, 4)
     with start_of(run_dirs, 1, B, reshard=True) as ranks:
-        (image,) = [one for one in checked(plans(ranks)[0], 4, 2) if "rank-00003" in one.path]
+        (image,) = [one for one in checked(ranks[0], 4, 2) if "rank-00003" in one.path]
         # This attempt has no rank 3. Until it commits, that rank keeps only step 2 and the abandoned step 5.
         left = [name for name in shm_names(run_dirs) if name.startswith("rank-00003.slot")]
         assert len(left) == 2
@@ -278,7 +279,7 @@ def test_a_rank_dies_while_the_others_load(run_dirs: RunDirs, daemon: Daemon) ->
             ranks[1].restored(ok=False, reason="rank 0 is gone")
         ranks[1].leave()
     with start_of(run_dirs, 2, C, reshard=True) as ranks:
-        checked(plans(ranks)[0], 4, 3)
+        checked(ranks[0], 4, 3)
 
 
 @pytest.mark.full
@@ -289,8 +290,8 @@ def test_one_rank_that_asks_to_reshard_asks_for_all(run_dirs: RunDirs, daemon: D
         for rank in ranks:
             rank.hello()
         together(ranks, lambda rank: rank.resume(reshard=rank.rank == 1))
-        for plan in plans(ranks):
-            checked(plan, 1, 3)
+        for rank in ranks:
+            checked(rank, 1, 3)
     finally:
         for rank in ranks:
             rank.close()
@@ -331,7 +332,7 @@ def test_slots_of_the_former_layout_make_room(run_dirs: RunDirs, started: Starte
             for rank in (ranks[first], ranks[1 - first]):
                 rank.declare(halves[rank.rank])
             assert len([name for name in shm_names(run_dirs) if name.startswith("rank-00000.slot")]) == 5
-            checked(plans(ranks)[0], 1, 2)
+            checked(ranks[0], 1, 2)
             train(ranks, 3, 3)
             with pytest.raises(NoRoom):
                 ranks[0].declare(tensors(0, elements=16 << 20))
@@ -353,7 +354,7 @@ def test_what_must_be_fetched_is_counted_before_the_first_byte(run_dirs: RunDirs
         path.unlink() if path.is_file() else path.rmdir()
     daemon = started(memory_reserve="1 TiB")
     pattern = r"slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve 1\.00 TiB"
-    with pytest.raises(NoRoom, match=pattern), start_of(run_dirs, 1, B, reshard=True):
+    with pytest.raises(NoRoom, match=pattern), start_of(run_dirs, 3, B):
         pytest.fail("it does not fit")
     assert look_for(run_dirs.shm, "*.slot-*") == []
 

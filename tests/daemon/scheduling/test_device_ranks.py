@@ -96,7 +96,7 @@ def test_a_host_rank_without_a_gate_blocks(run_dirs: RunDirs) -> None:
 
         def planned() -> bool:
             rank.listen()
-            return rank.copy_plan is not None and (rank.copy_plan.rung, rank.copy_plan.budget) == ("fence", 0.0)
+            return rank.copy_plan is not None and rank.copy_plan.rung == "fence"
 
         wait_until(planned, lambda: f"a blocking plan: {rank.copy_plan}")
 

@@ -216,7 +216,7 @@ class ScriptedDaemon:
                 ]
             else:
                 self.ranks.pop(hello.rank)
-                replies.append(ErrorReply(code="usage", message="unknown layout", field="declare"))
+                replies.append(ErrorReply(code="usage", message="unknown layout", must_register=True))
         return replies
 
     def _declare(self, message: Declare) -> list[Message]:

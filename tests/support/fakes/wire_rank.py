@@ -41,6 +41,7 @@ from baftd.wire.messages import (
     Hello,
     Leave,
     Message,
+    RankShard,
     Restored,
     Resume,
     ResumePlan,
@@ -50,6 +51,7 @@ from baftd.wire.messages import (
     Welcome,
     WireToken,
 )
+from baftd.wire.messages._shard_list import ListShards, ShardList
 from scripts.harness.daemon import RunDirs
 
 T = TypeVar("T", bound=Message)
@@ -94,6 +96,7 @@ class WireRank:
         self.rank, self.world, self.incarnation = rank, world, incarnation
         self.token: WireToken | None = None
         self.plan: ResumePlan | None = None
+        self.all_shards: list[RankShard] = []
         self.grants: list[Grant] = []
         self._used: list[Grant] = []
         self.committed: list[int] = []
@@ -134,7 +137,7 @@ class WireRank:
         deadline = time.monotonic() + timeout
         while True:
             reply = self._next(deadline, f"no {kind.__name__}")
-            if isinstance(reply, ErrorReply) and (reply.id == id or (not reply.id and reply.field != "declare")):
+            if isinstance(reply, ErrorReply) and (reply.id == id or (not reply.id and not reply.must_register)):
                 raise codec.reply_error(reply)
             if isinstance(reply, kind) and reply.id == id:
                 return reply
@@ -148,7 +151,7 @@ class WireRank:
                 self.grants.append(reply)
         elif isinstance(reply, Committed) and reply.tier == "memory":
             self.committed.append(reply.step)
-        elif isinstance(reply, ErrorReply) and not reply.id and reply.field == "declare":
+        elif isinstance(reply, ErrorReply) and not reply.id and reply.must_register:
             self.asked_to_declare += 1
         return reply
 
@@ -159,15 +162,19 @@ class WireRank:
         return self.request(
             Hello(
                 job=self.job, rank=self.rank, world=self.world, incarnation=self.incarnation, pid=os.getpid(),
-                pid_start=start_time(os.getpid()) or 0, token=self.token,
+                pid_start=start_time(os.getpid()) or 0, token=self.token, exit_wait=20.0,
             ),
             Welcome,
         )  # fmt: skip
 
     def resume(self, **how: bool) -> ResumePlan:
-        """Take part in the rendezvous; `hello` first."""
+        """Take part in the rendezvous, and list all shards if the plan offers them; `hello` first."""
         self.plan = self.request(Resume(job=self.job, rank=self.rank, **how), ResumePlan)
         self.token = self.plan.token
+        self.all_shards = []
+        while self.plan.lists_shards and len(self.all_shards) < self.plan.world:
+            message = ListShards(token=self.token, rank=self.rank, start=len(self.all_shards))
+            self.all_shards += self.request(message, ShardList).shards
         return self.plan
 
     def restored(self, ok: bool = True, reason: str = "") -> None:
