@@ -17,7 +17,6 @@ from baftd.launch._incident_link import IncidentLink
 from baftd.launch._limits import Limits
 from baftd.launch._membership import Membership
 from baftd.launch._run_record import RunRecord
-from baftd.launch._work import WorkTracker
 from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
 from baftd.launch.monitor import AttemptMonitor, Outcome
 from baftd.settings import Settings, format_duration
@@ -61,7 +60,6 @@ class AttemptWatch:
         self._began = time.monotonic()
         self._expired = self._not_resumed = ""
         self._lost: Sequence[str] = ()
-        self._work = WorkTracker()
         self._worked_at = 0.0
         self._latest_worked_at = membership.worked_at
         self._reported: set[tuple[object, ...]] = set()
@@ -135,8 +133,7 @@ class AttemptWatch:
             return outcome
         if (verdict := self._ask_liveness(monitor, ranks)) is not None:
             return None if monitor.is_terminating else self._apply(verdict)
-        self._probe(monitor)
-        self._follow_work(ranks)
+        self._follow_work(has_worked=self._probe(monitor))
         self._compare()
         return self._follow_divergence() if epoch and self._limits.unattended else None
 
@@ -189,19 +186,20 @@ class AttemptWatch:
         jobs.announce_end(self._settings, members, verdict.rank)
         return Outcome(HANG_STATUS, f"job {members[0].job} could not continue and was terminated")
 
-    def _probe(self, monitor: AttemptMonitor) -> None:
+    def _probe(self, monitor: AttemptMonitor) -> bool:
+        """Read and request probes, and return whether they show that a local rank works."""
         collector, liveness, now = self.collector, self._liveness, time.monotonic()
-        for rank, probe in monitor.read_probes(collector.awaited_ranks()):
-            self._work.on_probe(now, rank, probe)
+        answers = monitor.read_probes(collector.awaited_ranks())
+        for rank, probe in answers:
             if collector.on_probe(now, rank, probe, is_slow=liveness.is_slow):
                 liveness.on_movement()
         if liveness.is_worth_probing:
             monitor.request_probes(collector.ranks_to_probe(now))
+        return liveness.on_probes(now, answers)
 
-    def _follow_work(self, ranks: Sequence[RankState]) -> None:
+    def _follow_work(self, *, has_worked: bool) -> None:
         """Pass on the progress of this node's ranks, and that of other nodes, for which they may be waiting."""
         now = time.monotonic()
-        has_worked = self._work.has_worked(now, ranks)
         if not self._liveness.is_slow:
             self._worked_at = 0.0
         elif has_worked:

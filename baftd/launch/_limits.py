@@ -6,12 +6,11 @@ from dataclasses import dataclass, field
 from math import inf
 
 from baftd.checkpoint.model._incident import History
+from baftd.supervision.liveness import LONG_WORK
 
 MIN_LIMIT = 120.0
 GAP_FACTOR, SAVE_FACTOR, START_FACTOR = 5.0, 3.0, 2.0
 """The multiples of the longest gap between steps, of that between saves, and of the slowest start that are allowed."""
-LONG_WORK = 3600.0
-"""Seconds for what may be healthy: a stall at a place that has already been ended once, and a compilation."""
 
 
 @dataclass(frozen=True)

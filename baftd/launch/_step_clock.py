@@ -6,12 +6,11 @@ import statistics
 from collections import deque
 from dataclasses import dataclass, field
 
+from baftd.supervision.liveness import STEP_FACTOR, RankWork
 from baftd.supervision.rank_state import Phase, RankState
 
 __all__ = ["RankGroup", "RankKey", "StepClock", "rank_key"]
 
-STEP_FACTOR = 2.0
-"""Steps are overdue after this multiple of a step's duration."""
 RECENT_STEPS = 8
 MIN_IDLE, MIN_SUSPECT_IDLE = 0.5, 3.0
 """The fewest seconds without a step before another run's end counts, and before weaker evidence does."""
@@ -38,6 +37,7 @@ class StepClock:
         longest: Its longest step, or None until the second. The first includes compilation, so it is not typical.
         last_gap: The duration of its last step, or 0 for the first. Of a step that was long because of other work, only
             the longest time without visible progress counts.
+        work: What its probes have shown since its last step.
     """
 
     def __init__(self, rank: RankState) -> None:
@@ -45,6 +45,7 @@ class StepClock:
         self.idle = self.active = self.unexcused = self.signaled = 0.0
         self.longest: float | None = None
         self.last_gap = 0.0
+        self.work = RankWork()
         self._worked_at = self._longest_silence = 0.0
         """The value of `active` at the last visible progress in this step, and the most that it has grown before."""
         self._step: int | None = None
@@ -74,6 +75,7 @@ class StepClock:
         self._recent.append(duration)
         self.last_gap = min(gap, duration, self.longest or 0.0)
         self.idle = self.active = 0.0
+        self.work = RankWork()
         return True
 
     def on_work(self) -> None:

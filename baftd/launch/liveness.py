@@ -27,9 +27,10 @@ from math import inf
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import join_limited
-from baftd.launch._limits import LONG_WORK, SAVE_FACTOR, Limits
-from baftd.launch._step_clock import MIN_SUSPECT_IDLE, STEP_FACTOR, RankGroup, RankKey, StepClock, rank_key
-from baftd.supervision.rank_state import Phase, RankState
+from baftd.launch._limits import SAVE_FACTOR, Limits
+from baftd.launch._step_clock import MIN_SUSPECT_IDLE, RankGroup, RankKey, StepClock, rank_key
+from baftd.supervision.liveness import LONG_WORK, STEP_FACTOR, is_working
+from baftd.supervision.rank_state import Phase, Probe, RankState
 
 __all__ = [
     "AskFailures",
@@ -64,8 +65,6 @@ MIN_SLOW = 10.0
 """Seconds without a step from which ranks are always probed, and before which no evidence is shared."""
 SLOW_START = 1.5
 """A start is late after this multiple of the slowest earlier one."""
-MAX_WORK_GAP = 60.0
-"""Seconds after its last visible progress from which a job no longer counts as working, however long it has worked."""
 
 
 @dataclass(frozen=True)
@@ -236,8 +235,8 @@ class LivenessMonitor:
 
     @property
     def is_working(self) -> bool:
-        """Whether a rank has recently shown progress other than a step. Long work may show it less often."""
-        return self._since_work <= min(max(MIN_SLOW, self._idle / 2), MAX_WORK_GAP)
+        """Whether a rank has recently shown progress other than a step."""
+        return is_working(since_step=self._idle, since_work=self._since_work, work_gap=MIN_SLOW)
 
     @property
     def is_overlong(self) -> bool:
@@ -250,10 +249,20 @@ class LivenessMonitor:
         """The seconds without a step after which the attempt ends, or inf if no limit is running."""
         return min((self._timeout(group) for group in self._groups.values() if self._timed(group)), default=inf)
 
+    def on_probes(self, now: float, answers: Sequence[tuple[RankState, Probe]]) -> bool:
+        """Record the answers that have arrived, and return whether a local rank has advanced or is compiling."""
+        has_advanced = False
+        for rank, probe in answers:
+            clock = self._clocks.get(rank_key(rank))
+            if clock is not None and clock.rank.step == rank.step:
+                has_advanced |= clock.work.observe(now, probe.progress, is_compiling=probe.is_compiling)
+        clocks = self._clocks.values()
+        return has_advanced or any(clock.work.is_compiling(now, clock.rank.process_state) for clock in clocks)
+
     def on_movement(self) -> None:
         """Record that a probe has found a rank in a new place."""
         if self._limits.is_first_start and not self._has_started:
-            self._restart_timeouts({one.rank.pid for one in self._clocks.values() if not one.rank.is_stopped})
+            self._restart_timeouts({clock.rank.pid for clock in self._clocks.values() if not clock.rank.is_stopped})
 
     def on_work(self) -> None:
         """Record that a rank on any node has shown progress other than a step."""

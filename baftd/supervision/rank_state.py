@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 __all__ = [
     "MAX_TRACEBACK",
+    "STOPPED_STATES",
     "WAIT_FRAME",
     "DeviceQueue",
     "Phase",
@@ -19,6 +20,8 @@ __all__ = [
 ]
 
 MAX_TRACEBACK = 1 << 16
+STOPPED_STATES = ("T", "t")
+"""The state letters in /proc of a process that a signal or a debugger has stopped."""
 WAIT_FRAME = "<wait>"
 """Begins the stack of a rank that is in a call which can wait for other ranks, a device or the daemon."""
 
@@ -171,7 +174,7 @@ class RankState:
     @property
     def is_stopped(self) -> bool:
         """Whether a signal or a debugger has stopped the process."""
-        return self.process_state in ("T", "t")
+        return self.process_state in STOPPED_STATES
 
 
 @dataclass(frozen=True)

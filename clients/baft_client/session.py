@@ -197,6 +197,7 @@ class Session:
         """Reports this rank's progress to `baftd run`."""
         self._handshake.waiting = self.run_reporter.waiting
         self._state.is_waiting = self.run_reporter.is_waiting
+        self._state.work = self.run_reporter.work
         self._snapshots.audit_policy.on_verdict = self.run_reporter.audited
         if self.run_reporter.was_audited:
             self._snapshots.audit_policy.postpone()

@@ -4,21 +4,34 @@ from dataclasses import replace
 
 import pytest
 
+from baftd.launch._limits import Limits
 from baftd.launch._run_record import RunRecord
-from baftd.launch._work import WorkTracker
+from baftd.launch.liveness import LivenessMonitor
 from baftd.supervision.rank_state import Phase, Probe, RankState
 
 RANK = RankState("gpt", "a", 0, 1, pid=100, step=7, epoch=1)
 
 
+def monitor_at(rank):
+    monitor = LivenessMonitor(Limits(), 30.0)
+    monitor.observe(0, [rank])
+    return monitor
+
+
 def test_only_a_change_within_one_step_is_progress():
-    tracker = WorkTracker()
+    monitor = monitor_at(RANK)
     seen = []
     for step, progress in [(7, 5), (7, 5), (7, 6), (7, 6), (8, 9)]:
         rank = replace(RANK, step=step)
-        tracker.on_probe(0, rank, Probe(progress=progress))
-        seen.append(tracker.has_worked(0, [rank]))
+        monitor.observe(0, [rank])
+        seen.append(monitor.on_probes(0, [(rank, Probe(progress=progress))]))
     assert seen == [False, False, True, False, False]
+
+
+def test_an_answer_from_before_the_last_step_is_no_baseline():
+    monitor = monitor_at(newer := replace(RANK, step=8))
+    monitor.on_probes(0, [(RANK, Probe(progress=5))])
+    assert not monitor.on_probes(1, [(newer, Probe(progress=6))])
 
 
 @pytest.mark.parametrize(
@@ -33,9 +46,10 @@ def test_only_a_change_within_one_step_is_progress():
     ],
 )
 def test_a_compiler_that_can_run_works_for_an_hour_without_further_answers(now, changes, expected):
-    tracker = WorkTracker()
-    tracker.on_probe(0, RANK, Probe(is_compiling=True))
-    assert tracker.has_worked(now, [replace(RANK, **changes)]) == expected
+    monitor = monitor_at(RANK)
+    monitor.on_probes(0, [(RANK, Probe(is_compiling=True))])
+    monitor.observe(now, [replace(RANK, **changes)])
+    assert monitor.on_probes(now, []) == expected
 
 
 def observe(record, *observations):

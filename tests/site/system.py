@@ -158,7 +158,7 @@ def _install_processes():
 
 def separate_processes():
     """Give each process its own copy of the state that baftd keeps per process."""
-    from baft_client.process import fork_hooks, run_reporter, sigterm
+    from baft_client.process import _progress, fork_hooks, run_reporter, sigterm
     from baftd.daemon.runtime import priority
     from baftd.memory.processes import ProcessHandle
 
@@ -170,6 +170,7 @@ def separate_processes():
         (vars(os), "environ", dict),
         (vars(sigterm), "_process", lambda: None),
         (vars(fork_hooks), "_sessions", weakref.WeakSet),
+        (vars(_progress), "_noted", int),
     ]
 
 

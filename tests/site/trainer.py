@@ -11,6 +11,7 @@ from baft_client.device.copier import StreamCopier
 from baft_client.device.runtime import Device
 from baft_client.engine.base import EngineHooks
 from baft_client.process import _stack
+from baft_client.process._progress import note_progress
 from baft_client.session import Session
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -126,7 +127,7 @@ def _meet_faults(site, group, rank, phase, session=None, step=0, steps_made=0):
                 with session.paused() if fault.effect == "paused_evaluation" else nullcontext():
                     _evaluate(kernel.now + fault.seconds)
             case "visible_evaluation":
-                _evaluate_batches(kernel.now + fault.seconds, session)
+                _evaluate_batches(kernel.now + fault.seconds)
             case "nan" | "overflow" | "differ":
                 _spoiled.setdefault((group.attempt, fault.effect), (step, rank))
             case _:
@@ -148,10 +149,10 @@ def _evaluate(until):
         kernel.sleep(kernel.random.random())
 
 
-def _evaluate_batches(until, session):
+def _evaluate_batches(until):
     while kernel.now < until:
         kernel.sleep(1)
-        session.run_reporter._progress.note_session_progress()  # the simulated processes share a real one
+        note_progress()
 
 
 def _train(site, group, rank, session):

@@ -1,6 +1,7 @@
 """Decide from the reports of all nodes whether a job's newest attempt is alive. This module does no I/O.
 
 `baftd status` shows this verdict. A restore needs permission to fence a live attempt, and a drain waits only for one.
+A job is never stalled for lack of steps while `baftd.supervision.liveness` finds it working, as for `baftd run`.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ from typing import NamedTuple
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import join_limited
+from baftd.supervision.liveness import STEP_FACTOR, is_working
 from baftd.wire.messages.progress import JobReport, RankReport
 
 STALL_TIMEOUT = 30.0
-"""Seconds without a step, a heartbeat or CPU use from which that is reported."""
+"""Seconds without a step, other progress, a heartbeat or CPU use from which that is reported."""
 BUSY_TIMEOUT = 600.0
-"""Further seconds without a step after which ranks that still compute count as hung: collectives wait by spinning."""
+"""Further seconds without progress after which ranks that still compute count as hung: collectives wait by spinning."""
 PAUSED_SILENCE = 60.0
 """Seconds without a heartbeat after which a rank that cannot be inspected counts as stopped even during a pause."""
 RUNNING = ("training", "paused")
@@ -114,7 +116,7 @@ def _are_lost(reports: Collection[JobReport], leases: Sequence[NodeLease], *, is
 
 def _step_timeout(reports: Iterable[JobReport]) -> float:
     """Return the seconds after which a step is overdue."""
-    return max(max(STALL_TIMEOUT, 3 * report.step_seconds, 2 * report.longest_gap) for report in reports)
+    return max(max(STALL_TIMEOUT, 3 * report.step_seconds, STEP_FACTOR * report.longest_gap) for report in reports)
 
 
 def _diagnose(reports: Collection[JobReport], ranks: Sequence[_Rank], missing: set[int]) -> tuple[str, str]:
@@ -125,15 +127,18 @@ def _diagnose(reports: Collection[JobReport], ranks: Sequence[_Rank], missing: s
         return f"{_name(stopped)} stopped {seconds:.0f} s ago, by a signal or a debugger. Send SIGCONT to continue.", ""
 
     since_pause = _since_any_pause(ranks)
+    since_work = min((rank.report.since_work for rank in ranks if rank.report.since_work is not None), default=inf)
     step_seconds = max(report.step_seconds for report in reports)
     limit = _step_timeout(reports)
     hang_limit = limit + BUSY_TIMEOUT
     # A long call that holds the GIL also suppresses heartbeats, so they matter only if the process cannot be inspected.
     unresponsive = _select(silent, lambda rank: rank.is_stopped is None)
-    late = _late_ranks(ranks, unresponsive, limit, since_pause)
+    is_job_working = _is_working(ranks, since_work)
+    late = [] if is_job_working else _late_ranks(ranks, unresponsive, limit, since_pause)
     if not late:
         idle = min((rank.report.since_busy or 0.0 for rank in ranks), default=0.0)
-        if _awaits_first_step(reports, ranks) and not silent and min(idle, since_pause) >= hang_limit:
+        is_idle = not silent and not is_job_working and min(idle, since_pause, since_work) >= hang_limit
+        if is_idle and _awaits_first_step(reports, ranks):
             return f"no first step, and the job has not computed for {idle:.0f} s. {_HANG_ADVICE}", ""
         if unresponsive:
             return "", f"no heartbeat from {_name(unresponsive)}: it may be stopped or blocked."
@@ -148,7 +153,7 @@ def _diagnose(reports: Collection[JobReport], ranks: Sequence[_Rank], missing: s
     text += _format_laggards(late, len(ranks), missing)
     if not _select(late, _may_be_computing):
         return f"{text} The job is not computing. {_HANG_ADVICE}", ""
-    if min(waited, since_pause) >= hang_limit:
+    if min(waited, since_pause, since_work) >= hang_limit:
         return f"{text} {_HANG_ADVICE}", ""
     return "", f"{text} The job may be evaluating, compiling or waiting in a collective."
 
@@ -165,6 +170,13 @@ def _since_step(rank: RankReport) -> float:
 def _since_any_pause(ranks: Iterable[_Rank]) -> float:
     """Return the seconds since any rank was paused. While one is, the others wait for it."""
     return min((rank.report.since_pause for rank in ranks if rank.report.since_pause is not None), default=inf)
+
+
+def _is_working(ranks: Sequence[_Rank], since_work: float) -> bool:
+    since_step = min((_since_step(rank.report) for rank in ranks), default=0.0)
+    longest_gap = max((rank.report.work_gap for rank in ranks), default=0.0)
+    work_gap = max(STALL_TIMEOUT, STEP_FACTOR * longest_gap)
+    return is_working(since_step=since_step, since_work=since_work, work_gap=work_gap)
 
 
 def _late_ranks(ranks: Sequence[_Rank], unresponsive: Sequence[_Rank], limit: float, since_pause: float) -> list[_Rank]:

@@ -154,8 +154,8 @@ class ActivityRecorder:
             counts.periods.append((message.period * 1e-9, message.stride))
 
     def on_heartbeat(self, client: Client, ping: Ping) -> None:
-        """Record whether a rank is inside `paused()`, whether it computes, and how long its data took to restore."""
-        self._watch(client).on_heartbeat(ping, self._context.clock())
+        """Record whether a rank is inside `paused()`, whether it works, and how long its data took to restore."""
+        self._watch(client).on_heartbeat(ping, client.pid if client.pid_visible else 0, self._context.clock())
         if (record := self._record_of(client)) is None:
             return
         record.ledger.on_data_restore(ping.data_seconds)

@@ -28,6 +28,13 @@ class Problem(Struct, frozen=True):
     """Whether a strict trainer raises it."""
 
 
+class Work(Struct, frozen=True):
+    """What a trainer shows while its next step is late. The fields are those of a `Probe` for `baftd run`."""
+
+    progress: Count
+    is_compiling: bool = False
+
+
 class Ping(Message, tag="ping"):
     """Heartbeat, in either direction. Reply: `Pong`."""
 
@@ -37,7 +44,9 @@ class Ping(Message, tag="ping"):
     waiting: bool = False
     """The trainer is paused, or in a call that waits for the daemon."""
     cpu_seconds: float | None = None
-    """The CPU time of the trainer's process, which tells an evaluation from a hang."""
+    """The CPU time of the trainer's process, which may tell a computation from a hang."""
+    work: Work | None = None
+    """None during a wait, and from each step until the next one is late."""
     unpinned: Annotated[list[Count], Meta(max_length=4096)] = []
     """The slots that the trainer has yet to pin. It would skip snapshots if one of them were granted."""
     data_seconds: float = 0.0

@@ -29,7 +29,7 @@ UNWATCHED_REASONS = {
 """Why a node would not be named if it were slow."""
 
 
-class RankReport(Struct, frozen=True, kw_only=True):
+class RankReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A live rank that has not finished. Times are seconds before the report, because clocks differ between nodes."""
 
     rank: Rank
@@ -41,7 +41,11 @@ class RankReport(Struct, frozen=True, kw_only=True):
     """Since it was last paused or waited for the daemon, or since the daemon first saw it."""
     since_message: float = 0.0
     since_busy: float | None = None
-    """Since its process last used a notable share of a core. None if the trainer does not report that."""
+    """Since its process last used a notable share of a core. None before its first heartbeat."""
+    since_work: float | None = None
+    """Since it last showed progress other than a step. None if it has not since its last step."""
+    work_gap: float = 0.0
+    """The longest time that has preceded a sign of such progress since then."""
     is_stopped: bool | None = None
     """Whether a signal or a debugger has stopped it. None if that cannot be told."""
 

@@ -60,7 +60,7 @@ from baftd.wire.messages import (
 )
 from baftd.wire.messages._equality import Comparison, PerRankState
 from baftd.wire.messages._idle import IdleReply, IdleRequest
-from baftd.wire.messages.keepalive import Problem
+from baftd.wire.messages.keepalive import Problem, Work
 
 __all__ = ["Identity", "SessionState"]
 
@@ -141,6 +141,8 @@ class SessionState(ConnectionHandler):
         """The number of open `paused()` blocks."""
         self.is_waiting: Callable[[], bool] = bool
         """Returns `Ping.waiting`."""
+        self.work: Callable[[], Work | None] = lambda: None
+        """Returns `Ping.work`."""
         self.unpinned_slots: Callable[[], list[int]] = list
         """Returns `Ping.unpinned`."""
         self.buffer_bytes = 0
@@ -418,6 +420,7 @@ class SessionState(ConnectionHandler):
             paused=paused,
             waiting=waiting,
             cpu_seconds=time.process_time(),
+            work=self.work(),
             unpinned=self.unpinned_slots(),
             data_seconds=self.data_seconds,
             overflows=self.overflows.report,

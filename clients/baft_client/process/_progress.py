@@ -1,36 +1,44 @@
-"""Notice the work that a process does between two steps, so that `baftd run` does not take it for a hang.
+"""Notice the work that a process does between two steps, so that neither `baftd run` nor the daemon sees a hang.
 
 Only a batch, a model call and a bulk write are progress. A loop that polls or spins also moves, uses the CPU and may
 run collectives, so none of those counts.
 
 Adapters count the calls that they hook anyway. A hook on every module would slow down each step and change what the
 frameworks compile, so calls of other modules are found by sampling the stack, and only while a step is late.
+
+`baftd run` asks with probes. The daemon gets the same figures with each heartbeat, so the process also looks by itself.
 """
 
 from __future__ import annotations
 
 import functools
-import os
 import sys
 import threading
 import time
+from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from baft_client.process import _stack
-from baftd.supervision.rank_file import DIRECTORY_VARIABLE
 from baftd.supervision.rank_state import Probe
 from baftd.system.procfs import io_counters
+from baftd.wire.messages.keepalive import Work
 
 __all__ = ["ProgressWatch", "count_batches", "note_progress"]
 
 SAMPLE_INTERVAL = 0.05
 SAMPLE_TIME = 10.0
-"""Seconds for which the stack is sampled after a probe, unless that shows progress sooner."""
+"""Seconds for which the stack is sampled after a look, unless that shows progress sooner."""
+LATE_FACTOR = 1.25
+"""A step is late after this multiple of the shortest recent one. The daemon allows twice the longest."""
+MIN_LOOK_INTERVAL, MAX_LOOK_INTERVAL = 1.0, 10.0
+"""Between these limits, a late step is looked at after a fifth of its time so far. Probes are twice as frequent."""
 MIN_WRITTEN = 1 << 20
 MIN_WRITE_SIZE = 16 << 10
-"""The bytes between two probes, and per system call, from which writes are an export. A log's writes are smaller."""
+"""The bytes between two looks, and per system call, from which writes are an export. A log's writes are smaller."""
 
 _MODEL_CALLS = {"torch.nn.modules.module": "_call_impl", "mindspore.nn.cell": "__call__"}
 _COMPILER_CALLS = frozenset({
@@ -61,9 +69,9 @@ def note_progress() -> None:
 
 
 def count_batches(iterator_class: type[Any]) -> None:
-    """Make each batch of these iterators count as progress from now on, if `baftd run` has started the process."""
+    """Make each batch of these iterators count as progress from now on."""
     original = iterator_class.__next__
-    if not os.environ.get(DIRECTORY_VARIABLE) or hasattr(original, "_baft_counts"):
+    if hasattr(original, "_baft_counts"):
         return
 
     @functools.wraps(original)
@@ -76,44 +84,97 @@ def count_batches(iterator_class: type[Any]) -> None:
     iterator_class.__next__ = __next__
 
 
-class ProgressWatch:
-    """Follows the training thread of one session. Only the thread that answers probes uses it."""
+class _Look(NamedTuple):
+    """One inspection of the process, and the number of steps that had finished by then."""
 
-    def __init__(self) -> None:
+    at: float
+    steps: int
+    progress: int
+    is_compiling: bool
+
+
+class ProgressWatch:
+    """Follows the training thread of one session. Unless a method says otherwise, only the probe thread calls it.
+
+    Args:
+        training_thread: Returns the ID of that thread.
+    """
+
+    def __init__(self, training_thread: Callable[[], int]) -> None:
+        self._training_thread = training_thread
         self._found = 0
         """The progress of this session alone, which the I/O counters of its thread show."""
         self._written: tuple[int, int] | None = None
-        self._reported = 0
-        self._sample_until = 0.0
+        self._steps = self._seen_steps = 0
+        self._idle_since = time.monotonic()
+        """When a step or a wait was last seen."""
+        self._durations = deque([0.0], maxlen=4)
+        """Of the recent steps, roughly. The 0 lasts until there are typical ones."""
+        self._last = _Look(-inf, -1, 0, False)
+
+    def on_step(self) -> None:
+        """Record a step, which is progress for the other sessions of the process. Any thread may call this."""
+        self._steps += 1
+        note_progress()
+
+    @property
+    def work(self) -> Work | None:
+        """`Ping.work`. Any thread may read this."""
+        progress = _noted + self._found
+        look = self._last
+        return Work(progress, look.is_compiling) if look.steps == self._steps else None
 
     @property
     def needs_sample(self) -> bool:
-        """Whether another probe is likely, and nothing has advanced since the last one."""
-        return time.monotonic() < self._sample_until and _noted + self._found == self._reported
+        """Whether another look is likely, and nothing has advanced since the last one."""
+        look = self._last
+        is_recent = look.steps == self._steps and time.monotonic() < look.at + SAMPLE_TIME
+        has_models = any(module in sys.modules for module in _MODEL_CALLS)
+        return is_recent and has_models and _noted + self._found == look.progress
 
-    def note_session_progress(self) -> None:
-        """Count progress for this session. `note_progress` counts for all sessions of the process."""
-        self._found += 1
+    def poll(self, *, is_waiting: bool) -> None:
+        """Look for work if the next step is late. Call this regularly, and more often while `needs_sample` is true."""
+        now = time.monotonic()
+        idle = now - self._idle_since
+        if (steps := self._steps) != self._seen_steps:
+            self._seen_steps = steps
+            self._durations.append(idle)
+            self._idle_since = now
+        elif is_waiting:
+            self._idle_since = now
+        elif idle >= LATE_FACTOR * min(self._durations) + MIN_LOOK_INTERVAL:
+            interval = min(max(MIN_LOOK_INTERVAL, idle / 5), MAX_LOOK_INTERVAL)
+            if now >= self._last.at + interval:
+                self._look()
+        if self.needs_sample:
+            self._sample()
 
-    def sample(self, frame: FrameType | None) -> None:
-        """Count progress if `frame` is inside a model call that no earlier sample has found.
+    def complete(self, probe: Probe) -> Probe:
+        """Return `probe` with the progress so far."""
+        self._look()
+        return replace(probe, progress=self._last.progress, is_compiling=self._last.is_compiling)
+
+    def training_frame(self) -> FrameType | None:
+        """Return the innermost frame of the training thread."""
+        # Do not keep the dict for reuse: it has the caller's own frame, and that cycle would keep tensors alive.
+        return sys._current_frames().get(self._training_thread())
+
+    def _look(self) -> None:
+        steps = self._steps
+        self._sample()
+        self._check_writes(self._training_thread())
+        self._last = _Look(time.monotonic(), steps, _noted + self._found, _is_compiling())
+
+    def _sample(self) -> None:
+        """Count progress if the training thread is inside a model call that no earlier sample has found.
 
         Consecutive calls can have the same stack, and a reference to a frame would keep its tensors alive. So the
         call's frame is marked instead.
         """
-        call = _innermost_model_call(frame)
+        call = _innermost_model_call(self.training_frame())
         if call is not None and call.f_trace is None:
             call.f_trace = _seen
             note_progress()
-
-    def complete(self, probe: Probe, frame: FrameType | None, thread_id: int) -> Probe:
-        """Return `probe` with the progress so far. `frame` is the innermost of the training thread with that ID."""
-        self.sample(frame)
-        self._check_writes(thread_id)
-        self._reported = _noted + self._found
-        if any(module in sys.modules for module in _MODEL_CALLS):
-            self._sample_until = time.monotonic() + SAMPLE_TIME
-        return replace(probe, progress=self._reported, is_compiling=_is_compiling())
 
     def _check_writes(self, thread_id: int) -> None:
         before = self._written
@@ -123,7 +184,7 @@ class ProgressWatch:
         written = self._written[0] - before[0]
         calls = self._written[1] - before[1]
         if written >= max(MIN_WRITTEN, calls * MIN_WRITE_SIZE):
-            self.note_session_progress()
+            self._found += 1
 
 
 def _innermost_model_call(frame: FrameType | None) -> FrameType | None:

@@ -1,4 +1,4 @@
-"""Reports a session's progress to the `baftd run` that started this process, if any. See `baftd.supervision`."""
+"""Reports a session's progress to the `baftd run` that started this process, if any, and follows its work."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from types import FrameType
 
 from baft_client.process import _stack
 from baft_client.process._device_watch import DeviceWatch
@@ -34,6 +33,7 @@ from baftd.supervision.rank_file import (
 from baftd.supervision.rank_state import MAX_TRACEBACK, Phase, Probe, RankError, RankResult
 from baftd.system.fast_exit import exit_after_handlers, has_crashed
 from baftd.telemetry import Logger, get_logger
+from baftd.wire.messages.keepalive import Work
 
 __all__ = ["RunReporter"]
 
@@ -48,7 +48,7 @@ COUNT_INTERVAL = 64
 
 
 class RunReporter:
-    """Writes one session's rank file. Outside `baftd run`, it does nothing.
+    """Writes one session's rank file. Outside `baftd run`, it only collects what heartbeats report.
 
     Attributes:
         collective_counts: Returns the number of collectives entered in each process group. Any thread may call it.
@@ -63,7 +63,7 @@ class RunReporter:
         self._counts_at_boundary: Mapping[str, int] = {}
         self._lines_at_boundary: tuple[int, ...] = ()
         self._boundaries = 0
-        self._progress = ProgressWatch()
+        self._progress = ProgressWatch(lambda: self._training_thread)
         self._file: RankFile | None = None
         self._set_flag: Callable[[RankFlag], None] = lambda flag: None
         self._error_file: RankFile | None = None
@@ -73,11 +73,15 @@ class RunReporter:
         """One item per open wait. Threads and signal handlers can share a list without a lock."""
         self._training_thread = threading.get_ident()
         self._closed = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._is_probed = False
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
         self.empty_loop = EmptyLoop(self._log)
-        if not (directory := os.environ.get(DIRECTORY_VARIABLE)):
-            return
+        if directory := os.environ.get(DIRECTORY_VARIABLE):
+            self._create_file(directory, identity, reporting)
+        self._thread = threading.Thread(target=self._serve, args=(self._file,), name="baft-probe", daemon=True)
+        self._thread.start()
+
+    def _create_file(self, directory: str, identity: RankIdentity, reporting: Reporting) -> None:
         try:
             self._file = self._error_file = RankFile.create(Path(directory), identity, reporting)
         except OSError as error:  # for example on another host, to which a launcher copied the environment
@@ -90,9 +94,7 @@ class RunReporter:
         self.was_audited = Path(directory, f"{identity.job}{AUDITED_SUFFIX}").exists()
         atexit.register(self._report_crash)
         exit_after_handlers()
-        if Path(directory, PROBES_MARKER).exists():
-            self._thread = threading.Thread(target=self._serve, args=(self._file,), name="baft-probe", daemon=True)
-            self._thread.start()
+        self._is_probed = Path(directory, PROBES_MARKER).exists()
 
     def resumed(self, step: int, epoch: int) -> None:
         """Report the checkpoint that the rank is about to load."""
@@ -104,12 +106,13 @@ class RunReporter:
     def stepped(self, step: int) -> None:
         """Report a finished step."""
         self.empty_loop.resumed_step = 0
+        self._progress.on_step()
         if self._file is not None:
             self._file.set_step(step)
             self._mark_boundary()
 
     def _mark_boundary(self) -> None:
-        if self._thread is not None and threading.get_ident() == self._training_thread:
+        if self._is_probed and threading.get_ident() == self._training_thread:
             self._lines_at_boundary = _stack.line_numbers(_stack.walk(sys._getframe(1)))
             if self._boundaries < 3 or self._boundaries % COUNT_INTERVAL == 0:
                 self._counts_at_boundary = self.collective_counts()
@@ -164,6 +167,10 @@ class RunReporter:
         """Return whether the rank is paused or waits for the daemon. Any thread may call this."""
         return self._reported_phase() is Phase.WAITING
 
+    def work(self) -> Work | None:
+        """Return `Ping.work`. Any thread may call this."""
+        return None if self.is_waiting() else self._progress.work
+
     def begin_wait(self) -> bool:
         """Report that no steps are to be expected until `end_wait`, which takes the result. Any thread may call it."""
         self._waits.append(None)
@@ -190,14 +197,13 @@ class RunReporter:
         self.set_phase(phase)
         file, self._file = self._file, None
         self._closed.set()
-        if self._thread is not None:
-            self._thread.join(2 * PROBE_INTERVAL)
-        if file is not None and not (self._thread is not None and self._thread.is_alive()):
+        self._thread.join(2 * PROBE_INTERVAL)
+        if file is not None and not self._thread.is_alive():
             file.close()
 
     def abandon_in_child(self) -> None:
         """Stop reporting in a forked child."""
-        file, self._file, self._thread = self._file, None, None
+        file, self._file = self._file, None
         if file is not None:
             file.close()
 
@@ -206,15 +212,12 @@ class RunReporter:
             self.failed()
             self._set_flag(RankFlag.CRASHED)
 
-    def _serve(self, file: RankFile) -> None:
+    def _serve(self, file: RankFile | None) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         has_warned = False
-        probed_at_boundary = None
-        while not self._closed.wait(SAMPLE_INTERVAL if self._needs_sample(probed_at_boundary) else PROBE_INTERVAL):
-            if self._needs_sample(probed_at_boundary):
-                self._progress.sample(self._training_frame())
-            if file.probe_requested:
-                probed_at_boundary = self._boundaries
+        while not self._closed.wait(SAMPLE_INTERVAL if self._progress.needs_sample else PROBE_INTERVAL):
+            self._progress.poll(is_waiting=self.is_waiting())
+            if file is not None and file.probe_requested:
                 try:
                     file.answer_probe(self._probe())
                 except OSError as error:
@@ -222,21 +225,12 @@ class RunReporter:
                         self._log.warning("run_unreachable", why=str(error), note="a hang probe was not answered")
                     has_warned = True
 
-    def _needs_sample(self, probed_at_boundary: int | None) -> bool:
-        return probed_at_boundary == self._boundaries and self._progress.needs_sample
-
-    def _training_frame(self) -> FrameType | None:
-        # Do not keep the dict for reuse: it has the caller's own frame, and that cycle would keep tensors alive.
-        return sys._current_frames().get(self._training_thread)
-
     def _probe(self) -> Probe:
         counts = self.collective_counts()
-        innermost = self._training_frame()
-        frames = _stack.walk(innermost)
+        frames = _stack.walk(self._progress.training_frame())
         stack, lines = _stack.describe(frames), _stack.line_numbers(frames)
         probe = Probe(stack, counts, self._counts_at_boundary, lines=lines, lines_at_boundary=self._lines_at_boundary)
-        probe = self._progress.complete(probe, innermost, self._training_thread)
-        return self.device.complete(probe, frames)
+        return self.device.complete(self._progress.complete(probe), frames)
 
 
 def _estimate_import_time() -> float:

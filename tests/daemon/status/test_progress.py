@@ -10,12 +10,11 @@ import sys
 
 import pytest
 
-from baftd.daemon.job._liveness import is_alive_here
+from baftd.daemon.job import rank_watch
 from baftd.daemon.job.rank_watch import RankWatch
-from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
 from baftd.wire.messages import Ping
-from baftd.wire.messages.nodes import InventoryReply, LiveTrainer
+from baftd.wire.messages.keepalive import Work
 from baftd.wire.messages.progress import AttemptFailure, JobReport, RankReport
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, wait_until
@@ -99,13 +98,57 @@ def test_states_of_nodes_are_combined(states, expected):
     assert {summarize_job(reports, node, is_complete=False).state for node in reports} == {expected}
 
 
-@pytest.mark.parametrize(("paused", "broken", "expected"), [(True, False, 2), (True, True, 0), (False, False, 0)])
-def test_a_survey_with_an_older_daemon_uses_each_nodes_own_verdict(paused, broken, expected):
-    rank = RankReport(rank=0, **PAUSED if paused else LATE)
-    report = JobReport(job="gpt", state="training", world=2, ranks=[rank], present=[0])
-    new = InventoryReply(living=[LiveTrainer(rank=0, pid=7)], advances=is_alive_here(report), report=report)
-    old = InventoryReply(living=[LiveTrainer(rank=1, pid=8)], broken=broken)
-    assert len(JobSurvey((), {"a": new, "b": old}, {}).live_attempt) == expected
+@pytest.mark.parametrize(
+    ("since_step", "work", "waiter", "is_alive"),
+    [
+        (50, {"since_work": 1}, {}, True),
+        (50, {"since_work": 29}, {}, True),
+        (50, {"since_work": 31}, {}, False),
+        (900, {"since_work": 59}, {}, True),
+        (900, {"since_work": 61}, {}, False),
+        (900, {"since_work": 199, "work_gap": 100}, {}, True),
+        (900, {"since_work": 201, "work_gap": 100}, {}, False),
+        (9000, {"since_work": 620}, {"since_busy": 0}, True),
+        (9000, {"since_work": 640}, {"since_busy": 0}, False),
+        (900, {"since_work": 1}, {"since_message": 900}, True),  # its collective holds the GIL
+        (900, {"since_work": 1}, {"since_message": 45, "is_stopped": True}, False),
+        (None, {"since_work": 620}, {}, True),
+        (None, {"since_work": 640}, {}, False),
+    ],
+)
+def test_the_work_of_one_rank_keeps_the_job_alive(since_step, work, waiter, is_alive):
+    idle = {"since_step": since_step, "since_busy": 9000}
+    progress = summarize(idle | work, idle | waiter)
+    assert (progress.state, progress.alive) == ("training" if is_alive else "stalled", is_alive)
+
+
+def report_at(watch, now):
+    return watch.report(0, 7, 1, heard_at=0, has_stepped=True, now=now)
+
+
+def test_a_watch_follows_the_work_since_the_last_step():
+    watch = RankWatch(0.0)
+    watch.on_step(1, 100.0)
+    seen = []
+    for now, work in ((101, None), (102, Work(5)), (103, Work(5)), (120, Work(6)), (125, Work(7)), (128, Work(7))):
+        watch.on_heartbeat(Ping(work=work), 0, now)
+        seen.append(report_at(watch, now).since_work)
+    assert seen == [None, None, None, 0, 0, 3]
+    assert report_at(watch, 130).work_gap == 20
+    watch.on_step(2, 130.0)
+    watch.on_heartbeat(Ping(work=Work(9)), 0, 132)
+    assert (report_at(watch, 133).since_work, report_at(watch, 133).work_gap) == (None, 0)
+
+
+@pytest.mark.parametrize(
+    ("now", "state", "since_work"),
+    [(3600, b"R", 0), (3600, b"S", 0), (3610, b"R", 3600), (90, b"D", 80), (90, b"T", 80)],
+)
+def test_a_compiler_that_holds_the_gil_works_for_an_hour(monkeypatch, now, state, since_work):
+    watch = RankWatch(0.0)
+    watch.on_heartbeat(Ping(work=Work(5, is_compiling=True)), 0, 10)
+    monkeypatch.setattr(rank_watch, "stat_fields", lambda pid: [state])
+    assert report_at(watch, now).since_work == since_work
 
 
 def test_ranks_that_wait_long_for_their_shards_are_alive():
@@ -124,7 +167,7 @@ def test_a_watch_measures_gaps_without_pauses_and_ignores_light_cpu_use():
     watch = RankWatch(0.0)
     assert [watch.on_step(1, 100.0), watch.on_step(1, 101.0), watch.on_step(2, 102.0)] == [0, 0, 2]
     for now, paused, cpu in ((103.0, True, 1.0), (200.0, False, 90.0), (201.0, False, 90.03), (202.0, False, 90.06)):
-        watch.on_heartbeat(Ping(paused=paused, cpu_seconds=cpu), now)
+        watch.on_heartbeat(Ping(paused=paused, cpu_seconds=cpu), 0, now)
     report = watch.report(0, 0, 2, heard_at=202.5, has_stepped=True, now=203.0)
     assert (report.since_step, report.since_pause, report.since_busy, report.since_message) == (101, 3, 3, 0.5)
     assert watch.on_step(3, 204.0) == 4

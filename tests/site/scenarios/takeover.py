@@ -1,6 +1,7 @@
 """Which attempts a restore or a second launch may replace. A drain waits for the others."""
 
 import signal
+import sys
 import time
 from contextlib import nullcontext
 from functools import partial
@@ -10,7 +11,30 @@ from tests.site.hardware import Rates
 from tests.site.kernel import Process, kernel
 from tests.site.registry import scenario
 from tests.site.scenarios.membership import SMALL
-from tests.site.spec import JOB
+from tests.site.spec import JOB, UNATTENDED
+
+
+def idle():
+    kernel.sleep(1)
+
+
+def read_batch(seconds=1):
+    from baft_client.process._progress import note_progress
+
+    kernel.sleep(seconds)
+    note_progress()
+
+
+def forward():
+    """Stand for a call of a model that is not attached, which only a sample of the stack finds."""
+    sys.modules.setdefault("mindspore.nn.cell", sys)
+    kernel.sleep(0.5)
+
+
+def compile_for(seconds):
+    scope = {"__name__": "triton.compiler.compiler"}
+    exec("def compile(sleep, seconds): sleep(seconds)", scope)
+    scope["compile"](kernel.sleep, seconds)
 
 
 class Attempt:
@@ -28,13 +52,15 @@ class Attempt:
         site.groups.append(launcher.Group(group.attempt + 1, group.world))
         self.sessions, self._all_reduce, group.all_reduce = {}, group.all_reduce, self._enter
         self.is_held, self.paused = False, ()
+        self.work = idle
+        """What rank 0 does again and again while the ranks are held."""
         self.ranks = [Process(f"rank{i}", node, partial(trainer.main, site, group, i)) for i, node in enumerate(nodes)]
 
     def _enter(self, rank):
         if self.is_held:
             with self.sessions[rank].paused() if rank in self.paused else nullcontext():
                 while self.is_held:
-                    kernel.sleep(1)
+                    self.work() if rank == 0 else idle()
         self._all_reduce(rank)
 
     def hold(self, seconds, *, paused=(), busy=False):
@@ -108,6 +134,120 @@ def busy_job_is_replaced_only_once_it_stalls(site):
     site.sleep(300)
     expect(site, "stalled", alive=False)
     take_over(site, attempt, within=10)
+
+
+def hang_after_work(site, attempt, seconds):
+    attempt.work = idle
+    site.sleep(seconds)
+    expect(site, "stalled", alive=False)
+    take_over(site, attempt, within=10)
+
+
+def watch(site, seconds):
+    """Check every few seconds that the job counts as training."""
+    until = kernel.now + seconds
+    while kernel.now < until:
+        site.sleep(7)
+        expect(site, "training", alive=True)
+
+
+@scenario(**SMALL | {"nodes": [1, 2]})
+def working_job_is_replaced_only_once_it_hangs(site):
+    """Rank 0 reads batches from slow storage, and any other rank waits idly for it."""
+    attempt = start(site, "memory")
+    attempt.work = read_batch
+    attempt.hold(0)
+    watch(site, 90)
+    launch_in_vain(site, site.nodes)
+    attempt.work = idle
+    site.sleep(63)
+    expect(site, "stalled", alive=False)
+    Attempt(site, site.nodes)
+    site.wait_for_resume(10)
+    site.send(signal.SIGKILL, *attempt.ranks)
+
+
+@scenario(full=True, **SMALL)
+def busy_evaluation_is_never_replaced(site):
+    attempt = start(site)
+    attempt.work = read_batch
+    attempt.hold(700, busy=True)
+    launch_in_vain(site, site.nodes)
+    attempt.work = idle
+    site.sleep(600)
+    expect(site, "training", alive=True)
+    hang_after_work(site, attempt, 35)
+
+
+@scenario(full=True, **SMALL)
+def calls_of_another_model_keep_a_job_alive(site):
+    attempt = start(site)
+    attempt.work = forward
+    attempt.hold(0)
+    watch(site, 150)
+    hang_after_work(site, attempt, 63)
+
+
+@scenario(full=True, **SMALL)
+def rare_batches_keep_a_job_alive(site):
+    """Nothing tells the wait for the first batch from a hang."""
+    attempt = start(site)
+    attempt.work = partial(read_batch, 100)
+    attempt.hold(110)
+    watch(site, 300)
+    hang_after_work(site, attempt, 300)
+
+
+@scenario(full=True, **SMALL)
+def compiler_keeps_a_job_alive(site):
+    attempt = start(site)
+    attempt.work = partial(compile_for, 800)
+    attempt.hold(10)
+    attempt.work = idle
+    site.sleep(700)
+    expect(site, "training", alive=True)
+    hang_after_work(site, attempt, 170)
+
+
+@scenario(full=True, **SMALL)
+def work_before_the_first_step_keeps_a_job_alive(site):
+    attempt = start(site, tier=None)
+    attempt.work = read_batch
+    attempt.hold(700)
+    expect(site, "training", alive=True)
+    hang_after_work(site, attempt, 635)
+
+
+@scenario(full=True, **SMALL)
+def hang_inside_a_model_call_is_no_work(site):
+    def forward():
+        read_batch(0)
+        kernel.sleep(1000)
+
+    attempt = start(site)
+    attempt.work = forward
+    attempt.hold(35)
+    expect(site, "stalled", alive=False)
+    take_over(site, attempt, within=10)
+
+
+@scenario(full=True, **SMALL)
+def work_does_not_excuse_a_stopped_rank(site):
+    attempt = start(site)
+    attempt.work = read_batch
+    attempt.hold(10)
+    site.send(signal.SIGSTOP, attempt.ranks[1])
+    site.sleep(32)
+    expect(site, "stalled", alive=False)
+    take_over(site, attempt, within=20)
+
+
+@scenario(full=True, settings=UNATTENDED, **SMALL)
+def supervised_work_is_not_replaced(site):
+    site.wait_for_commit("memory")
+    site.inject("visible_evaluation", rank=0, seconds=200, once=True)
+    watch(site, 220)
+    assert site.attempt == 1
 
 
 @scenario(full=True, **SMALL)
