@@ -108,6 +108,14 @@ def test_a_full_mark_must_not_hide_a_case_that_is_marked_for_ci(tmp_path):
     assert "1 error" in output
 
 
+def test_ci_runs_a_case_of_every_auto_parallel_file():
+    directory = ROOT / "tests/mindspore/parallel"
+    output = collect(directory)
+    left_out = {path.name for path in directory.glob("test_*.py") if f"/{path.name}::" not in output}
+    # That file checks only the example's own sharding strategies, without baftd, and takes eight ranks.
+    assert left_out == {"test_pangu_example.py"}, output
+
+
 def test_the_longest_files_run_first():
     short, first, second, slow = items = [Item("a::x"), Item("b::y"), Item("b::x"), Item("c::x", (pytest.mark.slow,))]
     assert groups.longest_files_first(items) == [slow, first, second, short]

@@ -7,7 +7,7 @@ import pytest
 from baftd.supervision._environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
 from tests.support.auto_parallel import GraphJobs, assert_same_steps, graph_zygote, losses_of, steps_of
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PROGRAM = "tests.support.programs.mindspore_graph_cache_job"
 CACHE = {GRAPH_CACHE_VARIABLE: "graphs", RUN_ID_VARIABLE: "first"}
@@ -34,6 +34,7 @@ def loaded(run):
     return sum(report["is_cached"] for report in run.reports)
 
 
+@pytest.mark.sample("operators", "tied-sinking")
 @pytest.mark.parametrize(
     "layout",
     [
@@ -56,6 +57,7 @@ def test_a_restart_loads_the_graph(jobs, layout):
     assert files(jobs, "strategy/*").keys() == strategies.keys()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("layout", [{"shards": 2}, {"stages": 2, "tied": True}], ids=["operators", "tied"])
 def test_a_new_job_has_the_same_random_weights_and_checkpoint_files(jobs, layout):
     first, second = (jobs.run(world=2, job=n, save=n, variant="random", env=CACHE, **layout).check() for n in "ab")
@@ -66,6 +68,7 @@ def test_a_new_job_has_the_same_random_weights_and_checkpoint_files(jobs, layout
     assert saved[0] == saved[1]
 
 
+@pytest.mark.full
 def test_another_run_compiles_again(jobs):
     """A `baftd run` of 0.5.0 gives no ID."""
     for number, (run_id, expected) in enumerate([("first", 0), ("second", 0), ("", 0), ("second", 2)]):
@@ -94,6 +97,7 @@ def test_a_stale_or_damaged_graph_is_replaced(jobs):
     assert_same_steps(run, first)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("variant", "directory", "why"),
     [
@@ -109,6 +113,7 @@ def test_a_graph_that_cannot_be_stored_still_trains(jobs, variant, directory, wh
     assert not files(jobs)
 
 
+@pytest.mark.full
 def test_the_user_can_turn_it_off(jobs):
     jobs.run(job="job", env=CACHE | {"MS_COMPILER_CACHE_ENABLE": "0"}, **SHARDED).check()
     assert not files(jobs)

@@ -10,7 +10,7 @@ from tests.support.auto_parallel import CACHE, GraphJobs, losses_of, steps_of
 from tests.support.cli import Cli
 from tests.support.mindspore_tools import MindSporeTools
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 OPERATORS: dict[str, Any] = {"world": 2, "shards": 2}
 OPTIMIZER: dict[str, Any] = {"world": 2, "shard_optimizer": True}
@@ -35,6 +35,7 @@ def test_another_layout_needs_reshard(jobs: GraphJobs) -> None:
         assert "reshard=True" in refused.output, refused.output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("saved", "other"), [(STAGES, OPERATORS), (OPTIMIZER, STAGES)], ids=["stages", "optimizer"])
 def test_mindspore_continues_from_an_export(saved: Any, other: Any, jobs: GraphJobs, cli: Cli) -> None:
     options: dict[str, Any] = {"epochs": 2, "tied": True}
@@ -62,6 +63,7 @@ def test_mindspore_continues_from_an_export(saved: Any, other: Any, jobs: GraphJ
         assert list(losses_of(loaded).values()) == pytest.approx(expected, rel=1e-4), directory
 
 
+@pytest.mark.full
 def test_a_job_continues_from_the_files_of_model_checkpoint(jobs: GraphJobs, cli: Cli) -> None:
     """A graph from the compile cache also saves the last stage's placeholder for the tied embedding."""
     options: dict[str, Any] = {"epochs": 2, "tied": True}

@@ -22,7 +22,7 @@ from scripts.harness.zygote import Zygote
 from tests.support.auto_parallel import GraphJobs, assert_resumes, assert_same_steps, graph_zygote, losses_of, steps_of
 from tests.support.framework_jobs import Run, framework_path
 
-pytestmark = [pytest.mark.slow, pytest.mark.full, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
 PROGRAM = "tests.support.programs.mindformers_parallel_job"
 COMMON: dict[str, Any] = {"epochs": 2, "env": {"REGISTER_PATH": str(Path(integration.__file__).parent)}}
@@ -49,6 +49,7 @@ def assert_learns(run: Run) -> None:
     assert losses[-1] < 0.99 * losses[0]
 
 
+@pytest.mark.full
 def test_a_pipeline_resumes_and_continues_from_an_import(trainer: GraphJobs) -> None:
     """The trainer calls `Model.build` for its own checkpoint of step 6, which the restart then does not load."""
     options = {**COMMON, "world": 2, "stages": 2, "micro_batches": 2, "sink_size": 2}
@@ -70,6 +71,7 @@ def test_a_pipeline_resumes_and_continues_from_an_import(trainer: GraphJobs) -> 
     assert_same_steps(restart, reference)
 
 
+@pytest.mark.full
 def test_a_pipeline_copies_in_its_bubbles_and_resumes_bit_for_bit(trainer: GraphJobs) -> None:
     env = {**COMMON["env"], **environment(trainer.dirs.base / "sockets", threads=2), "BAFTD_LAUNCH_CALLBACK": "true"}
     _, restart = assert_resumes(trainer, world=2, stages=2, micro_batches=2, sink_size=1, epochs=3, kill=9, env=env)
@@ -81,6 +83,7 @@ def test_a_pipeline_copies_in_its_bubbles_and_resumes_bit_for_bit(trainer: Graph
             assert snapshot["in_windows"] == snapshot["bytes"] > 0
 
 
+@pytest.mark.full
 def test_resumes_with_data_and_tensor_parallelism_and_a_sharded_optimizer(trainer: GraphJobs) -> None:
     layout: dict[str, Any] = {"world": 4, "shards": 2, "shard_optimizer": True}
     reference, restart = assert_resumes(trainer, model="qwen3", sink_size=1, kill=9, **layout, **COMMON)
@@ -90,6 +93,7 @@ def test_resumes_with_data_and_tensor_parallelism_and_a_sharded_optimizer(traine
     assert "other_draws" not in restart.output
 
 
+@pytest.mark.sample("llama")
 @pytest.mark.parametrize(
     "layout", [{"stages": 2, "micro_batches": 2}, {"model": "qwen3", "shards": 2}], ids=["llama", "qwen3"]
 )
@@ -100,6 +104,7 @@ def test_a_restart_loads_the_graph(trainer: GraphJobs, layout: dict[str, Any]) -
     assert [report["is_cached"] for report in restart.reports] == [True, True]
 
 
+@pytest.mark.full
 def test_the_base_weights_of_lora_come_from_the_checkpoint(trainer: GraphJobs) -> None:
     lora = {"pet_type": "lora", "lora_rank": 2, "lora_alpha": 4, "lora_dropout": 0.0, "target_modules": ".*wq|.*wv"}
     config = {"model.model_config.pet_config": lora | {"param_init_type": "float32", "compute_dtype": "float32"}}
@@ -111,6 +116,7 @@ def test_the_base_weights_of_lora_come_from_the_checkpoint(trainer: GraphJobs) -
     assert_same_steps(trainer.run(job="job", config=other_weights, **options).check(), reference)
 
 
+@pytest.mark.full
 def test_resumes_gradient_accumulation_without_sinking(trainer: GraphJobs) -> None:
     reference, _ = assert_resumes(trainer, world=2, micro_batches=2, tied=True, kill=9, **COMMON)
     assert_learns(reference)

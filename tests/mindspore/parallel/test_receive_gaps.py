@@ -13,13 +13,14 @@ from scripts.harness.auto_parallel.build import find_mindspore
 from scripts.harness.daemon import Daemon
 from tests.support.auto_parallel import GraphJobs, assert_resumes, graph_zygote, steps_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.full, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PROGRAM = "tests.support.programs.mindspore_graph_gaps_job"
 RECEIVES = 2
 """Per stage and step: one for each micro-batch."""
 
 
+@pytest.mark.sample("False")
 @pytest.mark.parametrize("overflow", [False, True])
 def test_a_pipeline_copies_in_its_receive_gaps_and_resumes_bit_for_bit(overflow: bool, daemon: Daemon) -> None:
     with graph_zygote(PROGRAM) as zygote:

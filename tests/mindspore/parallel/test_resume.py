@@ -23,7 +23,7 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.full
+@pytest.mark.sample("optimizer")
 @pytest.mark.parametrize("name", ["optimizer", "propagation", "wrapped-model", "wrapped-function"])
 def test_two_ranks(name: str, jobs: GraphJobs) -> None:
     assert_resumes(jobs, world=2, epochs=2, kill=9, **LAYOUTS[name])
@@ -42,7 +42,7 @@ def test_eight_ranks(jobs: GraphJobs) -> None:
     assert losses_of(reference) == pytest.approx(losses_of(jobs.run(tied=True).check()), rel=1e-5)
 
 
-@pytest.mark.full
+@pytest.mark.sample("stages")
 @pytest.mark.parametrize("name", ["operators", "stages"])
 def test_overflows(name: str, jobs: GraphJobs) -> None:
     reference, restart = assert_resumes(jobs, world=2, epochs=2, kill=6, overflow=True, **LAYOUTS[name])

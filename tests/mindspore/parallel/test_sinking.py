@@ -13,7 +13,7 @@ from scripts.harness.zygote import Zygote
 from tests.support.auto_parallel import CACHE, GraphJobs, assert_resumes, assert_same_steps, steps_of
 from tests.support.framework_jobs import Run
 
-pytestmark = [pytest.mark.slow, pytest.mark.full, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PIPELINE: dict[str, Any] = {"world": 2, "stages": 2, "epochs": 4}
 SHARDED_DATA = "tests.support.programs.mindspore_sinking_job"
@@ -47,12 +47,14 @@ def test_a_pipeline_resumes_within_and_between_epochs(jobs: GraphJobs, reference
     assert_attempts(jobs, reference, [(4, [4, 8]), (4, [8, 12]), (2, [10, 12, 14]), (-1, [18, 24])])
 
 
+@pytest.mark.full
 def test_a_pipeline_resumes_from_the_compile_cache(jobs: GraphJobs, reference: Run) -> None:
     """The cached graph belongs to a cell around the network, and has the name of the first attempt's queue."""
     assert_attempts(jobs, reference, [(4, [4, 8, 12]), (4, [12, 16, 20, 24])], env=CACHE)
     assert list(jobs.dirs.base.glob("cache/**/*.mindir"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [{"sink_size": 1, "build": True}, {"sink_size": 2, "evaluate": True}, {"sink_size": 2, "calls": 2}],
@@ -66,6 +68,7 @@ def test_resumes_shuffled_files_in_a_later_epoch(sharded: GraphJobs) -> None:
     assert_resumes(sharded, world=2, kill=10, sink_size=2, files=True)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("files", [False, True], ids=["arrays", "files"])
 def test_skipped_batches_never_reach_the_device_queue(sharded: GraphJobs, files: bool) -> None:
     """The restart begins at the first range, and reaches the second while it runs."""
@@ -79,6 +82,7 @@ def test_skipped_batches_never_reach_the_device_queue(sharded: GraphJobs, files:
         assert steps_of(restart, rank) == {6: expected[1], 12: expected[2]}
 
 
+@pytest.mark.full
 def test_all_ranks_stay_stopped(sharded: GraphJobs) -> None:
     options: dict[str, Any] = {"job": "job", "world": 2, "sink_size": 2, "stop": 4}
     assert list(steps_of(sharded.run(**options).check())) == [2, 4]
@@ -86,6 +90,7 @@ def test_all_ranks_stay_stopped(sharded: GraphJobs) -> None:
     assert restart.output.count("a callback ended this training") == 2
 
 
+@pytest.mark.full
 def test_resumes_under_auto_attach(sharded: GraphJobs) -> None:
     """The reference omits `Model.build`, after whose warm-up MindSpore sends no data to a second call."""
     options: dict[str, Any] = {"world": 2, "sink_size": 2, "calls": 2}
