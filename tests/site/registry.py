@@ -12,7 +12,7 @@ class Scenario(NamedTuple):
     spec: Callable
     run: Callable
     full: bool = False
-    """Whether it is too expensive for CI."""
+    """Whether it runs only with --full. `further_cases.py` lists the exceptions."""
 
 
 MEASURED = {
