@@ -30,7 +30,7 @@ class Finding:
 
 
 def build_report(findings: Sequence[Finding], durable_problem: str = "") -> VerifyReply:
-    """Build a reply. An unavailable durable file also sets `durable_problem`, which 0.2.0 turns into its exit code."""
+    """Build a reply. An unavailable durable file also sets `durable_problem`, which `--json` shows."""
     unavailable = [one for one in findings if one.verdict == "unavailable"]
     return VerifyReply(
         ok=all(one.verdict != "BAD" for one in findings),

@@ -121,7 +121,6 @@ LEADS = {
     "removed_by_operator": "checkpoints were removed on request",
     "replica_not_fetched": "replicated data could not be fetched",
     "replica_not_reused": "the local peer replica could not be used",
-    "replicas_not_compared": "replicas are deduplicated without being compared",
     "replicas_not_surveyed": "the other nodes could not be asked for their digests",
     "replicated_checkpoint_dropped": "a replicated checkpoint of {bytes} was dropped from memory",
     "replicating_now": "the step is replicated ahead of schedule",

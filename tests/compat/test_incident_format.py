@@ -7,6 +7,7 @@ import pytest
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._roster import Roster, RunReport
+from baftd.coordination.stored_roster import decode_roster
 from baftd.inspection._incidents import select_incident
 from baftd.wire.codec import decode_reply, encode
 from baftd.wire.messages._roster import RosterReply
@@ -16,7 +17,8 @@ KINDS = {"roster": Roster, "report": RunReport}
 
 
 def read(name, kind=object):
-    return msgspec.msgpack.decode((GOLDEN / f"{name}.msgpack").read_bytes(), type=kind)
+    packed = (GOLDEN / f"{name}.msgpack").read_bytes()
+    return decode_roster(packed) if kind is Roster else msgspec.msgpack.decode(packed, type=kind)
 
 
 @pytest.mark.parametrize(
@@ -26,6 +28,9 @@ def read(name, kind=object):
 )
 def test_every_stored_field_is_read_and_written(name, kind):
     stored, written = read(name), msgspec.msgpack.decode(msgspec.msgpack.encode(read(name, kind)))
+    # Only 0.4.0 used these two, and later releases stored an empty `blame`.
+    stored.pop("is_excused", None)
+    assert not any(stored.pop("blame", {}).values())
     assert {key: written[key] for key in stored} == stored
 
 
@@ -34,6 +39,7 @@ def test_a_full_roster_is_not_nested_too_deeply_for_a_reply():
     assert decode_reply([encode(reply)]) == reply
 
 
-def test_a_roster_of_0_4_0_has_no_incident():
-    assert select_incident(read("roster-1/roster", Roster)) is None
+def test_the_blame_of_0_4_0_becomes_an_incident():
+    (incident,) = read("roster-1/roster", Roster).history.incidents
+    assert (incident.kind, incident.suspects, incident.repeated) == ("error", {"b": 1}, ("b",))
     assert select_incident(read("incidents-1/roster", Roster)).suspects == ["b"]

@@ -117,7 +117,7 @@ class CadenceAgreement:
             self._longest = max(proposals, key=lambda proposal: (proposal.every, proposal.node))
         longest = self._longest
         probe = 0 if self.fixed or 0 in self._probes else max(self._probes)
-        # Views omit the stride, because daemons of release 0.2.0 accept no further field in the Redis view.
+        # Views omit the stride, as those in Redis do.
         previous, self.deciding_proposal = self.deciding_proposal, replace(longest, stride=1)
         records = self.change(max(longest.every, self._minimum), probe, passed, highest)
         return records, bool(records) or _displayed_fields(previous) != _displayed_fields(longest)

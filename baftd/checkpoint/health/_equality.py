@@ -80,7 +80,7 @@ def _declaration(tensor: str, framework: str) -> str:
         return "leave the array out of `parts`"
     if framework == "torch-dcp":
         return "save its to_local() under a key that includes the rank"
-    if framework not in ("torch", ""):  # trainers before 0.5.0 name none
+    if framework not in ("torch", ""):  # A session or a stored record may name none.
         return "give the tensor a sharding in which each rank holds a part of its own"
     # In local SGD, only the optimizer state differs at first, so the advice must cover the weights too.
     pattern = "extra.*" if re.match(r"(optim\.\d+\.)?extra\.", tensor) else "model.*"

@@ -62,7 +62,6 @@ class _Registration(NamedTuple):
 
     entries: list[TensorEntry]
     unsplittable: tuple[int, ...]
-    has_fingerprints: bool
 
 
 class _Memory(NamedTuple):
@@ -115,10 +114,6 @@ class _Round:
         return {rank: registration.entries for rank, registration in self.registered.items()}
 
     @property
-    def is_comparable(self) -> bool:
-        return all(registration.has_fingerprints for registration in self.registered.values())
-
-    @property
     def estimated_bytes(self) -> int:
         """The size of one slot of each rank, if all are as large as the largest so far."""
         largest = max(sum(entry.nbytes for entry in entries) for entries in self.entries.values())
@@ -164,8 +159,8 @@ class DedupHandler:
         entries: list[TensorEntry],
         unsplittable: Sequence[int],
         *,
-        aux_bytes: int = 0,
-        fingerprints: DeclaredFingerprints | None = None,
+        aux_bytes: int,
+        fingerprints: DeclaredFingerprints,
     ) -> DedupPlan | None:
         """Register the entries that a rank holds and return the plan, or None if every rank saves all its entries.
 
@@ -176,7 +171,7 @@ class DedupHandler:
         # validate first, so that one rank's error does not fail the others
         await context.workers.urgent(check_entries, entries)
         available = await context.workers.urgent(context.available_memory, job.name)
-        registration = _Registration(entries, tuple(unsplittable), fingerprints is not None)
+        registration = _Registration(entries, tuple(unsplittable))
         aux_capacity = aux_capacity_for(aux_bytes)
         current = self._current_round(job, client, token)
         if not current.synchronized:
@@ -202,7 +197,7 @@ class DedupHandler:
         changed |= current.result.done() and current.per_rank != job.equality.state.per_rank
         if changed and not current.missing:
             current = self._rounds[job] = current.restart()  # a different tree: all ranks must register again
-        if changed and fingerprints is not None:
+        if changed:
             _take_digests(current, client.rank, entries, fingerprints)
         current.registered[client.rank] = registration
         current.aux_capacity = max(current.aux_capacity, aux_capacity)
@@ -393,9 +388,6 @@ class DedupHandler:
             if decided or current.reason:
                 result = plan
                 job.log.info("divided", plan=plan.plan.hex()[-8:], bytes=sum(plan.nbytes), most=max(plan.nbytes))
-                if not current.is_comparable:
-                    note = "upgrade the trainers, or set deduplicate = never if their replicas can differ"
-                    job.log.warning("replicas_not_compared", note=note)
             self._report_shortage(job, current, available, sizes.shards if result is None else reduced, sizes.unique)
         except BaftError as error:
             current.reason = ""
@@ -500,7 +492,7 @@ def _compute_plan(current: _Round) -> DedupPlan:
         from baftd.checkpoint.planning.dedup import plan_dedup  # imports NumPy, which most daemons never need
 
         plan = plan_dedup(registered, {rank: one.unsplittable for rank, one in current.registered.items()})
-    return with_comparisons(plan, registered) if current.is_comparable else plan
+    return with_comparisons(plan, registered)
 
 
 def _has_grown(job: LocalJob, rank: int, entries: Sequence[TensorEntry]) -> bool:

@@ -51,6 +51,7 @@ from baftd.wire.messages import (
     Timings,
     WireToken,
 )
+from baftd.wire.messages._equality import DeclaredFingerprints
 
 __all__ = ["SnapshotHandler", "layout_record", "to_entry"]
 
@@ -256,7 +257,7 @@ class SnapshotHandler:
         """Provide the layout's slots. An unchanged request keeps its slots, including those still being backed."""
         check_active = partial(self._check_active, job, client, message)
         last = self._registrations[client]
-        request = msgspec.structs.replace(message, id=0, fingerprints=None), layout.tree_digest
+        request = msgspec.structs.replace(message, id=0, fingerprints=DeclaredFingerprints()), layout.tree_digest
         is_capped = client.rank in job.machine.allocator.capped_ranks()
         must_shrink = job.replicas.placement.promised_bytes > 0 and not is_capped
         if last.slots is not None and last.request == request and not must_shrink:

@@ -3,8 +3,6 @@
 Full copies are compared by their digests (`_replica_digests`). A deduplicated tensor has only one copy, so its holders
 leave fingerprints in their slots. They are compared when the node's last shard of a step arrives, and that shard is
 dropped if they differ. The step can then be neither committed nor restored.
-
-Trainers before 0.5.0 and custom `DeviceCopier`s take no fingerprints. They still deduplicate, and the daemon warns.
 """
 
 from __future__ import annotations
@@ -123,12 +121,10 @@ class EqualityMonitor:
     def _records(self) -> dict[int, Record]:
         return {rank: record for rank, record in self._job.layouts.items() if self._job.is_registered(rank)}
 
-    def layout_fields(self, declared: DeclaredFingerprints | None, plan: DedupPlan | None) -> Record:
+    def layout_fields(self, declared: DeclaredFingerprints, plan: DedupPlan | None) -> Record:
         """Return the fields to add to a rank's layout record, so that the comparisons survive a daemon restart."""
-        fields: Record = {"equality": self.state.to_record()}
-        if declared is not None:
-            fields |= {"framework": declared.framework, "compared_with": sorted(plan.compared) if plan else []}
-        return fields
+        compared = sorted(plan.compared) if plan else []
+        return {"equality": self.state.to_record(), "framework": declared.framework, "compared_with": compared}
 
     def _store(self) -> None:
         for rank, record in self._records().items():
@@ -189,8 +185,7 @@ class EqualityMonitor:
         is_allowed = self.state.allow(names, committed)
         if self.state.per_rank and not was_known:
             job.log.info("per_rank_state", why=describe_per_rank(self.state.per_rank))
-            # A rank that has not registered yet has just sent its digests.
-            if job.token is not None and (not job.is_registered(0) or "compared_with" in job.layouts[0]):
+            if job.token is not None:
                 self._send(PerRankState(wire_token(job.token), describe_per_rank(self.state.per_rank)), [0])
         return is_allowed
 

@@ -248,8 +248,7 @@ class Rendezvous:
         return RankError(
             f"job {self.job}: a rollback has abandoned the script's checkpoint on {format_ranks(rolled_back)}, but "
             f"{format_ranks(others)} may continue from one.",
-            hint="Do not load that checkpoint, or load the same one on every rank, with all trainers and daemons "
-            "upgraded to 0.6.0 or later.",
+            hint="Do not load that checkpoint, or load the same one on every rank.",
         )
 
     def _find_step_conflict(self, attempt: _Attempt) -> RankError | None:

@@ -59,7 +59,7 @@ class PartialSnapshot:
     def check_samples(self) -> None:
         """Raise `VerificationFailed` if another rank's tensors differ from the samples that the trainer has stored."""
         own = read_fingerprints(self.slot, self.header)
-        if own is None:  # a trainer before 0.5.0
+        if own is None:  # Slots that releases before 0.5.0 have left have none.
             return
         places = {tensor_id(place.entry): place for place in self.image.placements}
         for (key, expected), itemsize in zip(own.samples_by_id.items(), own.itemsizes, strict=True):

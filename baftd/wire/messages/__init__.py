@@ -107,7 +107,6 @@ from baftd.wire.messages.pipeline import (
     TraceReply,
     TraceRequest,
 )
-from baftd.wire.messages.restoring import FetchChunks
 from baftd.wire.messages.saving import SaveReply, SaveRequest, SaveSignalNotice, SnapshotRequest
 from baftd.wire.messages.supervision import (
     AttemptEnded,
@@ -154,7 +153,6 @@ __all__ = [
     "Entry",
     "ErrorReply",
     "Fence",
-    "FetchChunks",
     "FinalSaveStatus",
     "Finish",
     "ForkReply",

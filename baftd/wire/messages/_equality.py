@@ -1,4 +1,4 @@
-"""The messages with which replicas are compared. Only trainers that set `Declare.fingerprints` are sent any."""
+"""The messages with which replicas are compared."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ class DigestsNeeded(TryAgain):
 
 
 class DeclaredFingerprints(Struct, frozen=True):
-    """States that a trainer takes fingerprints. See `baftd.checkpoint.serialization._fingerprints`."""
+    """What a registration says for comparing replicas. See `baftd.checkpoint.serialization._fingerprints`."""
 
-    framework: Text
+    framework: Text = ""
     """As in `Hello`. It selects the advice about a difference."""
-    step: Count
+    step: Count = 0
     ids: bytes = b""
     digests: bytes | None = None
     """The digests of its optimizer state at `step`, once the daemon has asked for them."""

@@ -150,7 +150,7 @@ class Declare(Message, tag="declare"):
     """The trainer accesses a slot only once it is granted, and pins one only if it has memory and `uncut` is set. The
     daemon may then back slots in the background, so `Declared` may carry no grant, and release unpinned ones.
     """
-    fingerprints: DeclaredFingerprints | None = None
+    fingerprints: DeclaredFingerprints = DeclaredFingerprints()
 
 
 class ReserveBuffers(Message, tag="reserve_buffers"):

@@ -12,6 +12,7 @@ import pytest
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.daemon.handlers.dedup import MIN_MEASURED_STEPS, DedupHandler
+from baftd.wire.messages._equality import DeclaredFingerprints
 from scripts.harness.daemon import RunDirs
 
 GIB = 1 << 30
@@ -59,7 +60,9 @@ def test_switch(run_dirs: RunDirs, changes: dict[str, Any], switches: bool) -> N
         job.planner.configure_mock(latest_step=0, stride=1, is_copy_bound=case["copy_bound"])
         job.view.cadence.every, job.progress.median_step = case["every"], case["step_seconds"]
         handler = DedupHandler(context)
-        assert [await handler.register(job, client, TOKEN, HELD, ()) for client in clients] == [None] * len(clients)
+        options = {"aux_bytes": 0, "fingerprints": DeclaredFingerprints()}
+        plans = [await handler.register(job, client, TOKEN, HELD, (), **options) for client in clients]
+        assert plans == [None] * len(clients)
         job.is_registered.return_value = True
         job.layouts = {client.rank: {"stable": 4 * GIB} for client in clients}
 
@@ -69,7 +72,7 @@ def test_switch(run_dirs: RunDirs, changes: dict[str, Any], switches: bool) -> N
         assert context.server.send.call_count == (len(clients) if switches else 0)
 
         job.planner.is_copy_bound = False  # deduplication has helped, which is no reason to switch back
-        plans = [await handler.register(job, client, TOKEN, HELD, ()) for client in clients]
+        plans = [await handler.register(job, client, TOKEN, HELD, (), **options) for client in clients]
         assert [plan and plan.nbytes for plan in plans] == [(GIB,) * 4 if switches else None] * len(clients)
         assert ("overhead budget" in handler.layout_fields(job, TOKEN).get("dedup_reason", "")) == switches
 
