@@ -95,7 +95,7 @@ class RunRecord:
         """Return what a restarted command has done instead of resuming `job`, with advice, or "" if it still may."""
         if resumed := [rank for rank in ranks if rank.epoch and rank.job == job]:
             # Other trainers ignore `fresh` after an operator's restart, or may not have saved a step yet.
-            if any(rank.resumed_step or not (rank.is_legacy or rank.reports_saves) for rank in resumed):
+            if any(rank.resumed_step or not rank.reports_saves for rank in resumed):
                 return ""
             return (
                 f"the restarted command began job {job} at step 0 instead of resuming it. Remove fresh=True, select a "

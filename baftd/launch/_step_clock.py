@@ -69,9 +69,6 @@ class StepClock:
             self.longest = max(self.longest or 0.0, duration)
         elif rank.boundaries > 1:  # the second step began and ended since the last observation
             self.longest = duration = min(duration, elapsed)
-        elif not rank.boundaries and rank.step > rank.resumed_step + 1:
-            # With an older trainer, this may also be one long launch of several steps. `_recent` covers that.
-            self.longest = min(duration, elapsed)
         self._recent.append(duration)
         self.last_gap = min(gap, duration, self.longest or 0.0)
         self.idle = self.active = 0.0

@@ -456,8 +456,6 @@ class LivenessMonitor:
         if not is_stopped and any(r.reports_saves and r.phase is not Phase.STARTING for r in group.members):
             next_save = SAVE_FACTOR * self._gap or inf
             step, start = max(step, next_save), start + next_save
-        elif self._limits.is_first_start and any(rank.is_legacy for rank in group.members):
-            start = inf  # up to 0.4.0, a script that only saves reports no progress at all
         return step if group.has_started or (is_stopped and self._start_timeout == inf) else start
 
     def _timed(self, group: RankGroup) -> list[StepClock]:

@@ -97,6 +97,7 @@ class AttemptMonitor:
         self._verdict: Outcome | None = None
         self._asked_to_exit: set[Process] = set()
         self._released: set[tuple[str, int]] = set()
+        self._has_reported_unreadable = False
 
     def wait(self, judge: Judge) -> Outcome:
         """Wait until the command and its workers have exited, one of them has failed, or `judge` ends the attempt."""
@@ -157,6 +158,9 @@ class AttemptMonitor:
     def read_ranks(self) -> list[RankState]:
         """Return the state of the ranks. One that is known to have exited with 0 has not died, whatever it skipped."""
         ranks = self._ranks.read()
+        if self._ranks.unreadable and not self._has_reported_unreadable:
+            self._has_reported_unreadable = True
+            self._report("cannot watch a trainer of another baftd version. Use one version for it and `baftd run`.")
         for index, rank in enumerate(ranks):
             if rank.has_died and (code := self._attempt.exits.get(rank.pid, 1)) <= 0:
                 ranks[index] = (

@@ -10,6 +10,10 @@ This works without a daemon and in any container that holds both processes, and 
     probes       exists if `baftd run` may ask for probes
     PID.paused   exists while a process evaluates before it has attached
     JOB.audited  exists if the job's ranks on this node passed their audits in an earlier attempt
+
+A trainer need not be of the same release as its `baftd run`, for example after an upgrade and a restart. So the words
+keep their meanings, and the records may have further fields. A release that has to change more must also change the
+fields of the identity. The reader then leaves its files alone.
 """
 
 from __future__ import annotations
@@ -19,7 +23,6 @@ import enum
 import json
 import mmap
 import os
-import re
 import secrets
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, fields, replace
@@ -27,7 +30,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from baftd.deadline import call_with_deadline
-from baftd.supervision.rank_state import Phase, Probe, RankError, RankResult, RankState
+from baftd.errors import FormatError
+from baftd.supervision.rank_state import STOPPED_STATES, Phase, Probe, RankError, RankResult, RankState
 from baftd.system.processes import Process, fatal_signal, find_process
 
 __all__ = [
@@ -52,19 +56,19 @@ _REPORTING = 61
 """The offset of the byte that holds a `Reporting`."""
 _HAS_RESULT, _HAS_ERROR = 62, 63
 """The offsets of the bytes that are set once NAME.result and NAME.error exist."""
-_ANY_FIELDS = 2
-"""Requests a probe for a reader that ignores unknown fields. Up to 0.4.0, `baftd run` writes 1 and fails on them."""
+_REQUEST = 2
+"""The value of `_PROBE_REQUESTED` while a probe waits for its answer."""
 _Record = TypeVar("_Record", RankError, RankResult, Probe)
 _WORD_MASK = (1 << 64) - 1
 
 
 class Reporting(enum.IntEnum):
-    """What a trainer reports as progress. Those up to 0.4.0 leave this at 0."""
+    """What a trainer reports as progress."""
 
     STEPS = 1
     STEPS_WITH_OWN_SAVES = 2
     SAVES = 3
-    """The byte counts the saves from here, and `_BOUNDARIES` holds their step, because 0.4.0 would time `_STEP`."""
+    """The byte counts the saves from here, and `_BOUNDARIES` holds the step of the last one."""
 
 
 class RankFlag(enum.IntEnum):
@@ -93,14 +97,14 @@ class RankFile:
     """A mapped rank file. The trainer writes it, and `baftd run` reads it."""
 
     def __init__(self, path: Path) -> None:
-        """Map an existing file."""
+        """Map an existing file. Raises `FormatError` if it has another layout."""
         self._path = path
         self._error: RankError | None = None
         self._result: RankResult | None = None
         self._signal = 0
         self._expects_probe = False
         with path.open("r+b") as file:
-            self.identity = RankIdentity(**json.loads(file.read()[_HEADER_BYTES:]))
+            self.identity = _parse_identity(file.read())
             self._map = mmap.mmap(file.fileno(), _HEADER_BYTES)
         self._words = memoryview(self._map).cast("Q")
 
@@ -156,7 +160,7 @@ class RankFile:
             with contextlib.suppress(OSError, ValueError):  # the daemon reports a broken directory
                 path = self._path.with_suffix(suffix)
                 values = json.loads(call_with_deadline(path.parent, path.read_bytes, _SCAN_TIMEOUT))
-                record = kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})
+                record = kind(**{field.name: values[field.name] for field in fields(kind) if field.name in values})
                 call_with_deadline(path.parent, path.unlink, _SCAN_TIMEOUT)
         return record
 
@@ -180,7 +184,7 @@ class RankFile:
             *(bool(self._map[flag]) for flag in RankFlag), error=self._error, result=self._result,
         )  # fmt: skip
         reporting, boundaries = self._map[_REPORTING], words[_BOUNDARIES]
-        state = replace(state, is_legacy=not reporting, chooses_saves=reporting > Reporting.STEPS)
+        state = replace(state, chooses_saves=reporting > Reporting.STEPS)
         if reporting >= Reporting.SAVES:
             state = replace(state, step=max(state.step, boundaries), reports_saves=True)
             boundaries = reporting - Reporting.SAVES
@@ -194,16 +198,13 @@ class RankFile:
 
     def request_probe(self) -> None:
         """Ask the rank where it is."""
-        self._words[_PROBE_REQUESTED] = _ANY_FIELDS
+        self._words[_PROBE_REQUESTED] = _REQUEST
         self._expects_probe = True
 
     def answer_probe(self, probe: Probe) -> None:
         """Answer the pending probe."""
-        values = asdict(probe)
-        if self._words[_PROBE_REQUESTED] != _ANY_FIELDS:
-            values = {name: values[name] for name in ("stack", "collectives", "collectives_at_boundary")}
         self._words[_PROBE_REQUESTED] = 0
-        _write_atomically(self._path.with_suffix(".probe"), json.dumps(values).encode())
+        _write_atomically(self._path.with_suffix(".probe"), json.dumps(asdict(probe)).encode())
 
     def read_probe(self) -> Probe | None:
         """Return the answer to the last request once, or None if there is none or it cannot be read."""
@@ -211,8 +212,7 @@ class RankFile:
         if (probe := self._take(is_answered, ".probe", Probe)) is None:
             return None
         self._expects_probe = False
-        lines = probe.lines or [int(line) for frame in probe.stack[::-1] for line in re.findall(r":(\d+)\)$", frame)]
-        return replace(probe, lines=tuple(lines), lines_at_boundary=tuple(probe.lines_at_boundary))
+        return replace(probe, lines=tuple(probe.lines), lines_at_boundary=tuple(probe.lines_at_boundary))
 
     def close(self) -> None:
         """Unmap the file."""
@@ -226,12 +226,14 @@ class RankDirectory:
     def __init__(self, path: Path, *, probes: bool, audited: Iterable[str] = ()) -> None:
         """Create the directory.
 
-        With `probes`, trainers start the thread that answers them. Those of the `audited` jobs postpone their audit.
+        With `probes`, trainers record what those ask for. Those of the `audited` jobs postpone their audit.
         """
         self.path = path
         self._files: dict[Path, RankFile] = {}
         self.has_early_pause = False
         """Whether, at the last `read`, no rank had attached yet and a process was evaluating."""
+        self.unreadable: set[Path] = set()
+        """The files that have another layout. Their ranks are not watched."""
         self._closed: set[Path] = set()
         self._ended: list[RankState] = []
         path.mkdir(mode=0o700, parents=True)
@@ -263,15 +265,31 @@ class RankDirectory:
         found = set(self.path.glob("*.rank"))
         markers = () if found else self.path.glob(f"*{PAUSED_SUFFIX}")
         paused = filter(None, (find_process(int(marker.stem)) for marker in markers))
-        self.has_early_pause = any(process.state not in ("T", "t") for process in paused)
+        self.has_early_pause = any(process.state not in STOPPED_STATES for process in paused)
         for path in found & self._closed:
             path.unlink(missing_ok=True)
-        return {path: RankFile(path) for path in found - self._closed - set(self._files)}
+        opened = {}
+        for path in found - self._closed - self.unreadable - set(self._files):
+            try:
+                opened[path] = RankFile(path)
+            except FormatError:
+                self.unreadable.add(path)
+        return opened
 
     def close(self) -> None:
         """Unmap all files."""
         while self._files:
             self._files.popitem()[1].close()
+
+
+def _parse_identity(data: bytes) -> RankIdentity:
+    try:
+        identity = RankIdentity(**json.loads(data[_HEADER_BYTES:]))
+    except (TypeError, ValueError) as error:
+        raise FormatError(f"the rank file has an unknown identity: {error}") from error
+    if data[_REPORTING] < Reporting.STEPS:
+        raise FormatError("the rank file does not say what its trainer reports")
+    return identity
 
 
 def _write_atomically(path: Path, data: bytes) -> None:

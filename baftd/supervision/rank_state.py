@@ -119,10 +119,9 @@ class RankState:
         passed_audit: Whether an audit has found a snapshot equal to the state.
         failed_audit: Whether one has found a write that the other mutation checks miss.
         import_seconds: An estimate of the time that its imports took before it attached, or 0.
-        boundaries: How often `step` has advanced, which a launch of several steps does once. 0 up to baftd 0.3.0.
-        error: What ended its session or its script before any SIGTERM. Older trainers do not report this.
-        result: Set once its session has ended, except by trainers up to 0.4.0.
-        is_legacy: Whether the trainer is of 0.4.0 or older. It then reports no step if it saves through DCP.
+        boundaries: How often `step` has advanced, which a launch of several steps does once.
+        error: What ended its session or its script before any SIGTERM.
+        result: Set once its session has ended.
         chooses_saves: Whether the script decides when to save, so that it may leave out its last steps.
         reports_saves: Whether `step` advances only when the script saves, because baftd does not see its steps.
         signal: The signal that has killed the process, or 0 if there was none or it is not known.
@@ -148,7 +147,6 @@ class RankState:
     boundaries: int = 0
     error: RankError | None = field(default=None, kw_only=True)
     result: RankResult | None = field(default=None, kw_only=True)
-    is_legacy: bool = field(default=False, kw_only=True)
     chooses_saves: bool = field(default=False, kw_only=True)
     reports_saves: bool = field(default=False, kw_only=True)
     signal: int = field(default=0, kw_only=True)
@@ -186,11 +184,11 @@ class Probe:
         collectives: For each process group, the number of collectives that the rank has entered.
         collectives_at_boundary: The same numbers at the end of a recent step, which all ranks choose alike.
         lines: The line numbers of the training thread's outer frames, outermost first.
-        lines_at_boundary: The same at the end of its last step, or when it resumed. Empty up to baftd 0.4.0.
+        lines_at_boundary: The same at the end of its last step, or when it resumed.
         may_launch: Whether the thread may be calling an accelerator, where any call can block behind a collective.
         queue: A `DeviceQueue`. It is read only once the rank is still, so it is left out of comparisons.
         completed: If `queue` is known, the number of operations that have completed in all process groups.
-        progress: A count that changes with each batch, model call or bulk write. Always 0 up to baftd 0.5.0.
+        progress: A count that changes with each batch, model call or bulk write.
         is_compiling: Whether a thread is in a framework's compiler.
     """
 

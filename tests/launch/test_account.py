@@ -95,6 +95,6 @@ def test_a_canceled_node_may_be_one_step_ahead_of_the_others():
 
 
 def test_a_restart_that_starts_over_is_explained():
-    for resumed, is_legacy, stops in [(0, True, True), (7, True, False), (0, False, False)]:
-        ranks = [RankState("j", "", 0, 1, 1, step=resumed, resumed_step=resumed, epoch=2, is_legacy=is_legacy)]
+    for resumed, reports_saves, stops in [(0, True, True), (7, True, False), (0, False, False)]:
+        ranks = [RankState("j", "", 0, 1, 1, step=resumed, resumed_step=resumed, epoch=2, reports_saves=reports_saves)]
         assert ("fresh=True" in RunRecord().explain_not_resumed("j", ranks, has_succeeded=False)) == stops

@@ -181,7 +181,9 @@ def test_a_silent_node_does_not_end_a_job_whose_pace_is_unknown(steps: int) -> N
 
 @pytest.mark.parametrize("attached", [0.0, 5.0])
 def test_steps_that_finish_between_two_observations_show_the_pace(attached: float) -> None:
-    verdict = simulate(lambda now: [rank(step=3 * (now >= 5))] if now >= attached else [], silent_since(5))
+    verdict = simulate(
+        lambda now: [rank(step=3, boundaries=3) if now >= 5 else rank()] if now >= attached else [], silent_since(5)
+    )
     assert verdict is not None
     assert verdict[0] <= 5 + LEASE + 1
 
@@ -192,11 +194,10 @@ def test_a_long_compilation_does_not_hide_a_node_that_is_lost_a_few_fast_steps_l
     assert verdict[0] <= 120 + LEASE + 1
 
 
-@pytest.mark.parametrize("counts_boundaries", [False, True])
-def test_a_first_launch_of_many_steps_does_not_make_the_second_one_late(counts_boundaries: bool) -> None:
+def test_a_first_launch_of_many_steps_does_not_make_the_second_one_late() -> None:
     def ranks(now: float) -> list[RankState]:
         launches = int(now // 30)
-        return [rank(step=100 * launches, boundaries=launches * counts_boundaries)]
+        return [rank(step=100 * launches, boundaries=launches)]
 
     assert simulate(ranks, silent_since(30)) is None
 

@@ -14,31 +14,49 @@ from pathlib import Path
 import pytest
 
 from baftd.supervision import rank_file
-from baftd.supervision.rank_file import RankFile, RankIdentity
-from baftd.supervision.rank_state import Phase, Probe
+from baftd.supervision.rank_file import RankDirectory, RankFile, RankIdentity
+from baftd.supervision.rank_state import Probe
 from baftd.system.procfs import start_time
 
 IDENTITY = {"job": "gpt", "attempt_id": "a", "rank": 0, "world": 1, "pid": 1, "pid_start": 0}
-RELEASED_HEADER = struct.Struct("6Q16x")
-"""Step, phase, resumed step, epoch + 1, probe request and import time, then an unused word and the flags."""
+HEADER = struct.Struct("7Q5xB2x")
+"""Step, phase, resumed step, epoch + 1, probe request, import time and boundaries, and among the flags, `Reporting`."""
 
 
-def test_the_file_of_a_released_trainer_is_read(tmp_path: Path) -> None:
-    (path := tmp_path / "old.rank").write_bytes(RELEASED_HEADER.pack(9, 1, 5, 3, 0, 0) + json.dumps(IDENTITY).encode())
-    with closing(RankFile(path)) as file:
-        state = file.read()
-    assert (state.step, state.phase, state.resumed_step, state.epoch, state.boundaries) == (9, Phase.TRAINING, 5, 2, 0)
-
-
-def test_boundaries_are_counted_where_a_released_launcher_does_not_read(tmp_path: Path) -> None:
+def test_the_layout_is_fixed(tmp_path: Path) -> None:
     with closing(RankFile.create(tmp_path, RankIdentity(**IDENTITY))) as file:
         file.set_resumed(5, 2)
         for step in (5, 15, 15, 25):  # a forced save repeats its step
             file.set_step(step)
-        assert file.read().boundaries == 2
+        file.request_probe()
+        state = file.read()
+    assert (state.step, state.resumed_step, state.epoch, state.boundaries) == (25, 5, 2, 2)
     data = next(tmp_path.glob("*.rank")).read_bytes()
-    assert RELEASED_HEADER.unpack_from(data) == (25, 0, 5, 3, 0, 0)
-    assert data[56:] == bytes([0, 0, 0, 0, 0, 1, 0, 0]) + json.dumps(IDENTITY).encode()
+    assert data == HEADER.pack(25, 0, 5, 3, 2, 0, 2, 1) + json.dumps(IDENTITY).encode()
+
+
+OTHER_LAYOUTS = {
+    "no reporting": HEADER.pack(9, 1, 5, 3, 0, 0, 0, 0) + json.dumps(IDENTITY).encode(),
+    "further field": HEADER.pack(9, 77, 5, 3, 0, 0, 4, 1) + json.dumps(IDENTITY | {"layout": 2}).encode(),
+    "longer header": b"\xff" * 128 + json.dumps(IDENTITY).encode(),
+    "empty": b"",
+}
+
+
+@pytest.mark.parametrize("case", OTHER_LAYOUTS)
+def test_a_file_with_another_layout_is_left_alone(tmp_path: Path, case: str) -> None:
+    with closing(RankDirectory(tmp_path / "run", probes=True)) as directory:
+        (other := directory.path / "other.rank").write_bytes(OTHER_LAYOUTS[case])
+        RankFile.create(directory.path, RankIdentity(**IDENTITY | {"rank": 1})).close()
+        for _ in range(2):
+            assert ([rank.rank for rank in directory.read()], directory.unreadable) == ([1], {other})
+
+
+@pytest.mark.slow
+def test_baftd_run_says_that_it_cannot_watch_such_a_trainer(launch) -> None:
+    run = launch(["sh", "-c", 'echo other > "$BAFT_RUN_DIR/other.rank"'])
+    assert run.wait() == 0, run.output
+    assert run.output.count("cannot watch a trainer of another baftd version") == 1
 
 
 PROBE = Probe(
@@ -55,20 +73,6 @@ def test_each_answer_to_a_probe_is_read_once(tmp_path: Path) -> None:
         assert file.read_probe() is None, "that answer may be from an earlier step"
         file.answer_probe(PROBE)
         assert [file.read_probe(), file.read_probe()] == [PROBE, None]
-
-
-def test_probes_work_with_released_launchers_and_trainers(tmp_path: Path) -> None:
-    (path := tmp_path / "old.rank").write_bytes(RELEASED_HEADER.pack(9, 1, 5, 3, 1, 0) + json.dumps(IDENTITY).encode())
-    with closing(RankFile(path)) as file:
-        file.answer_probe(PROBE)
-        assert [*json.loads((tmp_path / "old.probe").read_text())] == [
-            "stack",
-            "collectives",
-            "collectives_at_boundary",
-        ]
-        file.request_probe()
-        file.answer_probe(Probe(PROBE.stack, {"0": 2}))
-        assert file.read_probe() == Probe(PROBE.stack, {"0": 2}, lines=(30, 7))
 
 
 def test_a_broken_directory_gives_no_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -144,9 +144,7 @@ def test_the_limit_of_a_restart_is_learned_unless_it_is_set(limits, expected, at
     assert expiry(limits, [], attaches_at=attaches_at, moves_until=inf) == expected
 
 
-@pytest.mark.parametrize(
-    ("options", "expected"), [({"moves_until": 4000}, 7600), ({"attaches_at": inf}, None), ({"is_legacy": True}, None)]
-)
+@pytest.mark.parametrize(("options", "expected"), [({"moves_until": 4000}, 7600), ({"attaches_at": inf}, None)])
 def test_a_first_start_is_ended_only_after_an_hour_at_one_place(options, expected):
     assert expiry(unattended(), [], **options) == expected
 

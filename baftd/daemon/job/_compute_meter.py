@@ -75,4 +75,4 @@ class ComputeMeter:
             return None
         mean = fmean(seconds)
         error = dist(seconds, [mean] * count) / sqrt(count * (count - 1))
-        return ComputeTime(rank, f"{self._first_stage} {stage}", min(seconds), max(seconds), max(seconds), mean, error)
+        return ComputeTime(rank, f"{self._first_stage} {stage}", mean, error)

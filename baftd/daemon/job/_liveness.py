@@ -55,9 +55,9 @@ def judge_attempt(reports: Mapping[str, JobReport], *, is_complete: bool, leases
     if not attempt:
         return Verdict(attempt, "inactive" if is_complete else "unknown")
     world = max(report.world for report in attempt.values())
-    missing = set(range(world)).difference(*map(present_ranks, attempt.values()))
+    missing = set(range(world)).difference(*(report.present for report in attempt.values()))
     if world and not missing:  # Any other node reports a second launch, whose failure is not this attempt's.
-        attempt = {name: report for name, report in attempt.items() if present_ranks(report)}
+        attempt = {name: report for name, report in attempt.items() if report.present}
     state = _combined_state(attempt.values(), reports.values())
     is_running = state in RUNNING
     ranks = [_Rank(name, rank) for name, report in sorted(attempt.items()) for rank in report.ranks]
@@ -93,13 +93,6 @@ def _combined_state(attempt: Iterable[JobReport], all_reports: Iterable[JobRepor
     return state
 
 
-def present_ranks(report: JobReport) -> list[int]:
-    """Return `JobReport.present`, also for an older daemon."""
-    if report.present is not None:
-        return report.present
-    return [rank.rank for rank in report.ranks if report.state in RUNNING]
-
-
 def _are_lost(reports: Collection[JobReport], leases: Sequence[NodeLease], *, is_complete: bool) -> bool:
     """Return whether the ranks that no node reports are gone.
 
@@ -110,7 +103,8 @@ def _are_lost(reports: Collection[JobReport], leases: Sequence[NodeLease], *, is
     if any(report.has_lost_rank for report in reports) or (has_lost_node and not may_be_stopped):
         return True
     limit = _step_timeout(reports)
-    has_stepped = any(one.state in RUNNING and one.step_age is not None and one.step_age < limit for one in reports)
+    step_ages = [report.step_age for report in reports if report.state in RUNNING]
+    has_stepped = any(age is not None and age < limit for age in step_ages)
     return (is_complete or has_lost_node) and not has_stepped
 
 

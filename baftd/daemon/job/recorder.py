@@ -188,7 +188,7 @@ class ActivityRecorder:
             record.step, record.stepped_at = checkpoint.step, time.time()
             self._account_step(record, checkpoint.step)
         saved_at = self.describe(checkpoint).saved_at
-        if saved_at is None and checkpoint.epoch == record.epoch:  # trainers of 0.1.0 do not record the time
+        if saved_at is None and checkpoint.epoch == record.epoch:  # its slot is gone, unreadable or has no time
             saved_at = time.time()
         record.checkpoints[tier] = SavedCheckpoint(checkpoint.epoch, checkpoint.step, saved_at)
 

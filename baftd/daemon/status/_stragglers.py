@@ -34,9 +34,9 @@ def compare_nodes(reports: Mapping[str, JobReport]) -> Comparison:
     stages: dict[str, dict[str, ComputeTime]] = defaultdict(dict)
     obstacles: dict[str, str] = {}
     for node, report in reports.items():
-        if report.compute_obstacle != "":
-            obstacles[node] = report.compute_obstacle or "old_daemon"
-        for times in report.compute if report.compute_obstacle is not None else ():
+        if report.compute_obstacle:
+            obstacles[node] = report.compute_obstacle
+        for times in report.compute:
             stages[times.stage][node] = times
 
     step_seconds = max((report.step_seconds for report in reports.values()), default=0.0)

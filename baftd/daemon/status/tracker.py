@@ -123,7 +123,7 @@ class ActivityTracker:
 
     def cluster_reports(self) -> dict[str, dict[str, JobReport]]:
         """Return the recent reports of all nodes, by job and node."""
-        by_node = {node: reply.jobs or [] for node, reply in self.peers.reports().items()}
+        by_node = {node: reply.jobs for node, reply in self.peers.reports().items()}
         by_job: dict[str, dict[str, JobReport]] = {}
         for node, reports in {**by_node, self._context.node: self.reports()}.items():
             for report in reports:

@@ -24,7 +24,6 @@ UNWATCHED_REASONS = {
     "hidden_waits": "a device's waits in FSDP2 or in blocking collectives cannot be told from computation",
     "too_many_waits": "a step has more waits than can be recorded",
     "alone": "no other node reports the same stage",
-    "old_daemon": "the daemon is of an older release",
 }
 """Why a node would not be named if it were slow."""
 
@@ -75,7 +74,7 @@ class RestartCost(Struct, frozen=True, kw_only=True):
     seconds: dict[Name, float]
     """The seconds of each of `RESTART_PHASES`."""
     redo_parts: dict[Name, float] = {}
-    """The seconds of each of `REDO_PARTS`. Releases before 0.5.0 send none."""
+    """The seconds of each of `REDO_PARTS`. A stored cost may have none."""
 
     @property
     def breakdown(self) -> dict[str, float]:
@@ -96,12 +95,8 @@ class ComputeTime(Struct, frozen=True):
     rank: Rank
     stage: Text
     """Equal for ranks that do the same work."""
-    fastest: float
-    slowest: float
-    baseline: float
-    """Equal to `slowest`. Only releases up to 0.5.0 read these three, and they send no others."""
-    mean: float = 0.0
-    error: float = 0.0
+    mean: float
+    error: float
     """The standard error of the mean."""
 
 
@@ -156,7 +151,7 @@ class NodeRole(Struct, frozen=True, omit_defaults=True):
 
     @property
     def label(self) -> str:
-        """The role that is shown and counted. Releases before 0.5.0 would reject another value of `role`."""
+        """The role that is shown and counted. In JSON, an unavailable node is a spare."""
         return "unavailable" if self.is_unavailable else self.role
 
 
@@ -234,11 +229,11 @@ class JobReport(Struct, frozen=True, kw_only=True):
     """Seconds since the job last committed a new step."""
     compute: list[ComputeTime] = []
     """The slowest measured rank of each stage."""
-    compute_obstacle: Text | None = None
-    """A key of `UNWATCHED_REASONS`, or "" if all ranks are measured. Releases up to 0.5.0 send None."""
+    compute_obstacle: Text = ""
+    """A key of `UNWATCHED_REASONS`, or "" if all ranks are measured."""
     placement: PlacementReport | None = None
-    present: list[Rank] | None = None
-    """The ranks of the attempt that load, train or wait in `finish()` here. Releases before 0.5.0 send None."""
+    present: list[Rank] = []
+    """The ranks of the attempt that load, train or wait in `finish()` here."""
     has_lost_rank: bool = False
     """Whether this node has learned that a rank of the attempt has exited."""
     has_lost_node: bool = False
@@ -256,7 +251,7 @@ class JobReport(Struct, frozen=True, kw_only=True):
     interim_coordinator: Text = ""
     """The node that commits them in place of Redis."""
     commits: CommitTimes | None = None
-    """None unless it trains. Releases up to 0.5.0 send None."""
+    """None unless it trains."""
 
 
 class JobProgress(Struct, frozen=True, kw_only=True):
@@ -287,7 +282,7 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     epoch: Count = 0
     """The attempt's fencing epoch."""
     alive: bool | None = None
-    """Whether replacing the attempt takes `takeover=True` or `--force`. Releases before 0.5.0 send None."""
+    """Whether replacing the attempt takes `takeover=True` or `--force`. None if no daemon has judged it."""
     incident: IncidentStatus | None = None
     account: Account | None = None
     """None unless the job's newest attempt has run under `baftd run`."""

@@ -30,7 +30,7 @@ def make_reports(size, *, is_stalled):
         reports[name] = JobReport(
             job="gpt", state="training", epoch=1, world=size * RANKS, step=100, step_age=idle, step_seconds=6.0,
             ranks=ranks, present=[rank.rank for rank in ranks], compute_obstacle="",
-            compute=[ComputeTime(index * RANKS, "stage", 0, 0, 0, mean=5.0 + is_slow, error=0.01)],
+            compute=[ComputeTime(index * RANKS, "stage", mean=5.0 + is_slow, error=0.01)],
             placement=PlacementReport(domain=f"rack-{index // 16}", holders=[names[(index + 16) % size]]),
             commits=CommitTimes(wait=0.01 if is_slow else 4.0, decided=32),
         )  # fmt: skip

@@ -29,7 +29,7 @@ def summarize(first, second, **job):
     """Summarize a job with rank 0 on node a and rank 1 on node b, as a third node does."""
     job = {"job": "gpt", "state": "training", "epoch": 1, "world": 2, "step_seconds": 0.1, **job}
     reports = {
-        node: JobReport(**job, ranks=[RankReport(rank=rank, pid=7, **{"step": 9, **fields})])
+        node: JobReport(**job, present=[rank], ranks=[RankReport(rank=rank, pid=7, **{"step": 9, **fields})])
         for rank, (node, fields) in enumerate({"a": first, "b": second}.items())
     }
     return summarize_job(reports, "c", is_complete=True)
@@ -65,7 +65,7 @@ def summarize(first, second, **job):
     ],
     ids=[
         "training", "stopped", "stopped in a long step", "silent in a container", "hung", "one rank hung", "evaluating",
-        "older trainers", "holding the GIL", "spinning", "long steps", "a gap like an earlier one", "paused",
+        "no heartbeat yet", "holding the GIL", "spinning", "long steps", "a gap like an earlier one", "paused",
         "just after a pause", "compiling", "compiling in a container", "briefly silent in a pause", "frozen in a pause",
         "compiling in a pause", "hung in the first step", "paused without a rank", "a daemon is stopped",
         "stepping without a rank", "a lost node has returned",
@@ -152,7 +152,7 @@ def test_a_compiler_that_holds_the_gil_works_for_an_hour(monkeypatch, now, state
 
 
 def test_ranks_that_wait_long_for_their_shards_are_alive():
-    progress = summarize({"since_busy": 900}, {"since_busy": 900}, state="starting", present=[0, 1])
+    progress = summarize({"since_busy": 900}, {"since_busy": 900}, state="starting")
     assert (progress.state, progress.alive) == ("starting", True)
 
 

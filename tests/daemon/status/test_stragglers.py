@@ -121,7 +121,7 @@ def test_nodes_sample_both_kinds_of_alternating_steps():
 
 
 def times(rank, mean, stage="0"):
-    return ComputeTime(rank, stage, mean, mean, mean, mean, 0.001)
+    return ComputeTime(rank, stage, mean, 0.001)
 
 
 def test_ranks_are_compared_with_other_nodes_only():
@@ -129,11 +129,6 @@ def test_ranks_are_compared_with_other_nodes_only():
     assert named(compare_nodes({"a": slow_node, "b": report([times(8, 1.0)])})) == ["a"]
     with_a_duty = {name: report([times(0, 1.3), times(1, 1.0), times(2, 1.0)]) for name in "abc"}
     assert compare_nodes(with_a_duty) == ([], {})
-
-
-def test_an_older_daemon_is_neither_judged_nor_a_yardstick():
-    old = JobReport(job="j", state="training", compute=[ComputeTime(0, "0", 1.0, 1.0, 1.0)])
-    assert compare_nodes({"a": old, "b": report([times(1, 1.0)])}) == ([], {"old_daemon": ["a"], "alone": ["b"]})
 
 
 @pytest.mark.parametrize("count", range(2, 7))
