@@ -267,7 +267,7 @@ class _Turn:
         since = roster.incident.at if roster.incident else now
         is_complete = evidence.keys() == self._members
         roster.incident = diagnose_ongoing(evidence, self._node_ranks(), roster.history, since, is_complete=is_complete)
-        roster.worked_at = max((report.worked_at for report in evidence.values()), default=0.0)
+        self._share_work()
 
         first = reports[roster.members[0]] if self._state(roster.members[0]) == "running" else None
         if first is not None:
@@ -281,6 +281,10 @@ class _Turn:
             self._end(*ending)
         elif first is not None and is_undisturbed and (size := growth(roster, first, now)):
             self._end(f"the job can grow to {size} nodes", "resize")
+
+    def _share_work(self) -> None:
+        reports = self._attempt_reports().values()
+        self._roster.worked_at = max((report.evidence.worked_at for report in reports if report.evidence), default=0.0)
 
     def _attempt_reports(self) -> dict[str, RunReport]:
         """Return the members' reports about the newest attempt, in the order of their node ranks."""
@@ -356,6 +360,8 @@ class _Turn:
         """Once no member has processes left, have the cause diagnosed, and act on it."""
         roster = self._roster
         if self._may_have_processes():
+            if roster.is_planned:  # the members wait for one more step while any of them works
+                self._share_work()
             return
         reports = self._attempt_reports()
         evidence = {node: report.evidence or Evidence() for node, report in reports.items()}

@@ -108,7 +108,7 @@ class Member(Membership):
 
     @property
     def worked_at(self) -> float:
-        return self.roster.worked_at if self.roster else 0.0
+        return self._link.worked_at
 
     @property
     def was_replaced(self) -> bool:

@@ -36,6 +36,7 @@ class RosterLink:
         host: The address of its daemon.
         error: Why the last exchange failed, or None.
         synced_at: When one last succeeded.
+        worked_at: See `RosterSyncReply`.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class RosterLink:
         self.node = self.host = ""
         self.error: BaftError | None = None
         self.synced_at = time.monotonic()
+        self.worked_at = 0.0
         self._settings, self._job, self._signals, self._notify = settings, job, signals, notify
         self._notified: tuple[int, ...] = ()
         self._run = 0
@@ -108,6 +110,7 @@ class RosterLink:
             return
         assert isinstance(reply, RosterSyncReply)
         self.node, self.host, self.error, self.synced_at = reply.node, reply.host, None, time.monotonic()
+        self.worked_at = reply.worked_at
         self._offsets.append(reply.now - self.synced_at)
         self._offset, self._wants_copy = max(self._offsets), reply.wants_copy
         roster = apply_patch(known, reply.patch) if known is not None and reply.patch else reply.roster

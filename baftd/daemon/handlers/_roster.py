@@ -142,6 +142,7 @@ class RosterHandler:
             return reply
         run.is_counted_on = context.node in roster.nodes and roster.unavailable_kind(context.node) != "leaving"
         self._has_synced.set()
+        reply.worked_at = roster.worked_at
         is_withheld = not self._claims.follow(job, message.report, roster, self._training_jobs())
         for listener in self.listeners:
             if listener(message.report.job or job, roster) and message.report.state == "running":

@@ -94,6 +94,8 @@ class SupervisorHandler:
             query = EvidenceQuery(message.epoch, message.evidence, message.inquiry)
             with contextlib.suppress(Unreachable):  # `baftd run` then has only its own evidence.
                 reply.finding = (await ask_gatherer(context, name, query, EvidenceSummary)).finding
+        if reply.finding is not None and (job := self._jobs.get(name)) is not None:
+            job.recorder.on_shared_work(reply.finding.worked_at)
         return reply
 
     def _request(self, message: IncidentSync) -> Request | None:

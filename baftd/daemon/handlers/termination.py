@@ -102,6 +102,8 @@ class TerminationHandler:
     def delays_end(self, job: LocalJob) -> bool:
         """Return True until the step at which a planned end began is committed. That can outlast `exit_wait`."""
         context, token, end = self._context, job.token, job.end
+        if (roster := context.roster(job.name)) is not None:  # on every call, so that old work does not look new
+            job.recorder.on_shared_work(roster.worked_at)
         if token is None or not context.is_ending_without_hurry(job.name) or end.has_lost_node or end.failure:
             return False
         trainers = [one for one in job.clients.of_attempt(job.name, token.incarnation) if one.is_present]

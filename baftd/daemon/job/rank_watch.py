@@ -55,7 +55,7 @@ class RankWatch:
         else:
             has_advanced = self._work.observe(now, ping.work.progress, is_compiling=ping.work.is_compiling)
             if has_advanced or self._is_compiling(pid, now):
-                self._record_work(now)
+                self.on_work(now)
         if ping.cpu_seconds is None or (self._cpu is not None and now - self._cpu[0] < MIN_CPU_WINDOW):
             return
         if self._cpu is None or ping.cpu_seconds - self._cpu[1] >= BUSY_SHARE * (now - self._cpu[0]):
@@ -65,7 +65,8 @@ class RankWatch:
     def _is_compiling(self, pid: int, now: float) -> bool:
         return self._work.is_in_compiler and self._work.is_compiling(now, _process_state(pid))
 
-    def _record_work(self, now: float) -> None:
+    def on_work(self, now: float) -> None:
+        """Record progress other than a step, by this rank or by one that it may be waiting for."""
         earlier_signs = (self._paused_at, self._stepped_at, self._worked_at)
         self._work_gap = max(self._work_gap, now - max(at for at in earlier_signs if at is not None))
         self._worked_at = now

@@ -60,6 +60,7 @@ class ActivityRecorder:
         self._watches: weakref.WeakKeyDictionary[Client, RankWatch] = weakref.WeakKeyDictionary()
         self.meters: weakref.WeakKeyDictionary[Client, ComputeMeter] = weakref.WeakKeyDictionary()
         self._opened_at = context.clock()
+        self._shared_worked_at = 0.0
 
     @property
     def record(self) -> JobActivity:
@@ -163,6 +164,16 @@ class ActivityRecorder:
             record.paused_ranks.add(client.rank)
         else:
             record.paused_ranks.discard(client.rank)
+
+    def on_shared_work(self, worked_at: float) -> None:
+        """Record the latest `Evidence.worked_at` of all nodes, because a drain is judged by this node's ranks alone.
+
+        Only a change counts, because the nodes' clocks may disagree.
+        """
+        if worked_at not in (0.0, self._shared_worked_at):
+            for watch in self._watches.values():
+                watch.on_work(self._context.clock())
+        self._shared_worked_at = worked_at
 
     def on_skip(self, kind: str) -> None:
         """Count a skipped snapshot."""

@@ -34,6 +34,8 @@ class RosterSyncReply(Message, tag="roster_sync_reply"):
     """Whether Redis has lost what the sender knows."""
     patch: bytes = b""
     """Instead of `roster`, its difference from the sender's copy. See `baftd.checkpoint.model._roster_patch`."""
+    worked_at: float = 0.0
+    """`Roster.worked_at`, which is needed even while a planned end withholds the roster."""
 
 
 class RosterRequest(Message, tag="roster_request"):

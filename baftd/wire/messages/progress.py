@@ -42,7 +42,7 @@ class RankReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     since_busy: float | None = None
     """Since its process last used a notable share of a core. None before its first heartbeat."""
     since_work: float | None = None
-    """Since it last showed progress other than a step. None if it has not since its last step."""
+    """Since it last showed other progress than a step, or `baftd run` saw a node do so. None if not since its step."""
     work_gap: float = 0.0
     """The longest time that has preceded a sign of such progress since then."""
     is_stopped: bool | None = None

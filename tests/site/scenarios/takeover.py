@@ -339,3 +339,53 @@ def drain_waits_for_an_evaluation(site):
     site.sleep(90)
     site.nodes[0].roster("drain", "n0")
     assert site.wait_for_resume(within=150).step >= 15
+
+
+def begin_work(site, effect="visible_evaluation"):
+    """Let rank 0 work for 200 s after a step without a snapshot. The other node's rank waits idly."""
+    site.wait_for_resume()
+    site.wait_until(lambda: site.step == 14, "a step without a snapshot")
+    site.inject(effect, rank=0, seconds=200, once=True)
+    site.wait_until(lambda: site.log.find("struck"), "the work")
+    site.repair()
+
+
+RARE_SNAPSHOTS = {"settings": {"interval": "10 steps"} | UNATTENDED, **SMALL}
+
+
+def drain_during_work(site, seconds):
+    site.boot()
+    begin_work(site)
+    site.sleep(seconds)
+    site.nodes[0].roster("drain", site.members[-1].name)
+    site.sleep(195 - seconds)
+    assert all(rank.alive for rank in site.groups[0].ranks.values()), "the drain has not waited"
+    assert site.wait_for_resume(within=60).step >= 15
+
+
+@scenario(nnodes=(2, 2), **RARE_SNAPSHOTS)
+def drain_waits_for_work_that_has_just_begun_on_another_node(site):
+    drain_during_work(site, 1)
+
+
+@scenario(full=True, nnodes=(2, 2), **RARE_SNAPSHOTS)
+def drain_waits_for_long_work_on_another_node(site):
+    drain_during_work(site, 90)
+
+
+@scenario(full=True, **RARE_SNAPSHOTS)
+def restart_waits_for_work_on_another_node(site):
+    begin_work(site)
+    site.sleep(40)
+    site.nodes[1].order("restart")
+    site.sleep(155)
+    assert all(rank.alive for rank in site.groups[0].ranks.values()), "the restart has not waited"
+    assert site.wait_for_resume(within=60).step >= 15
+
+
+@scenario(full=True, nnodes=(2, 2), **RARE_SNAPSHOTS)
+def drain_does_not_wait_for_a_hang(site):
+    site.boot()
+    begin_work(site, "hang")
+    site.nodes[0].roster("drain", site.members[-1].name)
+    site.wait_until(lambda: site.attempt == 2, "the next attempt", within=100)
