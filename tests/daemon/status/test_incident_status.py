@@ -60,6 +60,7 @@ def test_status_names_no_other_suspect():
             node: JobReport(
                 job="j", state="training", world=2, ranks=[RankReport(rank=rank, step=rank, since_step=900)],
                 failure=AttemptFailure(rank=rank, node=node, step=1, age=20 - rank), incident=incident_status(incident),
+                present=[rank],
             )
             for rank, node in enumerate("ab")
         }  # fmt: skip

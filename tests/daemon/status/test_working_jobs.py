@@ -18,7 +18,8 @@ HEALTHY = (
     "rollouts", "other_model", "export", "torch_recompilation", "jax_recompilation", "mindspore_validation",
     "mindspore_recompilation", "lightning_epoch_hook",
 )  # fmt: skip
-WORK_STEP = 5
+LAST_STEP = 4
+"""The programs reach at least this step before their work."""
 
 
 @pytest.fixture
@@ -48,7 +49,7 @@ def wait_for_verdict(daemon):
 
     def is_decided():
         progress = read_progress()
-        if progress is None or progress.step < WORK_STEP:
+        if progress is None or progress.step < LAST_STEP:
             return False
         return progress.stall or progress.step_age > 1.5 * STALL_TIMEOUT
 
