@@ -65,8 +65,8 @@ class SharedRounds:
     def __init__(self, tasks: BackgroundTasks) -> None:
         self._tasks = tasks
         self._next: dict[Hashable, asyncio.Future[Any]] = {}
-        self._spacing: dict[Hashable, asyncio.Future[None]] = {}
-        """Done once the next round may start."""
+        self._spacing: dict[Hashable, asyncio.Event] = {}
+        """Set once the next round may start."""
 
     async def join(self, key: Hashable, spacing: float, work: Callable[[], Awaitable[T]]) -> T:
         """Return the result of the next round for `key`, which runs the `work` of its first caller."""
@@ -77,9 +77,8 @@ class SharedRounds:
 
     async def _run(self, key: Hashable, spacing: float, work: Callable[[], Awaitable[T]]) -> T:
         if key in self._spacing:
-            await self._spacing[key]
+            await self._spacing[key].wait()
         del self._next[key]
-        loop = asyncio.get_running_loop()
-        self._spacing[key] = loop.create_future()
-        loop.call_later(spacing, lambda: self._spacing.pop(key).set_result(None))
+        self._spacing[key] = asyncio.Event()
+        asyncio.get_running_loop().call_later(spacing, lambda: self._spacing.pop(key).set())
         return await work()

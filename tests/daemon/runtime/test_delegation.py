@@ -95,6 +95,28 @@ def test_a_round_outlives_its_caller_but_not_the_daemon() -> None:
     asyncio.run(asyncio.wait_for(body(), 20))
 
 
+def test_the_daemon_can_stop_while_a_round_waits_for_its_turn() -> None:
+    async def body() -> None:
+        loop, escaped, tasks = asyncio.get_running_loop(), [], BackgroundTasks(None, None)
+        loop.set_exception_handler(lambda loop, details: escaped.append(details))
+        rounds, timers = SharedRounds(tasks), []
+        loop.call_later = lambda delay, callback: timers.append(callback)
+        await rounds.join("key", 60.0, lambda: asyncio.sleep(0))
+        del loop.call_later
+        waiting = asyncio.ensure_future(rounds.join("key", 60.0, lambda: asyncio.sleep(0)))
+        for _ in range(3):
+            await asyncio.sleep(0)
+        await tasks.close()
+        (end_spacing,) = timers
+        loop.call_soon(end_spacing)
+        await asyncio.wait([waiting])
+        await asyncio.sleep(0)
+        assert waiting.cancelled()
+        assert not escaped
+
+    asyncio.run(asyncio.wait_for(body(), 20))
+
+
 def ask(*behaviors: str, **options) -> list[str]:
     """Ask delegates that are named after what they do, and return those that were asked."""
     asked = []
