@@ -9,12 +9,11 @@ import contextlib
 import weakref
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import ask_nodes, ask_through_delegate
+from baftd.daemon.runtime._fanout import ask_any_delegate, ask_nodes
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
@@ -85,7 +84,7 @@ class SnapshotRequester:
         self._activate(job, token, step)
         if self._context.coordinator.is_multi_node:
             request = SpreadSnapshot(node=self._context.node, job=job.name, token=wire_token(token), step=step)
-            sending = ask_through_delegate(self._context, request, Ack, partial(self.spread, request))
+            sending = ask_any_delegate(self._context, request, Ack)
             self._context.tasks.start(sending, f"snapshot request for {job.name}")
 
     async def spread(self, request: SpreadSnapshot) -> Ack:
@@ -109,7 +108,6 @@ class SnapshotRequester:
                 rank=client.rank,
                 finished_step=finished_step(job, client),
                 sealed_step=sealed.get(client.rank, 0),
-                accepts_requests=True,
                 waiting=client.waiting,
                 silent=min(MAX_SILENCE, self._context.clock() - self._context.server.last_heard(client.peer)),
             )

@@ -29,10 +29,7 @@ from tests.support.images import make_slot
 
 
 def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A job that makes way ends all at the same time: with 512 nodes of 8 ranks that were 2 million questions.
-
-    The other daemons are too old to ask on this one's behalf.
-    """
+    """A preempted job ends on all nodes at once. Each node sends one request to the delegate for all of its ranks."""
     asked: list[str] = []
 
     async def ask(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
@@ -42,13 +39,14 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
 
     async def nodes(**_: object) -> NodeView:
         names = sorted(["node-a", *(f"node-{number}" for number in range(1, 512))])
-        return NodeView([NodeLease(NodeInfo(name, "0" * 32, version="0.5.0"), True, 0.0) for name in names])
+        return NodeView([NodeLease(NodeInfo(name, "0" * 32), True, 0.0) for name in names])
 
     async def body() -> None:
         async with two_nodes(shm_path, make_slot(shm_path)) as (a, _, links):
             monkeypatch.setattr(links, "request", ask)
             monkeypatch.setattr(type(a.context.coordinator), "is_multi_node", True)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
+            a.context.leaders[a.job.name] = "node-7"
             endings = TerminationHandler(
                 a.context,
                 cast("SnapshotHandler", None),
@@ -57,9 +55,9 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
             )
             ranks = [cast("Client", SimpleNamespace(attempt_id="ab" * 16, token=None)) for _ in range(8)]
             assert await asyncio.gather(*(endings._has_dead_rank(a.job, rank) for rank in ranks)) == [True] * 8
-            assert len(asked) == 511
+            assert asked == ["node-7"]
             assert await endings._has_dead_rank(a.job, ranks[0])
-            assert len(asked) == 2 * 511  # what was true then may have changed
+            assert asked == ["node-7"] * 2  # what was true then may have changed
 
     asyncio.run(body())
 

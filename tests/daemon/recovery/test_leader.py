@@ -175,7 +175,7 @@ def test_a_new_leader_finds_less_than_the_one_before(run_dirs: RunDirs, first: L
             await coordinator.join(job.name, known)
             members = [RankPresence(rank=0, pid=1, state=first), RankPresence(rank=1, pid=2, state="resumes")]
             node = service.settings.node
-            request = RendezvousRequest(node=node, job=job.name, incarnation=token.incarnation, world=2, ranks=members)
+            request = RendezvousRequest(job.name, token.incarnation, world=2, ranks=members, complete=True, node=node)
             phase = await service.leader.handle_report(node, request)
             while phase.phase == "waiting":
                 phase = await service.leader.handle_report(node, request)
