@@ -52,15 +52,10 @@ def seconds(value: float) -> str:
 
 def pacing_summary(pacing: PacingStatus) -> str:
     """Format the snapshot interval and overhead as one phrase, which says whether the overhead is measured."""
-    measured = pacing.overhead
     if pacing.measured:
         overhead = f"{percent(pacing.expected)} +- {percent(pacing.expected_error)} measured"
-    elif pacing.measured is False or _on_device(pacing) or measured is None:
+    else:
         overhead = _format_prediction(pacing)
-    elif pacing.expected_error:
-        overhead = f"{percent(pacing.expected)} +- {percent(pacing.expected_error)}"
-    else:  # an older daemon, whose `expected` gives the measurement too little weight
-        overhead = percent(measured)
     budget = f" (budget {pacing.budget * 100:g}%)" if pacing.budget > 0 else ""
     return f"snapshot {_format_interval(pacing.interval)}, overhead {overhead}{budget}"
 
@@ -70,7 +65,7 @@ def _on_device(pacing: PacingStatus) -> bool:
 
 
 def _format_prediction(pacing: PacingStatus) -> str:
-    return _format_expected(pacing, pacing.expected, " assumed" if pacing.measured is False else " expected")
+    return _format_expected(pacing, pacing.expected, " expected" if pacing.measured else " assumed")
 
 
 def _format_expected(pacing: PacingStatus, share: float, suffix: str = "") -> str:

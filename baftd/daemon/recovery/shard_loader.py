@@ -67,10 +67,6 @@ class LoadResult:
         """Return True if a rank may read from other shards than its own."""
         return self.reshard or self.plan.is_deduplicated
 
-    def shards(self) -> list[RankShard]:
-        """Return the shards that every rank receives in addition to its own."""
-        return [RankShard(rank, image) for rank, image in sorted(self.images.items())] if self.needs_all_shards else []
-
     @property
     def is_complete(self) -> bool:
         """Return True if `images` has the shards of all saving ranks."""

@@ -211,7 +211,7 @@ class PacingStatus(Struct, frozen=True, kw_only=True):
     young_daly: float | None = None
     """Young/Daly interval between durable checkpoints in seconds, from the failure rate. None before any failure."""
     ranks: list[RankPacing] = []
-    measured: bool | None = None
+    measured: bool = False
     """Whether step times bear out `expected`. If False, all but its stalls is assumed."""
 
 

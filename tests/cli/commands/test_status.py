@@ -51,7 +51,7 @@ def test_default_layout(cli: Cli, serve: Serve) -> None:
         "  memory   step 1203   1 step behind",
         "  peer     step 1201   3 steps behind",
         "  durable  step 900    304 steps behind",
-        "  snapshot every 3 steps, overhead 0.84% (budget 1%), 12.0 MiB shared memory",
+        "  snapshot every 3 steps, overhead 0.91% +- 0.03% measured (budget 1%), 12.0 MiB shared memory",
         "  losing one node now costs 3 steps: other nodes have replicas of step 1201",
         "",
         f"baftd {__version__} on node-a, pid 4321, up 4.2 min, coordinator in-process",
@@ -338,9 +338,9 @@ def test_status_before_anything_was_measured(cli: Cli, serve: Serve) -> None:
     young = PacingStatus(interval=1, rung="windows", why="", expected=0.0, budget=0.01, probe=64)
     serve({StatusRequest: status("gpt", pacing=young)})
     _, out = run_status(cli, "--verbose")
-    assert "snapshot every step, overhead 0.00% expected (budget 1%)" in out
+    assert "snapshot every step, overhead 0.00% assumed (budget 1%)" in out
     assert "interval: every step\n  copy strategy: windows" in out
-    assert "overhead: not measured yet (about 1 step in 64 skips its snapshot as a baseline), 0.00% expected" in out
+    assert "overhead: not measured yet (about 1 step in 64 skips its snapshot as a baseline), 0.00% assumed" in out
     assert "slowest" not in out
 
 
