@@ -23,13 +23,14 @@ from baft_client.adapter.loading import (
 )
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason, LoopCheckpointer
-from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
+from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore._launch.blocking import BlockingReporter
 from baft_mindspore._launch.gate import LaunchGate, in_launch_callback
 from baft_mindspore._rollback import check_step_count
 from baft_mindspore._state import seeds, sharing
+from baft_mindspore._state.aux_state import FORMAT, AuxState, read_aux_state, reshard_aux_state
 from baft_mindspore._state.callbacks import CallbackState
 from baft_mindspore._state.data import DataPosition
 from baft_mindspore._state.hyperparameters import Hyperparameters, parse_keep
@@ -40,14 +41,9 @@ from baft_mindspore._state.unsaved import MindSporeObjects, find_random_operator
 from baft_mindspore._state.updates import OptimizerUpdates
 from baft_mindspore._util.framework import wait_for_device
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.errors import FormatError, ModelMismatch
 
 __all__ = ["Checkpointer"]
 
-FORMAT = 1
-"""Version of the auxiliary state that this adapter writes."""
-_PER_ITEM = ("extra", "callbacks", "generators")
-"""Parts of the auxiliary state that are resharded item by item, so that one rank-specific item does not drop all."""
 _ATTACHED: WeakSet[Checkpointer] = WeakSet()
 """The open checkpointers of this process. What one of them saves is not unsaved state for another."""
 
@@ -606,27 +602,29 @@ class Checkpointer(LoopCheckpointer):
 
     def _load(self, resumed: Resumed) -> None:
         self.checkpoint_step = resumed.step
-        # Older releases and imports do not record the groups. Then the script's apply, as far as their values agree.
-        groups = self._parameters.shared
+        # If the checkpoint does not record the groups, the script's apply, as far as their values agree.
+        groups: Sequence[Sequence[str]] = self._parameters.shared
         sharing.separate(self._parameters.select(groups))
         try:
             self._registry.refresh()
             with self._parameters.writer() as put:
-                groups = self._load_state(resumed, put).get("shared", groups)
+                saved_groups = self._load_state(resumed, put).shared
+                if saved_groups is not None:
+                    groups = saved_groups
         finally:
             sharing.share(self._parameters.select(groups))
 
-    def _load_state(self, resumed: Resumed, put: Put) -> Mapping[str, Any]:
+    def _load_state(self, resumed: Resumed, put: Put) -> AuxState:
         """Load the tensors and the auxiliary state, and return the latter."""
         shards, image = resumed.shards, resumed.image
         if shards is not None and shards.world == self.world:
             own_shard = shards.image(self.rank)
-            sources, ignored = self._select_own(_check_format(own_shard.small), own_shard.entries)
+            sources, ignored = self._select_own(read_aux_state(own_shard.small, resumed.step), own_shard.entries)
             saved = {name: entry for name, entry in own_shard.entries.items() if name not in ignored}
             if {name: source.entry for name, source in sources.items()} == saved:
                 image = own_shard
         if image is not None:
-            aux_state = _check_format(image.small)
+            aux_state = read_aux_state(image.small, resumed.step)
             sources, ignored = self._select_own(aux_state, image.entries)
             saved = {name: entry for name, entry in image.entries.items() if name not in ignored}
             entries = {name: source.entry for name, source in sources.items()}
@@ -634,8 +632,8 @@ class Checkpointer(LoopCheckpointer):
             check_entries_match(entries, saved, image.step)
             load_own_shard(image, sources, put, allow_unexpected=True)
             self._report_unloaded(aux_state, sources, ignored)
-            self._load_aux_state(aux_state, resumed.step)
-            self._requires_grad.restore(decode_changes(aux_state.get("requires_grad")))
+            self._load_aux_state(aux_state)
+            self._requires_grad.restore(decode_changes(aux_state.requires_grad))
             return aux_state
         assert shards is not None
         return self._load_resharded(shards, put)
@@ -646,58 +644,39 @@ class Checkpointer(LoopCheckpointer):
         if image is None:
             assert resumed.shards is not None
             image = resumed.shards.image(self.rank % resumed.shards.world)
-        aux_state = _check_format(image.small)
-        self.data.load({**aux_state, "epoch_and_batch": None}, resumed.step)
-        if "rng" in aux_state:
-            seeds.restore(aux_state["rng"])
+        aux_state = read_aux_state(image.small, resumed.step)
+        self.data.load(replace(aux_state.position, epoch_and_batch=None))
+        if aux_state.rng is not None:
+            seeds.restore(aux_state.rng)
 
-    def _load_resharded(self, shards: SavedShards, put: Put) -> Mapping[str, Any]:
+    def _load_resharded(self, shards: SavedShards, put: Put) -> AuxState:
         """Load from the shards of all saved ranks, resharding them for this rank. Return the auxiliary state."""
-        aux_states = read_aux_states(shards)
-        first = _check_format(aux_states[0])
-        interchangeable = set(str(first.get("alike", "")).split("\n"))
+        trees = read_aux_states(shards)
+        first = read_aux_state(trees[0], shards.step)
         saved = dict(shards.distinct_entries())
         selected, ignored = self._select(first, saved)
         # In an auto-parallel graph too, only the optimizer keeps replicas equal.
         sharded = {entry.name for entry in saved.values() if entry.ranges is not None}
-        interchangeable |= sharded & {one.name for one in self._parameters.named if not one.updated}
+        not_updated = {named.name for named in self._parameters.named if not named.updated}
+        interchangeable = first.interchangeable | (sharded & not_updated)
         load_resharded(shards, [*selected.values()], self.rank, put, interchangeable=interchangeable, world=self.world)
         self._report_unloaded(first, selected, ignored)
-        aux_state, dropped = split_aux_state(aux_states, _PER_ITEM)
-        aux_state["imported"] = first.get("imported", False)
-        if "reader" in first:  # this rank may now get other batches
-            aux_state["reader"] = {"stop": first["reader"]["stop"]}
-        if shards.world != self.world:
-            aux_state.pop("epoch_and_batch", None)  # an epoch had a different number of batches
-        bookkeeping = (
-            "strategy",
-            "alike",
-            "optional",
-            "shared",
-            "hyperparameters",
-            "first_call",
-            "reader",
-            "requires_grad",
-            "epoch_started",
-        )
-        self._not_carried = tuple(name for name in sorted(dropped) if name not in bookkeeping)
+        aux_state, self._not_carried = reshard_aux_state(trees, shards.step, self.world)
         if self._not_carried:
             self._log.warning(
                 "not_carried", step=shards.step, names=",".join(self._not_carried),
                 note=f"not restored when resharding from {shards.world} to {self.world} ranks: the value differs "
                 "between the ranks that saved it",
             )  # fmt: skip
-        self._load_aux_state(aux_state, shards.step, partly=True)
-        records = dict.fromkeys(each.get("requires_grad") for each in aux_states.values())
+        self._load_aux_state(aux_state, partly=True)
+        records = dict.fromkeys(tree.get("requires_grad") for tree in trees.values())
         self._requires_grad.restore({name: flag for each in records for name, flag in decode_changes(each).items()})
         return aux_state
 
-    def _select(
-        self, aux_state: Mapping[str, Any], saved: Mapping[str, TensorEntry]
-    ) -> tuple[dict[str, Source], set[str]]:
+    def _select(self, aux_state: AuxState, saved: Mapping[str, TensorEntry]) -> tuple[dict[str, Source], set[str]]:
         """Return the sources that must be loaded, by stored name, and the saved names that may be left unused."""
-        parameters, imported = self._parameters, aux_state.get("imported")
-        kept = self._hyperparameters.select_kept(aux_state.get("hyperparameters", {}))
+        parameters, imported = self._parameters, aux_state.is_imported
+        kept = self._hyperparameters.select_kept(aux_state.hyperparameters)
         optional = {one.name for one in parameters.named if one.optional}
         sources = {
             name: source
@@ -705,19 +684,17 @@ class Checkpointer(LoopCheckpointer):
             if source.entry.name not in kept
             and (source.entry.name not in optional or (name in saved and _is_same_tensor(saved[name], source.entry)))
         }
-        dispensable = {*kept, *aux_state.get("optional", ())}
+        dispensable = {*kept, *aux_state.optional}
         return sources, {name for name in saved.keys() - sources.keys() if imported or saved[name].name in dispensable}
 
-    def _select_own(
-        self, aux_state: Mapping[str, Any], saved: Mapping[str, TensorEntry]
-    ) -> tuple[dict[str, Source], set[str]]:
+    def _select_own(self, aux_state: AuxState, saved: Mapping[str, TensorEntry]) -> tuple[dict[str, Source], set[str]]:
         """Like `_select`, for the shard that this rank saved.
 
         If its sharding was not known when it was saved or imported, its tensors are taken as this rank's slices, as
         `load_param_into_net` does.
         """
         sources, ignored = self._select(aux_state, saved)
-        if "strategy" in aux_state or not (aux_state.get("imported") or self._registry.sharded):
+        if aux_state.has_strategy or not (aux_state.is_imported or self._registry.sharded):
             return sources, ignored
         for name, source in sources.items():
             if name in saved and saved[name].ranges is None:
@@ -725,9 +702,9 @@ class Checkpointer(LoopCheckpointer):
         held_elsewhere = {one.name for one in self._registry.found} - self._parameters.stored.keys()
         return sources, ignored | (held_elsewhere & saved.keys())
 
-    def _report_unloaded(self, aux_state: Mapping[str, Any], loaded: Collection[str], ignored: set[str]) -> None:
-        kept = self._hyperparameters.select_kept(aux_state.get("hyperparameters", {}))
-        missing = self._parameters.stored.keys() - {*loaded, *kept, *aux_state.get("cells", ())}
+    def _report_unloaded(self, aux_state: AuxState, loaded: Collection[str], ignored: set[str]) -> None:
+        kept = self._hyperparameters.select_kept(aux_state.hyperparameters)
+        missing = self._parameters.stored.keys() - {*loaded, *kept, *aux_state.cells}
         for event, names, note in (
             ("begins_anew", missing, "not in the checkpoint; these keep their initial values"),
             ("not_taken", ignored - kept, "in the checkpoint, but the job has no matching parameter"),
@@ -735,33 +712,23 @@ class Checkpointer(LoopCheckpointer):
             if names:
                 self._log.warning(event, names=",".join(sorted(names)), note=note)
 
-    def _load_aux_state(self, aux_state: Mapping[str, Any], step: int, *, partly: bool = False) -> None:
-        self.data.load(aux_state, step)
-        if aux_state.get("imported"):
+    def _load_aux_state(self, aux_state: AuxState, *, partly: bool = False) -> None:
+        self.data.load(aux_state.position)
+        if aux_state.is_imported:
             self._log.warning("imported", note="an imported checkpoint has no random state; the script's seeds apply")
             return
-        if (missing := self._registry.load_generators(aux_state.get("generators", {}))) and not partly:
+        if (missing := self._registry.load_generators(aux_state.generators)) and not partly:
             note = "not in the checkpoint; these generators start over unless extra restores them"
             self._log.warning("begins_anew", names=",".join(missing), note=note)
-        self._extra.load(aux_state.get("extra", {}), allow_missing=partly)
-        self.callbacks.load(aux_state.get("callbacks", {}))
-        if unexpected := self._registry.load_state_dict(aux_state.get("cells", {})):
+        self._extra.load(aux_state.extra, allow_missing=partly)
+        self.callbacks.load(aux_state.callbacks)
+        if unexpected := self._registry.load_state_dict(aux_state.cells):
             note = "in the checkpoint, but the job has no matching buffer"
             self._log.warning("not_taken", names=",".join(unexpected), note=note)
-        if "rng" in aux_state:
-            seeds.restore(aux_state["rng"])
+        if aux_state.rng is not None:
+            seeds.restore(aux_state.rng)
 
 
 def _is_same_tensor(saved: TensorEntry, entry: TensorEntry) -> bool:
     """Return True if the shapes are equal, locally or before sharding."""
     return saved.shape == entry.shape or (saved.global_shape or saved.shape) == (entry.global_shape or entry.shape)
-
-
-def _check_format(aux_state: Any) -> dict[str, Any]:
-    """Return the auxiliary state. Raise ModelMismatch or FormatError if this adapter cannot read it."""
-    if not isinstance(aux_state, dict) or aux_state.get("framework") != "mindspore":
-        raise ModelMismatch("the checkpoint was not saved by a MindSpore program.", hint="Use another job name.")
-    if aux_state.get("format") != FORMAT:
-        actual = aux_state.get("format")
-        raise FormatError(f"unsupported auxiliary state in the checkpoint: expected format {FORMAT}, got {actual!r}.")
-    return aux_state

@@ -93,7 +93,7 @@ class CallbackState:
         loaded, self._loaded = self._loaded, None
         self._unrestored = set()
         if loaded is not None:
-            loaded, flags = _upgrade(loaded), handler_attributes()
+            flags = handler_attributes()
             for name, tracker in self._trackers.items():
                 own = {key.partition(".")[2]: data for key, data in loaded.items() if key.startswith(f"{name}.")}
                 own |= loaded.get(name, {})
@@ -306,16 +306,6 @@ class _Tracker:
                     yield from self._walk(value, f"{path}.", seen | {id(value)}, discover=discover)
                 else:
                     yield _Attribute(path, owner, name, value, is_counter=False)
-
-
-def _upgrade(items: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the items of baftd 0.1 and 0.2, "Name.N": counters, whose N also counted related classes."""
-    upgraded = {key: data for key, data in items.items() if "#" in key}
-    numbers = Counter[str]()
-    for kind, number in sorted((key.rsplit(".", 1) for key in items if "#" not in key), key=lambda pair: int(pair[1])):
-        upgraded |= {f"{kind}#{numbers[kind]}.{name}": data for name, data in items[f"{kind}.{number}"].items()}
-        numbers[kind] += 1
-    return upgraded
 
 
 def _assign(owner: Any, name: str, value: Any) -> None:

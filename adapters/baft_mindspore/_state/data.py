@@ -17,6 +17,7 @@ from baft_mindspore._state._data_warnings import report_new_iterator, report_rer
 from baft_mindspore._state._pipeline import Pipeline
 from baft_mindspore._state._reader import Call, Cursor, Reader, needs_replay
 from baft_mindspore._state._replay_cost import ReplayCost
+from baft_mindspore._state.aux_state import SavedPosition
 from baftd.telemetry import Logger
 
 __all__ = ["DataPosition"]
@@ -59,7 +60,7 @@ class DataPosition:
         self._offset, self._sinks = 0, False
         self._first_sink = ExitStack()
         self._is_unrecorded = False
-        """Whether the checkpoint is from baftd 0.4 or older, which trusted `set_init_step`."""
+        """See `SavedPosition.is_unrecorded`."""
         self._may_loop_over_epochs = False
         self._prefetch: bool | None = None
         """Whether the loop reads ahead of what it trains; None until that is known."""
@@ -100,28 +101,27 @@ class DataPosition:
         """Return the call of `batches` that yields the job's batch number `trained`, unless it is the first call."""
         return next((call for begin, call in reversed(self._calls.items()) if begin < trained), None)
 
-    def load(self, aux_state: Mapping[str, Any], step: int) -> None:
-        """Load the position from a checkpoint's auxiliary state. Without a saved position, each step was one batch."""
-        saved = aux_state.get("data", {})
-        origin = {"init_step": 0, "initial_epoch": 0} if aux_state.get("imported") else {"init_step": 0}
-        self.trained = int(saved.get("trained", step))
-        self.origin = dict(saved.get("origin", origin))
-        self.stopped = dict(saved.get("stopped", {}))
-        own = aux_state.get("reader", {})
-        self.stop, self.stop_record = dict(saved.get("stop", {})), dict(own.get("stop", {}))
-        if own.get("version") == _CURSOR_VERSION and own["cursor"]:
-            self._record(Cursor(**own["cursor"]))
-            self._calls = {0: Call(**own["call"])} if "call" in own else {}
-        self._is_unrecorded = "reader" not in aux_state and not aux_state.get("imported")
-        self._may_loop_over_epochs = bool(aux_state.get("extra"))
-        self.first_call = dict(aux_state.get("first_call", {}))
-        self.epoch_steps = int(aux_state.get("epoch_steps", 0))
-        self.initial_rng = dict(aux_state.get("data_random", {}))
-        self._prefetch = saved.get("prefetch")
-        self._imported = aux_state.get("epoch_and_batch")
+    def load(self, saved: SavedPosition) -> None:
+        """Continue from a checkpoint's position."""
+        self.trained = saved.trained
+        self.origin = dict(saved.origin)
+        self.stopped = dict(saved.stopped)
+        self.stop = dict(saved.stop)
+        self.stop_record = dict(saved.stop_record)
+        reader = saved.reader
+        if reader.get("version") == _CURSOR_VERSION and reader["cursor"]:
+            self._record(Cursor(**reader["cursor"]))
+            self._calls = {0: Call(**reader["call"])} if "call" in reader else {}
+        self._is_unrecorded = saved.is_unrecorded
+        self._may_loop_over_epochs = saved.may_loop_over_epochs
+        self.first_call = dict(saved.first_call)
+        self.epoch_steps = saved.epoch_steps
+        self.initial_rng = dict(saved.initial_rng)
+        self._prefetch = saved.prefetch
+        self._imported = saved.epoch_and_batch
         self._resuming = True
-        self.epoch_started = bool(aux_state.get("epoch_started") or (self.epoch_steps and self.complete_epochs is None))
-        if surplus := saved.get("surplus"):
+        self.epoch_started = saved.epoch_started or (self.epoch_steps != 0 and self.complete_epochs is None)
+        if surplus := saved.surplus:
             self._log.warning(
                 "data_position", batch=self.trained,
                 note=f"the first step drew {surplus} additional batches, which are assumed to be trained. Pass "

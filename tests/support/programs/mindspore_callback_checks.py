@@ -35,6 +35,7 @@ from mindspore.train.callback._callback import InternalCallbackParam
 
 from baft_mindspore import BaftCallback
 from baft_mindspore._state import parameters
+from baft_mindspore._state.aux_state import AuxState
 from baft_mindspore._state.callbacks import CallbackState
 from baftd.checkpoint.serialization import state_tree
 from baftd.errors import UsageError
@@ -303,7 +304,9 @@ def check_weights_that_a_callback_loads_do_not_replace_the_resumed_ones() -> Non
 def begin(callbacks: Sequence[Any], saved: Any = None) -> CallbackState:
     """Track `callbacks` like a run that resumed from the items `saved`."""
     state = CallbackState(get_logger("mindspore"))
-    state.load(saved if saved is None else state_tree.decode(state_tree.encode(saved)))
+    if saved is not None:
+        tree = state_tree.decode(state_tree.encode({"callbacks": saved}))
+        state.load(AuxState.from_tree(tree, 1).callbacks)
     state.begin(RunContext(InternalCallbackParam()), callbacks)
     return state
 

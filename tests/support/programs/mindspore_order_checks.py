@@ -22,6 +22,7 @@ from mindspore.dataset import Shuffle
 from mindspore.train import LambdaCallback, Model
 
 from baft_mindspore import BaftCallback, Checkpointer, attach
+from baft_mindspore._state.aux_state import SavedPosition
 from baft_mindspore._state.data import DataPosition
 from baftd.checkpoint.serialization import state_tree
 from baftd.telemetry import get_logger
@@ -366,7 +367,8 @@ def check_a_slow_replay_is_predicted_and_shown() -> None:
 def check_the_golden_cursor_is_verified() -> None:
     """The file has the position after 30 batches, where only its digests reveal that a seek goes wrong."""
     position = DataPosition(get_logger("mindspore"))
-    position.load(state_tree.decode((ROOT / "tests/compat/golden/mindspore-cursor-1/state.bin").read_bytes()), 30)
+    tree = state_tree.decode((ROOT / "tests/compat/golden/mindspore-cursor-1/state.bin").read_bytes())
+    position.load(SavedPosition.from_tree(tree, 30))
     assert list(map(samples, position.batches(start(reshuffling), EPOCHS, None))) == loop("", reshuffling)[30:]
 
 
@@ -378,7 +380,8 @@ def check_the_golden_call_restores_its_rng() -> None:
     """The file has the position after 10 batches of a loop that calls `random.seed` between its epochs."""
     expected = list(filter(None, read_by_epoch(start(noisy_and_shuffled), random.seed)))
     position = DataPosition(get_logger("mindspore"))
-    position.load(state_tree.decode((ROOT / "tests/compat/golden/mindspore-cursor-1/call.bin").read_bytes()), 10)
+    tree = state_tree.decode((ROOT / "tests/compat/golden/mindspore-cursor-1/call.bin").read_bytes())
+    position.load(SavedPosition.from_tree(tree, 10))
     assert list(map(samples, position.batches(start(noisy_and_shuffled), EPOCHS, None))) == expected[10:]
     position.release()
 
