@@ -90,7 +90,7 @@ class CheckpointLoader:
         shards = resumed.shards
         if shards is None:
             if resumed.image is not None:
-                with self._attached_as_saved([resumed.image.small]):
+                with self._attached_as_saved([_check_format(resumed.image.small)]):
                     self._load_own_shard(resumed.image)
         elif not self._load_if_unchanged(shards):
             aux_states = [_check_format(shards.small(rank)) for rank in range(shards.world)]
@@ -100,7 +100,7 @@ class CheckpointLoader:
     def _load_if_unchanged(self, shards: SavedShards) -> bool:
         """Load this rank's own shard if every rank's layout is unchanged, and return whether it is.
 
-        Every rank takes part in exactly one reduction, as in earlier releases. No other rank's shard is opened.
+        Every rank takes part in exactly one reduction. No other rank's shard is opened.
         """
         if shards.world != self.world:
             return self.reducer.all(False)
@@ -117,15 +117,15 @@ class CheckpointLoader:
         return True
 
     @contextmanager
-    def _attached_as_saved(self, aux_states: Sequence[Any]) -> Iterator[None]:
+    def _attached_as_saved(self, aux_states: Sequence[Mapping[str, Any]]) -> Iterator[None]:
         with self._modules_as_saved(aux_states), self._optimizers_as_saved(aux_states[0]):
             yield
 
     @contextmanager
-    def _modules_as_saved(self, aux_states: Sequence[Any]) -> Iterator[None]:
+    def _modules_as_saved(self, aux_states: Sequence[Mapping[str, Any]]) -> Iterator[None]:
         """Attach exactly those of the further modules that the checkpoint has, while it is loaded."""
         state, attached = self.state, self.state.models.extra_modules
-        saved = {name for each in aux_states for name in _check_format(each).get("extra_modules", ())}
+        saved = {name for each in aux_states for name in each.get("extra_modules", ())}
         loaded = {name: module for name, module in (self.optional_modules | attached).items() if name in saved}
         state.set_extra_modules(loaded)
         state.track_changes()
@@ -143,10 +143,10 @@ class CheckpointLoader:
                 )
 
     @contextmanager
-    def _optimizers_as_saved(self, aux_state: Any) -> Iterator[None]:
+    def _optimizers_as_saved(self, aux_state: Mapping[str, Any]) -> Iterator[None]:
         """Load through the outer objects if release 0.1.0 saved a container's merged state as one optimizer."""
         state = self.state
-        if "hyperparameters" in _check_format(aux_state) or not any(map(merges_states, self.given_optimizers)):
+        if "hyperparameters" in aux_state or not any(map(merges_states, self.given_optimizers)):
             yield
             return
         self.state = TrainingState(state.models, self.given_optimizers)
