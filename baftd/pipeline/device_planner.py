@@ -133,8 +133,7 @@ class DeviceRankPlanner(RankPlanner):
     def stats(self, ranks: Iterable[RankPlanner]) -> RankStats:
         """See `RankPlanner.stats`."""
         profile, setup, stats = self.profile, self.setup, super().stats(ranks)
-        # A rank that registered with an older daemon has not told this one where its tensors are.
-        host_bytes = setup.nbytes - setup.device_bytes if setup.device or setup.device_bytes else 0
+        host_bytes = setup.nbytes - setup.device_bytes
         synchronization = median_high(self._synchronizations or [inf])
         return replace(
             stats,

@@ -265,7 +265,7 @@ class Governor:
             known.register(setup)
             return
         self.forget(setup.rank)
-        self._ranks[setup.rank] = DeviceRankPlanner(setup) if setup.device_bytes else HostRankPlanner(setup)
+        self._ranks[setup.rank] = DeviceRankPlanner(setup) if setup.device else HostRankPlanner(setup)
 
     def forget(self, rank: int) -> None:
         """Unregister a rank."""
@@ -315,8 +315,6 @@ class Governor:
         if record.events or not 0 < record.period <= _MAX_PERIOD_NS:
             trace = Step.of(record.rank, record.step, record.begun, record.period, unpack_events(record.events))
             trace = trace.until_barrier() if record.stride > 1 else trace
-        if record.device_timed and not rank.on_device:  # It registered with an older daemon, which ignored its device.
-            rank = self._ranks[record.rank] = DeviceRankPlanner(rank.setup)
         self._latest_steps[record.rank], before = record.step, self.stride
         self._strides.add(record.step, record.stride)
         self._trained_seconds += record.period * 1e-9
@@ -473,4 +471,4 @@ class Governor:
 
 def _identity(setup: RankSetup) -> tuple[object, ...]:
     """Return the properties of a rank whose change invalidates its measurements."""
-    return setup.schedule, setup.place, setup.device_bytes > 0
+    return setup.schedule, setup.place, bool(setup.device)

@@ -71,7 +71,7 @@ class RankSetup:
     device: str = ""
     """Name of the rank's accelerator, such as "cuda:0". Empty if CPU threads copy the snapshot."""
     device_bytes: int = 0
-    """The part of `nbytes` that is in device memory."""
+    """The part of `nbytes` that is in device memory. It is 0 if the device has only volatile tensors."""
 
 
 @dataclass(frozen=True)

@@ -201,8 +201,14 @@ def test_an_unmeasured_device_is_priced_at_the_rate_of_a_link() -> None:
 def test_host_ranks_have_no_report_delay() -> None:
     governor = Governor(Interval(), BUDGET, 64)
     governor.declare(RankSetup(0, GB))
-    governor.declare(RankSetup(1, GB, device="cuda:0"))  # its slots are pinned, but its tensors are on the host
     assert governor.report_delay == 0
+
+
+def test_a_rank_with_only_buffers_on_its_device_reports_late() -> None:
+    """With offloaded parameters, no stable tensor is on the device. The device still times the steps."""
+    governor = Governor(Interval(), BUDGET, 64)
+    governor.declare(RankSetup(0, GB, device="cuda:0", device_bytes=0))
+    assert governor.report_delay > 0
 
 
 def test_a_large_stall_sets_the_interval_after_three_snapshots() -> None:

@@ -65,7 +65,7 @@ def test_an_interval_from_an_earlier_attempt_keeps_its_steps() -> None:
 @pytest.mark.parametrize("device_bytes", [0, 10**6])
 def test_the_step_time_is_right_while_the_stride_varies(device_bytes: int) -> None:
     governor, rng, step = Governor(Interval(), BUDGET, 0), random.Random(0), 13
-    governor.declare(RankSetup(0, 10**6, device_bytes=device_bytes))
+    governor.declare(RankSetup(0, 10**6, device="cuda:0" if device_bytes else "", device_bytes=device_bytes))
     for launch in range(90):
         stride = (rng.randint(1, 20), 500, 2)[launch // 30]
         governor.add(StepRecord(0, step, step * 10**7, stride * 10**7, copied=True, stride=stride))
