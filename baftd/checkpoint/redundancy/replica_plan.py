@@ -63,14 +63,6 @@ class NodeRanges:
                 else:
                     self._held[node][index] += 1
 
-    def overlap(self, node: str, other: str) -> int:
-        """Return the share of the bytes of `node` that `other` also holds, in 64ths.
-
-        Daemons sample 64 chunks instead.
-        """
-        total = self.total_bytes(node)
-        return 64 * (total - self.missing_bytes(node, other)) // max(1, total)
-
     def nodes_by_overlap(self, node: str) -> list[tuple[int, int]]:
         """Return each `overlap` of `node` with other nodes, largest first, with those nodes as a bit mask over `nodes`.
 

@@ -69,9 +69,6 @@ def test_predicted_node_sizes_and_overlaps_match_the_shard_entries(
                 missing = [entry for entry in of_node if (entry.name, entry.ranges) not in held[other]]
                 nbytes = sum(entry.nbytes for entry in missing)
                 assert found.missing_bytes(node, other) == nbytes
-                assert found.overlap(node, other) == 64 * (found.total_bytes(node) - nbytes) // max(
-                    1, found.total_bytes(node)
-                )
 
 
 def pipeline() -> NodeRanges:

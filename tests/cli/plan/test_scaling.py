@@ -66,5 +66,7 @@ def test_the_predicted_holders_are_those_that_each_daemon_chooses(seed: int) -> 
     ranges = NodeRanges(assign_to_all_holders(builder.build()), {rank: f"n{rank}" for rank in range(world)})
     domains = {node: rng.choice(["", "a", "a", "b"]) for node in ranges.nodes}
     for node, holders_of in ReplicaPlan.of("auto", ranges, copies=copies, domains=domains).peers.items():
-        others = [PlacementCandidate(other, domains[other], ranges.overlap(node, other)) for other in ranges.nodes]
+        total = ranges.total_bytes(node)
+        overlaps = {other: 64 * (total - ranges.missing_bytes(node, other)) // max(1, total) for other in ranges.nodes}
+        others = [PlacementCandidate(other, domains[other], overlaps[other]) for other in ranges.nodes]
         assert tuple(holders_of) == rank_holders(PlacementCandidate(node, domains[node]), others, copies)[:copies]
