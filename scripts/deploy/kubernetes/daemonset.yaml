@@ -6,13 +6,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: baftd
-  # Time for replication to catch up before the next daemon restarts
-  minReadySeconds: 30
+  # A rolling update to another protocol would leave running jobs without a daemon. See docs/upgrades.md.
   updateStrategy:
-    type: RollingUpdate
-    rollingUpdate:
-      maxUnavailable: 1
-      maxSurge: 0  # a node can run only one daemon
+    type: OnDelete
   template:
     metadata:
       labels:

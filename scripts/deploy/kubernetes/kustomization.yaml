@@ -10,7 +10,7 @@ resources:
   - redis.yaml
   - checkpoints.yaml
   - network-policy.yaml
-# The ConfigMap's name includes a hash, so a change of settings restarts the daemons one at a time.
+# A daemon gets changed settings, like a changed image, when you delete its pod.
 configMapGenerator:
   - name: baftd
     files:
