@@ -17,7 +17,6 @@ from baftd.memory.arena import JobLiveness, SweptJob, sweep
 from baftd.storage.base._temporary_pins import describe_temporary_pins
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import GcReply, GcRequest
-from baftd.wire.server import Peer
 
 __all__ = ["GarbageCollector"]
 
@@ -143,12 +142,11 @@ class GarbageCollector:
                 lines.append(f"{arena.path}: kept, {lost}. {action} to persist it; --force would destroy it.")
         return lines, total
 
-    async def gc(self, peer: Peer, message: GcRequest) -> None:
+    async def gc(self, message: GcRequest) -> GcReply:
         """Handle `baftd gc`: free finished and expired jobs, or the named job, and sweep the durable tier."""
         lines, total = await self._gc_memory(message)
         more, size, problem = await self._sweep_durable(message)
-        reply = GcReply(id=message.id, lines=[*lines, *more], bytes=total + size, durable_problem=problem[:4000])
-        self._context.server.send(peer, reply)
+        return GcReply(lines=[*lines, *more], bytes=total + size, durable_problem=problem[:4000])
 
     async def _sweep_durable(self, message: GcRequest) -> tuple[list[str], int, str]:
         """Sweep the durable tier. Return the report lines, the bytes freed, and the error that stopped it, if any."""

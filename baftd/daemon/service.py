@@ -17,7 +17,7 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from baftd import __version__
 from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import NodeInfo
+from baftd.daemon.dispatch import ClientDispatcher, NodeDispatcher
 from baftd.daemon.durable._shutdown import last_steps, save_jobs, until_all_stalled
 from baftd.daemon.durable.crash_flush import CrashFlusher
 from baftd.daemon.gc import GarbageCollector
@@ -58,7 +59,9 @@ from baftd.daemon.replication.aux_replicator import AuxStateReplicator
 from baftd.daemon.replication.parity_group import ParityReplicator
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.replication.shard_server import open_bulk
+from baftd.daemon.routes import Handlers, client_routes, node_routes
 from baftd.daemon.runtime._fanout import gather_all
+from baftd.daemon.runtime._gatherer import Gatherer
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.coordinator_factory import format_policy, make_coordinator
@@ -73,7 +76,7 @@ from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
 from baftd.daemon.slots import _peak_sampling
 from baftd.daemon.status.queries import QueryHandler
 from baftd.deadline import call_with_deadline, check_responsive, probe_write
-from baftd.errors import BaftError, Degraded, TryAgain, Unreachable, UsageError
+from baftd.errors import BaftError, Degraded, Unreachable, UsageError
 from baftd.memory import freeing
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
@@ -90,53 +93,13 @@ from baftd.storage.io.file_ops import FileOps as StorageOps
 from baftd.storage.io.file_ops import OsFiles, with_heartbeat
 from baftd.supervision._last_steps import write_last_steps
 from baftd.telemetry import get_logger
-from baftd.wire.codec import error_reply
 from baftd.wire.messages import (
     Ack,
-    Begin,
-    BubblesRequest,
-    Declare,
-    ErrorReply,
-    Finish,
-    GcRequest,
     Hello,
-    LayoutRequest,
-    Leave,
-    ListRequest,
-    ManagementRequest,
-    PinRequest,
     PrefetchRequest,
-    Request,
-    RestoreRequest,
-    Resume,
-    Save,
-    SaveSignalNotice,
-    Seal,
-    Skip,
-    StatusRequest,
     StopRequest,
-    SupervisorRequest,
-    TerminationNotice,
-    Timings,
-    TraceRequest,
-    VerifyRequest,
 )
-from baftd.wire.messages._chunk_lease import LeaseChunks
-from baftd.wire.messages._incidents import IncidentSync
-from baftd.wire.messages._operating import RunsRequest
-from baftd.wire.messages._roster import RosterRequest, RosterSync, WarmImports
-from baftd.wire.messages._shard_list import ListShards
-from baftd.wire.messages.nodes import (
-    CapacityReply,
-    CapacityRequest,
-    NodeReply,
-    NodeRequest,
-    NodeRunRequest,
-    Relay,
-    RunProbe,
-)
-from baftd.wire.messages.operator import RestoreQuery
-from baftd.wire.server import Incoming, Peer, Server
+from baftd.wire.server import Peer, Server
 
 if TYPE_CHECKING:
     from baftd.daemon.http.endpoint import HttpEndpoint
@@ -146,9 +109,6 @@ __all__ = ["Service", "ServiceHooks", "run_daemon"]
 STATE_LOAD_TIMEOUT = 20.0
 SIGNAL_ITERATIONS = 3
 """Event loop iterations within which the handler of a delivered signal has run."""
-_QUERIES = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
-_LONG_COMMANDS = ListRequest | VerifyRequest | GcRequest
-_LONG_CALLS = Declare | LeaseChunks | ListShards | Save | Finish | PinRequest
 
 
 @dataclass
@@ -288,31 +248,7 @@ class Service:
         self._is_open = True
         if settings.redis:
             coordinator = context.coordinator = ClusterCoordinator(context, self.jobs)
-        self._keepalive = Keepalive(context, self.jobs)
-        self.restorer = Restorer(context)
-        rank_failures, requester = RankFailureNotifier(context), SnapshotRequester(context, self.jobs)
-        self.leader = RendezvousLeader(context, self.restorer, self.job)
-        self._local = LocalOperations(context, self.clients, self.jobs, self.release)
-        self.manager = CheckpointManager(context, self.restorer, self._local, self.job, requester, self._flush_lost)
-        self.trainers = TrainerHandler(context, rank_failures, requester, self.manager)
-        context.handle_peer_request = PeerHandler(
-            context, self.clients, self.trainers.shards, self.leader, rank_failures, self.job,
-            lambda job: job in self.jobs, self.manager,
-        ).handle  # fmt: skip
-        self.supervisors = SupervisorHandler(
-            context, self.jobs, rank_failures, requester, self.trainers.terminations.delays_end
-        )
-        local_runs = LocalRuns(context, self.clients, self.jobs)
-        self.rosters = RosterHandler(context, self.clients, local_runs)
-        self.rosters.listeners.append(self._on_roster)
-        self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)
-        http_url = self.http.url if self.http is not None else ""
-        self.queries = QueryHandler(
-            context, self.clients, self.jobs, self.replicators, self.restorer, self.rosters.read, self.started, http_url
-        )
-        context.report_job = self.queries.activity.report
-        self.manual_restore = ManualRestoreHandler(context, self.restorer, self.job, self.queries.known_jobs)
-        self.operators = OperatorHandler(context, self.queries, self.manual_restore, local_runs)
+        self._create_handlers(context)
         metadata = NodeInfo(
             settings.node,
             instance_id,
@@ -365,6 +301,54 @@ class Service:
         if self.context.tier is not None:
             self.crash_flusher = CrashFlusher(context, self.manager.flusher.flush)
             context.tasks.start(self.crash_flusher.watch(self.jobs.values()), "crash flusher")
+
+    def _create_handlers(self, context: DaemonContext) -> None:
+        """Create the components that handle messages, and route the messages to them."""
+        clients, jobs = self.clients, self.jobs
+        self.restorer = restorer = Restorer(context)
+        rank_failures = RankFailureNotifier(context)
+        requester = SnapshotRequester(context, jobs)
+        self.leader = RendezvousLeader(context, restorer, self.job)
+        self._local = local = LocalOperations(context, clients, jobs, self.release)
+        self.manager = manager = CheckpointManager(
+            context, clients, restorer, local, self.job, requester, self._flush_lost
+        )
+        self.trainers = trainers = TrainerHandler(context, clients, jobs, self.job, rank_failures, requester, manager)
+        local_runs = LocalRuns(context, clients, jobs)
+        self.rosters = RosterHandler(context, clients, local_runs)
+        self.rosters.listeners.append(self._on_roster)
+        self.garbage_collector = GarbageCollector(context, clients, jobs, self.release)
+        http_url = self.http.url if self.http is not None else ""
+        self.queries = queries = QueryHandler(
+            context, clients, jobs, self.replicators, restorer, self.rosters.read, self.started, http_url
+        )
+        context.report_job = queries.activity.report
+        self.manual_restore = ManualRestoreHandler(context, restorer, self.job, queries.known_jobs)
+        operators = OperatorHandler(context, queries, self.manual_restore, local_runs)
+        handlers = Handlers(
+            context=context,
+            trainers=trainers,
+            supervisors=SupervisorHandler(
+                context, jobs, rank_failures, requester, trainers.terminations.delays_end, operators.keep_account
+            ),
+            rosters=self.rosters,
+            operators=operators,
+            queries=queries,
+            restores=self.manual_restore,
+            manager=manager,
+            local=local,
+            garbage_collector=self.garbage_collector,
+            peers=PeerHandler(context, clients, trainers.shards, self.leader, rank_failures, self.job, local, manager),
+            rank_failures=rank_failures,
+            gatherer=Gatherer(context),
+            host=self.host,
+            hello=self._hello,
+            prefetch=self._handle_prefetch,
+            stop=self._handle_stop,
+        )
+        self.dispatcher = ClientDispatcher(context, clients, Keepalive(context, jobs), client_routes(handlers))
+        self.node_dispatcher = NodeDispatcher(node_routes(handlers), self._jobs_reopened.wait)
+        context.handle_peer_request = self.node_dispatcher.answer_own
 
     def _create_arena(self, root: ArenaRoot) -> None:
         shm_dir = self.settings.shm_dir
@@ -426,7 +410,7 @@ class Service:
         context.links = links = await open_links(
             self.settings,
             nodes=context.coordinator.nodes,
-            answer=self._handle_peer_request,
+            answer=self.node_dispatcher.answer_other,
             counters=context.counters,
             clock=self.hooks.clock,
         )
@@ -434,23 +418,6 @@ class Service:
             self.settings, context.counters, keys=bool(links.key), allowed=links.allows
         )
         return replace(metadata, control=links.address, key=links.key, bulk=bulk.address)
-
-    async def _handle_peer_request(self, node: str, message: NodeRequest) -> NodeReply:
-        """Answer another daemon, after the jobs are reopened. Before that they would be reported as absent."""
-        if isinstance(message, RunProbe):
-            return self.rosters.on_probe(message)
-        if isinstance(message, CapacityRequest) and message.evidence_of:
-            return CapacityReply(free=0, evidence=self.context.incidents.evidence(*message.evidence_of))
-        await self._jobs_reopened.wait()
-        if isinstance(message, Relay):
-            return await self.operators.on_relay(message)
-        if isinstance(message, NodeRunRequest):
-            return self.operators.on_run_request(message)
-        if isinstance(message, CapacityRequest) and message.lease_expired:
-            return self.host.redis.on_lease_expired(node)
-        if isinstance(message, CapacityRequest) and message.status:
-            return self.queries.reporter.node_report()
-        return await self.context.handle_peer_request(node, message)
 
     def _on_unhandled_exception(self, loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
         """Log and count an exception that no task or handler caught. The loop keeps running."""
@@ -613,102 +580,13 @@ class Service:
             self._listening = True
             incoming = await self.context.server.recv()
             self._listening = False
-            await self._dispatch(incoming)
+            await self.dispatcher.dispatch(incoming.peer, incoming.message)
             await asyncio.sleep(0)  # let timers, tasks and signal handlers run while messages are queued
 
     async def _receive_during_shutdown(self) -> None:
-        """Receive messages during shutdown, answering only queries and `StopRequest`.
-
-        Trainers keep their notifications for the next daemon. A request that needs a reply gets `TryAgain`.
-        """
         while True:
             incoming = await self.context.server.recv()
-            peer, message = incoming.peer, incoming.message
-            if isinstance(
-                message,
-                _QUERIES | SupervisorRequest | RosterSync | RosterRequest | RunsRequest | RestoreQuery | StopRequest,
-            ):
-                await self._dispatch(incoming)
-            elif not isinstance(message, Begin | Seal | Skip | Timings | TerminationNotice | SaveSignalNotice):
-                error = TryAgain(
-                    f"the daemon of node {self.settings.node} is shutting down.",
-                    hint="It is finishing durable writes; run `baftd start` after it has exited.",
-                )
-                # A reply with ID 0 answers no request, so the trainer keeps its request and sends it again later.
-                fail_request = isinstance(message, Hello | RestoreRequest | GcRequest) or (
-                    isinstance(message, ManagementRequest) and self.clients.of_peer(peer) is None
-                )
-                reply = error_reply(error, id=message.id if fail_request else 0)
-                reply.field = "hello"
-                self.context.server.send(peer, reply)
-
-    async def _dispatch(self, incoming: Incoming) -> None:
-        """Handle one message.
-
-        Notifications are handled before the next message is read, which preserves their order. Requests that may take
-        long run as tasks.
-        """
-        self.context.counters.add("messages")
-        peer, message = incoming.peer, incoming.message
-        handler = self._handler(peer, message)
-        if isinstance(message, Begin | Seal | Skip | Timings | Resume | TerminationNotice | Leave):
-            await self._guard(peer, message, handler)
-        else:
-            self.context.tasks.start(self._guard(peer, message, handler), f"{type(message).__name__} of {peer.pid}")
-
-    def _handler(self, peer: Peer, message: Request) -> Callable[[], Awaitable[None]]:
-        if isinstance(message, Hello):
-            return lambda: self._hello(peer, message)
-        if isinstance(message, _QUERIES):
-            return lambda: self.queries.handle(peer, message)
-        if isinstance(message, RestoreRequest):
-            return lambda: self.manual_restore.restore(peer, message)
-        if isinstance(message, RestoreQuery):
-            return lambda: self.manual_restore.answer_query(peer, message)
-        if isinstance(message, ManagementRequest):
-            return lambda: self.manager.handle(peer, message, self.clients.of_peer(peer))
-        if isinstance(message, GcRequest):
-            return lambda: self.garbage_collector.gc(peer, message)
-        if isinstance(message, RunsRequest):
-            return lambda: self.operators.handle(peer, message)
-        if isinstance(message, IncidentSync):
-            return lambda: self._handle_incident_sync(peer, message)
-        if isinstance(message, SupervisorRequest):
-            return lambda: self.supervisors.handle(peer, message)
-        if isinstance(message, RosterSync | RosterRequest | WarmImports):
-            return lambda: self.rosters.handle(peer, message)
-        if isinstance(message, PrefetchRequest):
-            return lambda: self._handle_prefetch(peer, message)
-        if isinstance(message, StopRequest):
-            return lambda: self._handle_stop(peer, message)
-        return lambda: self._handle_trainer_message(peer, message)
-
-    async def _guard(self, peer: Peer, message: Request, handler: Callable[[], Awaitable[None]]) -> None:
-        try:
-            if self.clients.of_peer(peer) is None or self.context.server.admit(peer, message):
-                with self._reporting_progress(peer, message):
-                    await handler()
-        except BaftError as error:
-            self.context.counters.add("errors_answered")
-            reply = error_reply(error, id=message.id)
-            if not reply.field:
-                reply.field = str(type(message).__struct_config__.tag)
-            self.context.server.send(peer, reply)
-        except asyncio.CancelledError:
-            raise
-        except Exception as error:  # noqa: BLE001  # no message may crash the daemon; log, count and reply
-            self.context.counters.add("internal_errors")
-            self._log.exception("message_failed", message=type(message).__name__, pid=peer.pid)
-            text = f"the daemon failed to handle {type(message).__name__}: {type(error).__name__}: {error}"
-            self.context.server.send(peer, ErrorReply(id=message.id, code="error", message=text[:4000]))
-
-    def _reporting_progress(self, peer: Peer, message: Request) -> contextlib.AbstractContextManager[None]:
-        """Keep a request from timing out if its duration depends on the size of a job."""
-        if isinstance(message, _LONG_COMMANDS):
-            return self._keepalive.reporting_to_command(message.job, peer, message.id)
-        if isinstance(message, _LONG_CALLS) and (client := self.clients.of_peer(peer)) is not None:
-            return self._keepalive.reporting(client.job, peer, message.id)
-        return contextlib.nullcontext()
+            await self.dispatcher.dispatch_in_shutdown(incoming.peer, incoming.message)
 
     async def _hello(self, peer: Peer, message: Hello) -> None:
         await self.host.require_arena()
@@ -718,22 +596,6 @@ class Service:
         await self.trainers.hello(job, peer, message)
         if was_released:  # the trainer has only missed the reply to its `Finish`
             self._local.close_if_empty(job)
-
-    async def _handle_incident_sync(self, peer: Peer, message: IncidentSync) -> None:
-        self.operators.keep_account(message.job, message.account)
-        await self.supervisors.handle(peer, message)
-
-    async def _handle_trainer_message(self, peer: Peer, message: Request) -> None:
-        client = self.clients.of_peer(peer)
-        if client is None:
-            # The Hello of an older connection was handled last. ID 0 makes the trainer reconnect and ask again.
-            text = "this connection has no registered trainer: send Hello first."
-            self.context.server.send(peer, ErrorReply(code=UsageError.code, message=text, field="hello"))
-            return
-        if not client.alive:
-            return  # queued before the trainer died; its sealed snapshots were read from the slots
-        job = self.jobs.get(client.job) or await self.job(client.job)
-        await self.trainers.handle(job, client, message)
 
     async def _flush_lost(self, name: str) -> None:
         if name in self.jobs and hasattr(self, "crash_flusher"):
@@ -751,14 +613,14 @@ class Service:
             shards.early_verifier.on_roster(self.jobs[name], roster)
         return name in self.jobs and self.trainers.terminations.delays_end(self.jobs[name])
 
-    async def _handle_prefetch(self, peer: Peer, message: PrefetchRequest) -> None:
+    def _handle_prefetch(self, message: PrefetchRequest) -> Ack:
         check_job_name(message.job)
         if not any(client.alive for client in self.clients.of_job(message.job)):
             if self.context.roster(message.job) is None:  # otherwise `Spare` knows the ranks
                 self.trainers.shards.prefetcher.start(message.job, self.job)
             if (job := self.jobs.get(message.job)) is not None:
                 self.trainers.shards.early_verifier.start(job)
-        self.context.server.send(peer, Ack(id=message.id))
+        return Ack()
 
     async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:
         # An earlier SIGTERM must be handled first, or the daemon would stop without waiting for its trainers.

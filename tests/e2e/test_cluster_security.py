@@ -17,6 +17,7 @@ from baftd.coordination.redis_nodes import NodeRegistry
 from baftd.errors import BaftError, Degraded, Fenced, JobNameError, ProtocolError
 from baftd.wire.keys import AllowList, make_keys
 from baftd.wire.links import Links
+from baftd.wire.messages._equality import DigestQuery
 from baftd.wire.messages._gathering import RanksQuery
 from baftd.wire.messages.common import WireToken
 from baftd.wire.messages.nodes import FinalizeRequest, NodeReply, NodeRequest
@@ -70,6 +71,15 @@ FIELDS: dict[str, dict[str, Any]] = {
     "drop_memory": {"forget": True},
     "delete_durable": {},
     "node_snapshot_request": {"token": TOKEN, "step": 3},
+    "rank_states_request": {"token": TOKEN},
+    "participation_request": {"token": TOKEN},
+    "slot_needs_request": {},
+    "digest_request": {"query": DigestQuery(TOKEN, 3)},
+    "evidence_request": {"epoch": 1},
+    "expedite_writes": {},
+    "idle_probe": {},
+    "report_parent": {"token": TOKEN, "ranks": [0]},
+    "persist_after_loss": {},
     "persist_newest": {},
     "run_probe": {},
     "node_run_request": {},

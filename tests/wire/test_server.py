@@ -298,7 +298,7 @@ def test_garbage_is_answered_counted_and_survived(path: Path) -> None:
         wrong = msgspec.to_builtins(HELLO) | {"rank": -1, "id": 12}
         assert (reply := raw.ask(msgspec.msgpack.encode(wrong))).field == "hello.rank"
         assert reply.id == 12, "the answer must find its asker"
-        assert raw.ask(msgspec.msgpack.encode(wrong | {"protocol": 2})).field == "protocol"
+        assert raw.ask(msgspec.msgpack.encode(wrong | {"protocol": 999})).field == "protocol"
         assert raw.ask(msgspec.msgpack.encode({"type": "dance"})).field == "type"
         assert raw.ask(codec.encode(Ack())).field == "type", "a reply is not a request"
         assert echo.server.counters.refused == {

@@ -25,7 +25,8 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import Degraded, UsageError
 from baftd.wire._cluster_timing import round_seconds
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
+from baftd.wire.messages import Ack
+from baftd.wire.messages.nodes import ReportParent
 
 __all__ = ["newest_persistable", "persist_newest", "persist_parent", "persist_unloaded_parent"]
 
@@ -148,9 +149,8 @@ async def persist_unloaded_parent(context: DaemonContext, job: LocalJob, timeout
         ranks_of.setdefault(node, []).append(rank)
 
     async def report_parent(node: str) -> None:
-        parent = (wire_token(head.token), ranks_of[node])
-        request = InventoryRequest(node=context.node, job=job.name, rescue=True, report_parent=parent, epochs=False)
-        await ask_node(context, node, request, InventoryReply, REQUEST_TIMEOUT + round_seconds(len(ranks_of)))
+        request = ReportParent(node=context.node, job=job.name, token=wire_token(head.token), ranks=ranks_of[node])
+        await ask_node(context, node, request, Ack, REQUEST_TIMEOUT + round_seconds(len(ranks_of)))
 
     await gather_all(map(report_parent, sorted(ranks_of)))
     job.apply(job.machine.apply_view(await context.coordinator.view(job.name)))

@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import idle_seconds
 from baftd.daemon.runtime._progress import ALL_WORK
+from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.wire.messages import ResumeProgress
 from baftd.wire.messages._idle import IdleReply, IdleRequest
@@ -17,13 +19,13 @@ INTERVAL = 5.0
 """Seconds between reports."""
 
 
-async def answer_idle_request(context: DaemonContext, job: str, peer: Peer, request: IdleRequest) -> None:
+async def answer_idle_request(job: LocalJob, client: Client, request: IdleRequest) -> IdleReply:
     """Report on the kinds of work that can hold a slot.
 
     A trainer that waits for a slot has no pending request on which `Keepalive` could report, so it asks instead.
     """
-    idle = await idle_seconds(context, job, (*ALL_WORK, "replication"), request.limit / 2)
-    context.server.send(peer, IdleReply(id=request.id, seconds=min(idle, request.limit)))
+    idle = await idle_seconds(job.context, job.name, (*ALL_WORK, "replication"), request.limit / 2)
+    return IdleReply(seconds=min(idle, request.limit))
 
 
 class Keepalive:
@@ -76,7 +78,7 @@ class Keepalive:
             period, checked_at = now - checked_at, now
             for name in sorted(self._open_jobs) if job is None else [job]:
                 if await idle_seconds(context, name, ALL_WORK, period) < period:
-                    # Clients of all releases restart their timeout on this message, and it changes no progress bar.
+                    # Clients restart their timeout on this message, and it changes no progress bar.
                     phase = f"job {name} is moving checkpoint data"
                     for peer, request_id, began in self._pending.get(job, ()):
                         context.server.send(peer, ResumeProgress(id=request_id, phase=phase, waited=now - began))

@@ -17,7 +17,6 @@ from baftd.wire.messages import ListRequest, Message, Ping, Pong, RestoreRequest
 from baftd.wire.messages._operating import RunsReply, RunsRequest
 from baftd.wire.messages.nodes import NodeRunRequest, Relay, RelayReply
 from baftd.wire.messages.operator import RestoreQuery
-from baftd.wire.server import Peer
 
 if TYPE_CHECKING:
     from baftd.coordination.redis_coordinator import RedisCoordinator
@@ -33,10 +32,6 @@ class OperatorHandler:
         self._runs = runs
         self._stored: dict[str, list[Entry]] = {}
 
-    async def handle(self, peer: Peer, message: RunsRequest) -> None:
-        """Answer a command on this node."""
-        self._context.server.send(peer, await self._ask_runs(message))
-
     async def on_relay(self, relay: Relay) -> RelayReply:
         """Answer a command on another host. Requests that concern only this node or its trainers are refused."""
         reply: Message
@@ -48,7 +43,7 @@ class OperatorHandler:
             case ListRequest():
                 reply = await self._queries.list_checkpoints(message)
             case RunsRequest():
-                reply = await self._ask_runs(message)
+                reply = await self.ask_runs(message)
             case RestoreRequest() if self._context.is_shutting_down:
                 raise TryAgain(f"the daemon of node {self._context.node} is shutting down.", hint="Try again.")
             case RestoreRequest():
@@ -68,14 +63,15 @@ class OperatorHandler:
         has_ranks = run.trainers.epoch > 0
         return RunsReply({context.node: run} if run.is_running or run.account or has_ranks else {})
 
-    async def _ask_runs(self, message: RunsRequest) -> RunsReply:
+    async def ask_runs(self, message: RunsRequest) -> RunsReply:
+        """Pass a command's request to the job's `baftd run` on all nodes, and describe those runs."""
         context = self._context
         request = NodeRunRequest(message.job, message.request, node=context.node)
         peers = [node for node in message.nodes or await live_peers(context) if node != context.node]
         reply = self.on_run_request(request)
         answers = await ask_nodes(context, peers, request, RunsReply)
         reply.runs |= {node: run for one in answers.replies.values() for node, run in one.runs.items()}
-        reply.id, reply.errors = message.id, {node: error.message[:4000] for node, error in answers.errors.items()}
+        reply.errors = {node: error.message[:4000] for node, error in answers.errors.items()}
         return reply
 
     def keep_account(self, job: str, account: Account | None) -> None:

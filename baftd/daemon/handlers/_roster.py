@@ -31,7 +31,6 @@ from baftd.errors import TryAgain, Unreachable, UsageError
 from baftd.settings.addresses import parse_address
 from baftd.wire.messages._roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply, WarmImports
 from baftd.wire.messages.nodes import RunProbe, RunProbeReply
-from baftd.wire.server import Peer
 
 if TYPE_CHECKING:
     from baftd.coordination.redis_coordinator import RedisCoordinator
@@ -79,17 +78,13 @@ class RosterHandler:
         self._started_at = self._context.clock()
         self._host = parse_address(control_address.removeprefix("tcp://"))[0] if control_address else ""
 
-    async def handle(self, peer: Peer, message: RosterSync | RosterRequest | WarmImports) -> None:
-        """Answer one request."""
-        reply: RosterSyncReply | RosterReply | WarmImports
-        if isinstance(message, RosterSync):
-            reply = await self._sync(message)
-        elif isinstance(message, WarmImports):
-            reply = WarmImports(message.job, await self._access.store.exchange_imports(message.job, message.data))
-        else:
-            reply = await (self.read(message.job) if message.action == "list" else self._access.apply(message))
-        reply.id = message.id
-        self._context.server.send(peer, reply)
+    async def apply(self, message: RosterRequest) -> RosterReply:
+        """List the rosters, or change one for an operator."""
+        return await (self.read(message.job) if message.action == "list" else self._access.apply(message))
+
+    async def exchange_imports(self, message: WarmImports) -> WarmImports:
+        """Store what a node's trainers import, or return that to a spare."""
+        return WarmImports(message.job, await self._access.store.exchange_imports(message.job, message.data))
 
     def on_probe(self, message: RunProbe) -> RunProbeReply:
         """Tell another node whether the job's `baftd run` is still here."""
@@ -125,7 +120,8 @@ class RosterHandler:
     def _on_event(self, job: str, text: str) -> None:
         self._context.log.info("roster_changed", job=job, what=text)
 
-    async def _sync(self, message: RosterSync) -> RosterSyncReply:
+    async def sync(self, message: RosterSync) -> RosterSyncReply:
+        """Pass the report of this node's `baftd run` on to Redis, and return the roster if it has changed."""
         context, store, job = self._context, self._access.store, message.job
         run = await self._local_run(message)
         stored = await store.sync(job, context.node, self._complete(job, message.report, run), self._lease)

@@ -1,18 +1,16 @@
-"""Dispatch of requests from other daemons: rendezvous, surveys, shard loading, replication and management."""
+"""Answer the requests of daemons that concern a job on this node, which a request may find, reopen or create."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
-from math import inf
 
 import msgpack
 
-from baftd.checkpoint.model.ids import check_job_name
 from baftd.daemon.handlers._delegate import DelegateHandler
 from baftd.daemon.handlers.resume_shards import ResumeShards
-from baftd.daemon.interim.coordinator import ClusterCoordinator
+from baftd.daemon.handlers.slot_holds import SlotHolds
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery._inventory_request import pack_requested, read_requested
 from baftd.daemon.recovery._shard_worker import ShardWorker
@@ -22,53 +20,57 @@ from baftd.daemon.replication.parity_decoder import ParityDecoder
 from baftd.daemon.replication.parity_encoder import ParityEncoder
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard
-from baftd.daemon.runtime._fanout import until_stalled
-from baftd.daemon.runtime._gatherer import Gatherer
-from baftd.daemon.runtime._progress import DIGESTS
-from baftd.daemon.runtime.clients import ClientState, ClientTable
-from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.status.node_loss import available_memory
 from baftd.errors import Degraded, Fenced, ProtocolError
 from baftd.storage.base.relocated import relocation_problem
 from baftd.wire.messages import Ack
-from baftd.wire.messages._delegates import DelegatedRequest
 from baftd.wire.messages.nodes import (
     CapacityReply,
     CapacityRequest,
+    DigestReply,
+    DigestRequest,
     DropMemory,
     EncodeParityRequest,
+    EvidenceReply,
+    EvidenceRequest,
+    ExpediteWrites,
+    FetchOffer,
     FetchRequest,
     FinalizeRequest,
-    ForwardedPin,
-    GatherRequest,
-    InterimRequest,
+    IdleProbe,
+    IdleTimes,
     InventoryReply,
     InventoryRequest,
     LiveTrainer,
+    LoadShardsReply,
     LoadShardsRequest,
-    ManagementStep,
-    NodeReply,
-    NodeRequest,
     OperationReply,
     OperationRequest,
+    ParticipationReply,
+    ParticipationRequest,
     RankDied,
+    RebuildOffer,
     RebuildRequest,
-    Relay,
+    RendezvousReply,
     RendezvousRequest,
     ReplicaProbeReply,
     ReplicaProbeRequest,
+    ReplicateReply,
     ReplicateRequest,
-    ShardSourcesRequest,
+    ReportParent,
+    ShardWorkReply,
     ShardWorkRequest,
     SlotNeed,
+    SlotNeedsReply,
+    SlotNeedsRequest,
+    WritesExpedited,
 )
 from baftd.wire.records import inventory_record
 
 __all__ = ["PeerHandler"]
-
-HOLD_TIMEOUT = 60.0
-"""Seconds for which slots reported to another daemon are not overwritten, unless its restore plan arrives first."""
 
 
 class PeerHandler:
@@ -82,97 +84,210 @@ class PeerHandler:
         leader: RendezvousLeader,
         rank_failures: RankFailureNotifier,
         open_job: Callable[[str], Awaitable[LocalJob]],
-        is_open: Callable[[str], bool],
+        local: LocalOperations,
         manager: CheckpointManager,
     ) -> None:
-        """Create the handler. `is_open` returns whether this node has a job in memory."""
+        self.delegate = DelegateHandler(context, manager, self._find_job)
         self._context = context
         self._clients = clients
         self._shards = shards
         self._leader = leader
         self._rank_failures = rank_failures
         self._open_job = open_job
-        self._is_open = is_open
-        self._manager = manager
+        self._is_open = local.is_open
+        self._local = local
         self._receiver = ReplicaReceiver(context)
         self._encoder = ParityEncoder(context)
         self._decoder = ParityDecoder(context)
         self._worker = ShardWorker(context)
-        self._delegate = DelegateHandler(context, rank_failures, manager, self._find_job)
-        self._gatherer = Gatherer(context)
-        self._holds: dict[str, asyncio.Task[None]] = {}
+        self._holds = SlotHolds(context)
 
-    async def handle(self, node: str, message: NodeRequest) -> NodeReply:
-        """Answer one request from the daemon on `node`. A raised `BaftError` is sent back."""
-        if isinstance(message, CapacityRequest):
-            return CapacityReply(free=await self._context.workers.urgent(available_memory, self._context))
-        assert not isinstance(message, Relay)  # the service answers it
-        check_job_name(message.job)
-        if isinstance(message, DropMemory) and message.release:
-            await self._end_hold(message.job)
-        if isinstance(message, GatherRequest):
-            return await self._gatherer.answer(message)
-        if isinstance(message, OperationRequest):
-            return await self._update_operation(message)
-        if isinstance(message, ShardWorkRequest):
-            return await self._worker.work(await self._find_job(message.job), message)
-        if isinstance(message, ManagementStep | ForwardedPin):
-            return await self._manager.handle_node(message)
-        if isinstance(message, InterimRequest) and isinstance(self._context.coordinator, ClusterCoordinator):
-            return await self._context.coordinator.interim.answer(node, message)
-        if isinstance(message, DelegatedRequest):
-            return await self._delegate.handle(message)
-        if isinstance(message, RendezvousRequest):
-            self._delegate.placements.on_rendezvous(message)
-            return await self._leader.handle_report(node, message)
-        if isinstance(message, RankDied):
-            known = self._is_open(message.job)
-            return (
-                await self._rank_failures.on_remote_death(await self._open_job(message.job), message)
-                if known
-                else Ack()
-            )
-        if isinstance(message, InventoryRequest):
-            return await self._holdings(node, message)
-        if isinstance(message, LoadShardsRequest):
-            job = await self._job_for_restore(message)
-            try:
-                return await self._shards.load_shards(job, message)
-            finally:
-                self._release_hold(job)
-        if isinstance(message, ShardSourcesRequest):
-            return self._shards.list_sources(message)
-        if isinstance(message, FetchRequest):
-            job = await (self._job_in_memory if message.yields else self._job_in_any_tier)(message.job)
-            return await offer_shard(self._context, job, message)
-        if isinstance(message, ReplicaProbeRequest):
-            known = self._is_open(message.job)
-            return (
-                await self._receiver.probe(await self._open_job(message.job), message) if known else ReplicaProbeReply()
-            )
-        if isinstance(message, ReplicateRequest):
-            return await self._receiver.receive(await self._job_in_memory(message.job), message)
-        if isinstance(message, EncodeParityRequest):
-            return await self._encoder.encode(await self._job_in_memory(message.job), message)
-        if isinstance(message, RebuildRequest):
-            return await self._decoder.decode(await self._job_in_memory(message.job), message)
-        if isinstance(message, FinalizeRequest) and self._context.tier is not None:
-            return await (await self._job_in_any_tier(message.job)).durable.finalize_for_peer(message)
-        raise ProtocolError(f"this daemon does not handle {type(message).__name__}.", field="type")
+    # ------------------------------------------------------------------ rendezvous
+
+    async def on_rendezvous(self, message: RendezvousRequest) -> RendezvousReply:
+        """Take the report of a node's ranks, as the leader of their rendezvous."""
+        self.delegate.placements.on_rendezvous(message)
+        return await self._leader.handle_report(message.node, message)
+
+    async def on_rank_died(self, message: RankDied) -> Ack:
+        """Notify this node's trainers of a death elsewhere."""
+        job = await self._find_job(message.job)
+        return Ack() if job is None else await self._rank_failures.on_remote_death(job, message)
+
+    # ------------------------------------------------------------------ what this node has
+
+    async def inventory(self, message: InventoryRequest) -> InventoryReply:
+        """Report this node's shards and trainers of a job, without creating the job."""
+        found: list[bytes] = []
+        problems: list[str] = []
+        relocated = ""
+        if message.durable:
+            durable = await read_requested(self._context, message, problems)
+            if durable is not None and durable.bad:
+                relocated = await self._relocation_problem(message.job, problems)
+            if durable is not None and not relocated:
+                found.append(msgpack.packb(inventory_record(durable)))
+        problem = "; ".join(problems)[:4000]
+        job = await (self._find_or_reopen_job if message.shards else self._find_job)(message.job)
+        if job is None:
+            return InventoryReply(inventories=found, durable_problem=problem, relocated=relocated)
+        if message.shards:
+            if message.hold and message.node != self._context.node:
+                self._holds.hold(job)
+            await job.flush(salvage=not message.rescue)  # a sealed slot is included once it is digested
+            found.insert(0, pack_requested(job.inventory(), message))
+        report = self._context.report_job(job.name)
+        active = (ClientState.TRAINING, ClientState.RESTORING)
+        living = [
+            LiveTrainer(rank=client.rank, pid=client.pid)
+            for client in self._current_trainers(job)
+            if client.state in active and self._clients.check_alive(client)
+        ]
+        return InventoryReply(
+            inventories=found,
+            living=living,
+            broken=self._has_lost_trainer(job),
+            report=report,
+            reached=job.highest_step,
+            durable_problem=problem,
+            relocated=relocated,
+        )
+
+    async def slot_needs(self, message: SlotNeedsRequest) -> SlotNeedsReply:
+        """Report the slots that this node's registered ranks keep."""
+        job = await self._find_job(message.job)
+        if job is None:
+            return SlotNeedsReply()
+        return SlotNeedsReply(
+            [
+                SlotNeed(rank, layout["capacity"], layout.get("minimum", 0), layout.get("numa", -1))
+                for rank, layout in sorted(job.layouts.items())
+                if job.is_registered(rank)
+            ]
+        )
+
+    async def digests(self, message: DigestRequest) -> DigestReply:
+        """Report the digests of this node's replicated tensors."""
+        job = await self._find_job(message.job)
+        return DigestReply(None if job is None else job.equality.answer(message.query))
+
+    async def capacity(self, message: CapacityRequest) -> CapacityReply:
+        """Measure the memory that is available for slots and replicas."""
+        return CapacityReply(free=await self._context.workers.urgent(available_memory, self._context))
+
+    def evidence(self, message: EvidenceRequest) -> EvidenceReply:
+        """Report what this node's `baftd run` has seen of a failure."""
+        return EvidenceReply(self._context.incidents.evidence(message.job, message.epoch))
+
+    def _current_trainers(self, job: LocalJob) -> list[Client]:
+        return [] if job.token is None else self._clients.of_attempt(job.name, job.token.incarnation)
+
+    def _has_lost_trainer(self, job: LocalJob) -> bool:
+        return any(
+            client.state is not ClientState.TRAINING or not self._clients.check_alive(client)
+            for client in self._current_trainers(job)
+        )
+
+    # ------------------------------------------------------------------ restores and removals
+
+    async def load_shards(self, message: LoadShardsRequest) -> LoadShardsReply:
+        """Load the shards of a restore plan, which ends the hold of its survey."""
+        job = await self._job_for_restore(message)
+        try:
+            return await self._shards.load_shards(job, message)
+        finally:
+            self._holds.release(job)
+
+    async def update_operation(self, message: OperationRequest) -> OperationReply:
+        """Begin, renew or end this node's part in an operation on shards."""
+        job = await self._find_job(message.job)
+        if job is not None and message.has_ended and message.pauses_retention:
+            await self._holds.learn_selection(job)
+        reply = self._worker.update(job, message)
+        if job is not None and message.slots == "hold":
+            self._holds.hold(job)
+        elif message.slots == "release":
+            await self._holds.end(await self._find_job(message.job))
+        return reply
+
+    async def work_on_shards(self, message: ShardWorkRequest) -> ShardWorkReply:
+        """Verify shards, or write them to the durable tier."""
+        return await self._worker.work(await self._find_job(message.job), message)
+
+    async def drop_memory(self, message: DropMemory) -> Ack:
+        """Discard a checkpoint or a job from memory."""
+        if message.release:
+            await self._holds.end(await self._find_job(message.job))
+        await self._local.drop_memory(message)
+        return Ack()
+
+    # ------------------------------------------------------------------ transfers and replication
+
+    async def offer_shard(self, message: FetchRequest) -> FetchOffer:
+        """Hold a shard for another node to fetch."""
+        job = await (self._job_in_memory if message.yields else self._job_in_any_tier)(message.job)
+        return await offer_shard(self._context, job, message)
+
+    async def probe_for_replicas(self, message: ReplicaProbeRequest) -> ReplicaProbeReply:
+        """Report whether this node could hold replicas."""
+        job = await self._find_job(message.job)
+        return ReplicaProbeReply() if job is None else await self._receiver.probe(job, message)
+
+    async def participation(self, message: ParticipationRequest) -> ParticipationReply:
+        """Report whether this node still takes part in an attempt."""
+        job = await self._find_job(message.job)
+        if job is None:
+            return ParticipationReply()
+        takes_part = job.machine.participates_in(read_token(message.token))
+        return ParticipationReply(takes_part=takes_part, stopping=self._context.is_shutting_down)
+
+    async def replicate(self, message: ReplicateRequest) -> ReplicateReply:
+        """Fetch and keep replicas of the sender's shards."""
+        return await self._receiver.receive(await self._job_in_memory(message.job), message)
+
+    async def encode_parity(self, message: EncodeParityRequest) -> ReplicateReply:
+        """Compute and keep this node's parity of a group."""
+        return await self._encoder.encode(await self._job_in_memory(message.job), message)
+
+    async def rebuild(self, message: RebuildRequest) -> RebuildOffer | ReplicateReply:
+        """Rebuild a part of a lost shard from parity."""
+        return await self._decoder.decode(await self._job_in_memory(message.job), message)
+
+    # ------------------------------------------------------------------ durable writes
+
+    async def expedite_writes(self, message: ExpediteWrites) -> WritesExpedited:
+        """Stop throttling a job's writes, because trainers elsewhere wait for them."""
+        job = await self._find_job(message.job)
+        if job is None:
+            return WritesExpedited()
+        if self._context.tier is not None:
+            job.durable.expedite()
+            self._rank_failures.request_flush(job)
+        return WritesExpedited(has_lost_trainer=self._has_lost_trainer(job))
+
+    def idle_times(self, message: IdleProbe) -> IdleTimes:
+        """Report when this node last moved a job's data."""
+        return IdleTimes(self._context.workers.progress.idle(message.job))
+
+    async def report_parent(self, message: ReportParent) -> Ack:
+        """Report shards to the coordinator as restored, and wait until it has the reports."""
+        if (job := await self._find_or_reopen_job(message.job)) is not None:
+            for rank in job.machine.tables.keys() & message.ranks:
+                job.apply(job.machine.restored(rank, read_token(message.token)))
+            await job.flush(salvage=False)
+        return Ack()
+
+    async def finalize(self, message: FinalizeRequest) -> Ack:
+        """Write the manifest of a checkpoint to this node's own durable directory."""
+        if self._context.tier is None:
+            raise ProtocolError(f"node {self._context.node} has no durable tier.", field="type")
+        job = await self._job_in_any_tier(message.job)
+        return await job.durable.finalize_for_peer(message)
+
+    # ------------------------------------------------------------------ finding the job
 
     async def _find_job(self, name: str) -> LocalJob | None:
         return await self._open_job(name) if self._is_open(name) else None
-
-    async def _update_operation(self, message: OperationRequest) -> OperationReply:
-        job = await self._find_job(message.job)
-        if job is not None and message.has_ended and message.pauses_retention:
-            await self._learn_selection(job)
-        reply = self._worker.update(job, message)
-        if job is not None and message.slots == "hold":
-            self._hold(job)
-        elif message.slots == "release":
-            await self._end_hold(message.job)
-        return reply
 
     async def _job_in_memory(self, name: str) -> LocalJob:
         """Return a job that is in this node's memory, or raise `Degraded`.
@@ -200,67 +315,15 @@ class PeerHandler:
                 raise Fenced(f"job {message.job}: fencing epoch {message.token.epoch} is not the current one.")
         return await self._open_job(message.job)
 
-    async def _holdings(self, node: str, message: InventoryRequest) -> InventoryReply:
-        """Report this node's shards and trainers of a job, without creating the job. See `InventoryReply`."""
-        found: list[bytes] = []
-        problems: list[str] = []
-        relocated, progress = "", self._context.workers.progress
-        if message.durable:
-            durable = await read_requested(self._context, message, problems)
-            if durable is not None and durable.bad:
-                relocated = await self._relocation_problem(message.job, problems)
-            if durable is not None and not relocated:
-                found.append(msgpack.packb(inventory_record(durable)))
-        problem = "; ".join(problems)[:4000]
-        if not self._is_open(message.job) and not (message.shards and await self._reopen(message.job)):
-            return InventoryReply(
-                inventories=found, durable_problem=problem, relocated=relocated, idle=progress.idle(message.job)
-            )
-        job = await self._open_job(message.job)
-        if message.report_parent is not None:
-            attempt, ranks = message.report_parent
-            for rank in job.machine.tables.keys() & ranks:
-                job.apply(job.machine.restored(rank, read_token(attempt)))
-        if message.ends and self._context.tier is not None:
-            job.durable.expedite()
-            self._rank_failures.request_flush(job)
-        if message.shards:
-            if message.hold and node != self._context.node:
-                self._hold(job)
-            await job.flush(salvage=not message.rescue)  # a sealed slot is included once it is digested
-            found.insert(0, pack_requested(job.inventory(), message))
-        token, report = job.token, self._context.report_job(job.name)
-        known = [one for one in self._clients.of_job(job.name) if token and one.attempt_id == token.incarnation]
-        training = [client for client in known if client.state in (ClientState.TRAINING, ClientState.RESTORING)]
-        return InventoryReply(
-            inventories=found,
-            living=[LiveTrainer(rank=one.rank, pid=one.pid) for one in training if self._clients.check_alive(one)],
-            broken=any(
-                client.state is not ClientState.TRAINING or not self._clients.check_alive(client) for client in known
-            ),
-            report=report,
-            reached=job.highest_step,
-            digests=job.equality.answer(message.digests),
-            durable_problem=problem,
-            relocated=relocated,
-            idle=progress.idle(job.name),
-            slots=[
-                SlotNeed(rank, one["capacity"], one.get("minimum", 0), one.get("numa", -1))
-                for rank, one in sorted(job.layouts.items())
-                if job.is_registered(rank)
-            ],
-        )
-
-    async def _reopen(self, name: str) -> bool:
-        """Open a job whose files could not be read at startup. Return False if it has none, or raise `Degraded`."""
+    async def _find_or_reopen_job(self, name: str) -> LocalJob | None:
+        """Like `_find_job`, but also open a job whose files could not be read at startup. Raises `Degraded`."""
+        if self._is_open(name):
+            return await self._open_job(name)
         arena = self._context.root.job(name)
         try:
-            if not arena.slots() and not arena.has_peer_data():
-                return False
-            await self._open_job(name)
+            return await self._open_job(name) if arena.slots() or arena.has_peer_data() else None
         except OSError as error:  # an empty answer would be trusted
             raise Degraded(f"node {self._context.node} cannot read its shards of job {name}: {error}.") from error
-        return True
 
     async def _relocation_problem(self, job: str, problems: list[str]) -> str:
         """Check for a renamed or copied job directory. A storage error is added to `problems`."""
@@ -269,44 +332,3 @@ class PeerHandler:
         except Degraded as error:
             problems.append(str(error))
             return ""
-
-    # ------------------------------------------------------------------ holding slots while another daemon plans
-
-    def _hold(self, job: LocalJob) -> None:
-        timer = self._holds.pop(job.name, None)
-        if timer is not None:
-            timer.cancel()
-        else:
-            job.machine.hold()
-        self._holds[job.name] = self._context.tasks.start(self._expire_hold(job), f"hold of {job.name}")
-
-    async def _expire_hold(self, job: LocalJob) -> None:
-        """Wait for the survey's slowest node, or for a later epoch's commit. A node without ranks gets no plan."""
-        epoch = job.machine.history.epoch
-        stalled = start_optional_task(until_stalled(self._context, job.name, HOLD_TIMEOUT, DIGESTS))
-
-        def is_over() -> bool:
-            committed = job.view.committed if job.view else None
-            return stalled.done() or job.closed or (committed is not None and committed.epoch > epoch)
-
-        try:
-            await job.wait_until(is_over, inf)
-        finally:
-            stalled.cancel()
-        self._release_hold(job)
-
-    async def _learn_selection(self, job: LocalJob) -> None:
-        """Apply the newest view. If an epoch was opened, that retains its parent from now on."""
-        job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))
-
-    async def _end_hold(self, name: str) -> None:
-        if name in self._holds and (job := await self._find_job(name)) is not None:
-            await self._learn_selection(job)
-            self._release_hold(job)
-
-    def _release_hold(self, job: LocalJob) -> None:
-        timer = self._holds.pop(job.name, None)
-        if timer is not None:
-            timer.cancel()
-            if not job.closed:
-                job.apply(job.machine.release())

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 from baftd.checkpoint.model.ids import FencingToken
@@ -22,7 +23,6 @@ from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import Fenced, TryAgain, Unreachable
 from baftd.wire.messages import (
     RankShard,
-    Reply,
     ResumePlan,
     ResumeProgress,
     SlotShard,
@@ -51,6 +51,18 @@ _RESTART_HINT = "Restart the job; the checkpoint is unchanged."
 def waiting_ranks(job: LocalJob, attempt_id: str) -> list[Client]:
     """Return the attempt's ranks on this node whose `Resume` has not been answered."""
     return [client for client in job.clients.of_attempt(job.name, attempt_id) if client.resume.resume_id is not None]
+
+
+@contextmanager
+def _naming_first_failure(job: LocalJob, token: FencingToken) -> Iterator[None]:
+    """Replace a `TryAgain` with the error that has failed the attempt, if there is one."""
+    try:
+        yield
+    except TryAgain as error:
+        failed = job.stats.failed_attempt
+        if failed is None or failed[0] != token:
+            raise
+        raise TryAgain(failed[1].message, hint=failed[1].hint or error.hint) from error
 
 
 class ResumeShards:
@@ -256,20 +268,17 @@ class ResumeShards:
             )
         return ShardSourcesReply(chunk_sources=sources)
 
-    async def answer_reader(self, job: LocalJob, client: Client, message: ListShards | LeaseChunks) -> None:
-        """List the shards, or fetch the chunks of partial shards, that a rank is about to read."""
+    async def list_shards(self, job: LocalJob, client: Client, message: ListShards) -> ShardList:
+        """List the shards that a rank is about to read."""
         token = self._snapshots.authorize(job, client, message.token, message.rank)
-        try:
-            if isinstance(message, ListShards):
-                reply: Reply = await self._list_shards(job, client, token, message)
-            else:
-                reply = await self._lease_chunks(job, client, message)
-        except TryAgain as error:
-            failed = job.stats.failed_attempt
-            if failed is None or failed[0] != token:
-                raise
-            raise TryAgain(failed[1].message, hint=failed[1].hint or error.hint) from error  # name the original cause
-        self._context.server.send(client.peer, reply)
+        with _naming_first_failure(job, token):
+            return await self._list_shards(job, client, token, message)
+
+    async def lease_chunks(self, job: LocalJob, client: Client, message: LeaseChunks) -> ChunksLeased:
+        """Fetch the chunks of partial shards that a rank is about to read."""
+        token = self._snapshots.authorize(job, client, message.token, message.rank)
+        with _naming_first_failure(job, token):
+            return await self._lease_chunks(job, client, message)
 
     async def _list_shards(self, job: LocalJob, client: Client, token: FencingToken, message: ListShards) -> ShardList:
         loaded = self._loaded.get(job.name)
@@ -287,7 +296,7 @@ class ResumeShards:
             nbytes += len(image.chunk_digests)
             if len(page) == SHARD_LIST_LENGTH or nbytes >= SHARD_LIST_BYTES:
                 break
-        return ShardList(id=message.id, shards=page)
+        return ShardList(shards=page)
 
     async def _open_other_shards(self, job: LocalJob, client: Client, loaded: LoadResult) -> None:
         """Open the shards that the leader has left out of this node's plan, as partial shards."""
@@ -331,7 +340,7 @@ class ResumeShards:
         context, partial, started = self._context, self._partial.get(job.name), self._context.clock()
         if partial is None or client.rank not in partial.readers:
             if not message.wanted:
-                return ChunksLeased(id=message.id, count=0)
+                return ChunksLeased(count=0)
             raise self._removed_error(job, client)
 
         def send_progress() -> None:
@@ -343,7 +352,7 @@ class ResumeShards:
 
         count = await partial.lease(message, on_progress)
         context.workers.progress.record(job.name, "transfer")  # also if another rank had fetched the chunks
-        return ChunksLeased(id=message.id, count=count)
+        return ChunksLeased(count=count)
 
     def stop_reading(self, job: LocalJob, client: Client) -> None:
         """Record that a rank has closed its checkpoint, and remove the partial shards after the last one."""

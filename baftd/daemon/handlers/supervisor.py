@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
 
+from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._incident import BadState, Request
 from baftd.checkpoint.model.ids import FencingToken, check_job_name
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
@@ -21,7 +22,7 @@ from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.status.peers import PeerReports
 from baftd.daemon.status.progress import summarize_job
 from baftd.errors import Unreachable
-from baftd.wire.messages import Ack, HangReport, SupervisorRequest
+from baftd.wire.messages import Ack, HangReport
 from baftd.wire.messages._gathering import EvidenceQuery, EvidenceSummary, RanksQuery, RanksSummary
 from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
 from baftd.wire.messages.supervision import (
@@ -33,7 +34,6 @@ from baftd.wire.messages.supervision import (
     RestartNotice,
     TerminationAhead,
 )
-from baftd.wire.server import Peer
 
 __all__ = ["SupervisorHandler"]
 
@@ -42,7 +42,7 @@ REQUEST_TIMEOUT = 1.0
 
 
 class SupervisorHandler:
-    """Handles `SupervisorRequest`."""
+    """Handles the messages of `baftd run` that do not concern its roster."""
 
     def __init__(
         self,
@@ -51,41 +51,58 @@ class SupervisorHandler:
         notifier: RankFailureNotifier,
         requester: SnapshotRequester,
         delays_end: Callable[[LocalJob], bool],
+        keep_account: Callable[[str, Account | None], None],
     ) -> None:
+        self._keep_account = keep_account
         self._delays_end = delays_end
         self._context = context
         self._jobs = jobs
         self._notifier = notifier
         self._bad_states = BadStateWatch(requester)
 
-    async def handle(self, peer: Peer, message: SupervisorRequest) -> None:
-        """Answer one request."""
-        reply: Ack | FailuresReply | HeadReply | IncidentSyncReply = Ack()
-        job = self._jobs.get(message.job)
-        if isinstance(message, HeadRequest):
-            reply = await self._head(message.job, ask_peers=message.ask_nodes)
-        elif isinstance(message, IncidentSync):
-            reply = await self._sync(message)
-        elif isinstance(message, HangReport):
-            if job is not None:
-                job.recorder.on_hang(message.epoch, message.idle_seconds)
-        elif isinstance(message, TerminationAhead):
-            if job is not None:
-                for client in job.clients.of_attempt(job.name, message.attempt_id):
-                    client.is_ended_by_run = job.clients.check_alive(client)  # A death may not have been noticed yet.
-        elif job is None or job.token is None or job.token.epoch != message.epoch:
-            reply = _superseded(job, message.epoch) if isinstance(message, FailuresRequest) else reply
-        elif isinstance(message, AttemptEnded):
-            self._notifier.on_rank_death(job, job.token, message.rank, is_final=True)
-        elif isinstance(message, RestartNotice):
+    def on_hang(self, message: HangReport) -> Ack:
+        """Record that `baftd run` has found an attempt hung."""
+        if (job := self._jobs.get(message.job)) is not None:
+            job.recorder.on_hang(message.epoch, message.idle_seconds)
+        return Ack()
+
+    def on_termination_ahead(self, message: TerminationAhead) -> Ack:
+        """Record that the trainers that are still alive are about to be ended, and have not failed."""
+        if (job := self._jobs.get(message.job)) is not None:
+            for client in job.clients.of_attempt(job.name, message.attempt_id):
+                client.is_ended_by_run = job.clients.check_alive(client)  # A death may not have been noticed yet.
+        return Ack()
+
+    def on_attempt_ended(self, message: AttemptEnded) -> Ack:
+        """Notify the other nodes that no launcher will restart this node's ranks."""
+        if (attempt := self._current_attempt(message.job, message.epoch)) is not None:
+            self._notifier.on_rank_death(*attempt, message.rank, is_final=True)
+        return Ack()
+
+    def on_restart_notice(self, message: RestartNotice) -> Ack:
+        """Record that `baftd run` stays on this node after the attempt."""
+        if (attempt := self._current_attempt(message.job, message.epoch)) is not None:
+            job, _ = attempt
             job.end.expects_restart = True
             job.changed.set()
-        else:
-            reply = await self._failures(job, job.token, message.max_downtime)
-        reply.id = message.id
-        self._context.server.send(peer, reply)
+        return Ack()
 
-    async def _sync(self, message: IncidentSync) -> IncidentSyncReply:
+    async def failures(self, message: FailuresRequest) -> FailuresReply:
+        """Report the failures of an attempt on other nodes."""
+        if (attempt := self._current_attempt(message.job, message.epoch)) is None:
+            return _superseded(self._jobs.get(message.job), message.epoch)
+        return await self._failures(*attempt, message.max_downtime)
+
+    def _current_attempt(self, name: str, epoch: int) -> tuple[LocalJob, FencingToken] | None:
+        """Return a job and its token, unless `epoch` is not its current one on this node."""
+        job = self._jobs.get(name)
+        if job is None or job.token is None or job.token.epoch != epoch:
+            return None
+        return job, job.token
+
+    async def sync(self, message: IncidentSync) -> IncidentSyncReply:
+        """Take a run's evidence and account, and tell it what ends or has ended its attempt."""
+        self._keep_account(message.job, message.account)
         context, name = self._context, check_job_name(message.job)
         context.incidents.post(message)
         bad_state = await self._bad_state(name, message.epoch, may_wait=message.has_exited)
@@ -114,19 +131,21 @@ class SupervisorHandler:
         finished_in, bad = self._context.incidents.finished.get(name, (0, None))
         return bad if finished_in == epoch else None
 
-    async def _head(self, name: str, *, ask_peers: bool) -> HeadReply:
+    async def head(self, message: HeadRequest) -> HeadReply:
+        """Report a cluster job's newest commit, and whether it has finished."""
+        name = message.job
         if not self._context.coordinator.is_multi_node:
             return HeadReply()
         view = await self._context.coordinator.view(check_job_name(name))
         newest = max(filter(None, (view.committed, view.durable)), default=None)
-        finished = view.finished or (ask_peers and await self._has_finished_elsewhere(name))
+        finished = view.finished or (message.ask_nodes and await self._has_finished_elsewhere(name))
         return HeadReply(committed=(newest.epoch, newest.step) if newest else (0, 0), finished=finished)
 
     async def _has_finished_elsewhere(self, name: str) -> bool:
         peers = PeerReports(self._context)
         peers.set_nodes(await self._context.coordinator.nodes())
         await peers.refresh(wait=peers.timeout)
-        reports = {node: one for node, reply in peers.reports().items() for one in reply.jobs or () if one.job == name}
+        reports = {node: one for node, reply in peers.reports().items() for one in reply.jobs if one.job == name}
         return summarize_job(reports, self._context.node, is_complete=peers.is_complete).state == "finished"
 
     async def _failures(self, job: LocalJob, token: FencingToken, max_downtime: float) -> FailuresReply:

@@ -10,7 +10,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable
 from baftd.system.mounts import DependencyChanged
-from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
+from baftd.wire.messages.nodes import LeaseExpired, LeaseExpiredReply
 
 __all__ = ["RedisCheck"]
 
@@ -59,13 +59,13 @@ class RedisCheck:
                 hint="Give all nodes the same `redis` setting, and check where its address leads on each.",
             )
 
-    def on_lease_expired(self, node: str) -> CapacityReply:
+    def on_lease_expired(self, node: str) -> LeaseExpiredReply:
         """Answer `node`, in whose Redis this node's lease has expired."""
         now = self._context.clock()
         is_elsewhere = self._is_renewing(now) and now - self._working_since >= self._context.settings.node_lease
         if is_elsewhere:
             self._elsewhere[node] = now
-        return CapacityReply(free=0, renews_lease=is_elsewhere)
+        return LeaseExpiredReply(renews_lease=is_elsewhere)
 
     def _is_renewing(self, now: float) -> bool:
         """Return whether Redis is reachable and this process has not been suspended since the last check."""
@@ -89,8 +89,8 @@ class RedisCheck:
         return names[:MAX_ASKED]
 
     async def _ask(self, node: str) -> None:
-        request = CapacityRequest(node=self._context.node, lease_expired=True)
+        request = LeaseExpired(node=self._context.node)
         with contextlib.suppress(BaftError):  # the node really is lost
             reply = await self._context.ask(node, request, timeout=GRACE)
-            if isinstance(reply, CapacityReply) and reply.renews_lease:
+            if isinstance(reply, LeaseExpiredReply) and reply.renews_lease:
                 self._elsewhere[node] = self._context.clock()

@@ -29,7 +29,13 @@ from baftd.daemon.runtime.coordinator_factory import policy_from_settings
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, TryAgain, Unreachable
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import InterimInvitation, InterimProbe, InterimProbeReply, InterimRequest, NodeReply
+from baftd.wire.messages.nodes import (
+    InterimCall,
+    InterimInvitation,
+    InterimProbe,
+    InterimProbeReply,
+    InterimReply,
+)
 
 if TYPE_CHECKING:
     from baftd.coordination.redis_coordinator import RedisCoordinator
@@ -190,18 +196,17 @@ class InterimMembership:
 
     # ------------------------------------------------------------------ requests from other nodes
 
-    async def answer(self, node: str, message: InterimRequest) -> NodeReply:
-        """Answer a request from the daemon on `node`, which may be this one."""
-        if isinstance(message, InterimProbe):
-            return await self._on_probe(node, message)
-        if isinstance(message, InterimInvitation):
-            return self._on_invitation(message)
+    async def on_call(self, message: InterimCall) -> InterimReply:
+        """Pass a member's calls to the interim coordinator on this node."""
+        node = message.node
         host = self._hosts.get(message.job)
         if host is None or host.store != message.store or node not in host.members:
             raise Unreachable(f"node {self._context.node} no longer coordinates job {message.job}.")
         return await host.answer(node, message)
 
-    async def _on_probe(self, node: str, probe: InterimProbe) -> InterimProbeReply:
+    async def on_probe(self, probe: InterimProbe) -> InterimProbeReply:
+        """Report this node's ranks of an attempt, and coordinate it if the sender wants that of rank 0."""
+        node = probe.node
         job = self._jobs.get(probe.job)
         if job is None or job.token != read_token(probe.token):
             return InterimProbeReply()
@@ -220,7 +225,8 @@ class InterimMembership:
                 reply.problem = error.message[:4000]
         return reply
 
-    def _on_invitation(self, invitation: InterimInvitation) -> Ack:
+    def on_invitation(self, invitation: InterimInvitation) -> Ack:
+        """Follow the interim coordinator that has sent the invitation."""
         context, name = self._context, invitation.job
         job, view = self._jobs.get(name), decode(invitation.view, JobView)
         if job is None:  # The host keeps serving the others, as if this node were lost.

@@ -364,8 +364,8 @@ class EqualityMonitor:
             attempt.quarantine = difference
             self._job.refuse_step(event.checkpoint, event.reason)
 
-    def answer(self, query: DigestQuery | None) -> DigestReport | None:
+    def answer(self, query: DigestQuery) -> DigestReport | None:
         """Answer another daemon's query about the current attempt."""
-        if query is None or read_token(query.token) != self._job.token:
+        if read_token(query.token) != self._job.token:
             return None
         return self._attempt.digests.report(query, sorted(self.state.per_rank))

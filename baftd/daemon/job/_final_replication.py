@@ -19,7 +19,7 @@ from baftd.daemon.runtime.context import start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.replica_store import ReplicaStore
 from baftd.errors import BaftError, Degraded
-from baftd.wire.messages.nodes import ReplicaProbeReply, ReplicaProbeRequest
+from baftd.wire.messages.nodes import ParticipationReply, ParticipationRequest
 
 MAX_REPLACED_PROGRESS = 0.5
 """A round that has run for more than this fraction of the usual time is finished, since a new one may come too late."""
@@ -124,7 +124,7 @@ class FinalReplication:
         """
         job, context = self._job, self._job.context
 
-        def survives(reply: ReplicaProbeReply) -> bool:
+        def survives(reply: ParticipationReply) -> bool:
             has_restarted = job.machine.token != token
             return not reply.stopping and (reply.takes_part or has_restarted)
 
@@ -134,6 +134,6 @@ class FinalReplication:
         view = await context.coordinator.nodes()
         leases = (view.get(node) for node in (*holders, *placement.planned, *sample) if node != context.node)
         nodes = [lease.info.name for lease in leases if lease is not None and lease.alive]
-        request = ReplicaProbeRequest(node=context.node, job=job.name, token=wire_token(token))
-        answers = await ask_nodes(context, nodes, request, ReplicaProbeReply, until_any=survives)
+        request = ParticipationRequest(node=context.node, job=job.name, token=wire_token(token))
+        answers = await ask_nodes(context, nodes, request, ParticipationReply, until_any=survives)
         return any(map(survives, answers.replies.values()))

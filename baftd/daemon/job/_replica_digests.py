@@ -25,7 +25,7 @@ from baftd.daemon.slots.verify import GROUP_BYTES
 from baftd.wire._cluster_timing import round_seconds
 from baftd.wire.messages import WireToken
 from baftd.wire.messages._equality import DigestQuery, DigestReport
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
+from baftd.wire.messages.nodes import DigestReply, DigestRequest
 
 RECENT_SHARDS = 16
 """Shards per rank whose digests are kept, because the slots of a quarantined step are reused at once."""
@@ -142,8 +142,8 @@ class ReplicaDigests:
         return set()
 
     async def _ask(self, nodes: list[str], query: DigestQuery) -> dict[str, DigestReport]:
-        request = InventoryRequest(node=self._context.node, job=self._job, shards=False, digests=query)
+        request = DigestRequest(node=self._context.node, job=self._job, query=query)
         timeout = REQUEST_TIMEOUT + round_seconds(len(nodes))
-        answers = await ask_nodes(self._context, nodes, request, InventoryReply, timeout)
+        answers = await ask_nodes(self._context, nodes, request, DigestReply, timeout)
         answers.log_errors(self._context, self._job)
-        return {node: reply.digests for node, reply in answers.replies.items() if reply.digests is not None}
+        return {node: reply.report for node, reply in answers.replies.items() if reply.report is not None}

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.membership import running_nodes
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import ask_any_delegate, ask_nodes
@@ -21,7 +22,7 @@ from baftd.errors import FormatError
 from baftd.memory.control import ControlPage
 from baftd.wire.messages import Ack, SnapshotRequest
 from baftd.wire.messages._delegates import SpreadSnapshot
-from baftd.wire.messages.nodes import NodeSnapshotReply, NodeSnapshotRequest, RankSnapshotState
+from baftd.wire.messages.nodes import NodeSnapshotRequest, RankSnapshotState, RankStatesReply, RankStatesRequest
 
 __all__ = ["SnapshotRequester", "committed_step", "finished_step"]
 
@@ -58,23 +59,30 @@ class SnapshotRequester:
         self._requests: weakref.WeakKeyDictionary[LocalJob, _Request] = weakref.WeakKeyDictionary()
 
     async def broadcast(
-        self, name: str, token: FencingToken, step: int = 0, *, active: bool = True
-    ) -> dict[str, NodeSnapshotReply]:
-        """Request a snapshot of `step` or a later one on all live nodes, and return the replies by node.
+        self, name: str, token: FencingToken, step: int, *, active: bool = True
+    ) -> dict[str, RankStatesReply]:
+        """Request a snapshot of `step` or a later one on all live nodes. Return and raise as `collect_states`."""
+        node = self._context.node
+        request = NodeSnapshotRequest(node=node, job=name, token=wire_token(token), step=step, active=active)
+        return {node: self.handle(request), **await self._ask_others(request)}
 
-        With `step` 0, only collect the replies. Nodes that do not answer are logged and left out.
+    async def collect_states(self, name: str, token: FencingToken) -> dict[str, RankStatesReply]:
+        """Return the progress of an attempt's trainers by node. Nodes that do not answer are logged and left out.
 
         Raises:
             Unreachable: The coordinator does not respond.
         """
+        node = self._context.node
+        request = RankStatesRequest(node=node, job=name, token=wire_token(token))
+        return {node: self.rank_states(request), **await self._ask_others(request)}
+
+    async def _ask_others(self, request: NodeSnapshotRequest | RankStatesRequest) -> dict[str, RankStatesReply]:
         context = self._context
-        request = NodeSnapshotRequest(node=context.node, job=name, token=wire_token(token), step=step, active=active)
-        own = self.handle(request)
-        running = [lease.info.name for lease in await context.coordinator.nodes() if lease.alive and not lease.stopped]
-        peers = [node for node in running if node != context.node]
-        answers = await ask_nodes(context, peers, request, NodeSnapshotReply)
-        answers.log_errors(context, name)
-        return {context.node: own, **answers.replies}
+        running = running_nodes(await context.coordinator.nodes())
+        peers = [node.name for node in running if node.name != context.node]
+        answers = await ask_nodes(context, peers, request, RankStatesReply)
+        answers.log_errors(context, request.job)
+        return answers.replies
 
     def request_once(self, job: LocalJob, token: FencingToken, step: int) -> None:
         """Broadcast a request in the background, unless `step` is committed or this node has seen such a request."""
@@ -92,16 +100,26 @@ class SnapshotRequester:
         await self.broadcast(request.job, read_token(request.token), request.step)
         return Ack()
 
-    def handle(self, message: NodeSnapshotRequest) -> NodeSnapshotReply:
+    def handle(self, message: NodeSnapshotRequest) -> RankStatesReply:
         """Pass a request on to the local trainers and report their progress. Ignore other attempts."""
         job, token = self._jobs.get(message.job), read_token(message.token)
         if job is None or job.token != token:
-            return NodeSnapshotReply()
+            return RankStatesReply()
         if not message.active:
             self._requests.pop(job, None)
             self._notify_trainers(job, SnapshotRequest(token=message.token, step=message.step, active=False))
         elif message.step > committed_step(job):
             self._activate(job, token, message.step)
+        return self._describe_ranks(job, token)
+
+    def rank_states(self, message: RankStatesRequest) -> RankStatesReply:
+        """Report the progress of the local trainers. Ignore other attempts."""
+        job, token = self._jobs.get(message.job), read_token(message.token)
+        if job is None or job.token != token:
+            return RankStatesReply()
+        return self._describe_ranks(job, token)
+
+    def _describe_ranks(self, job: LocalJob, token: FencingToken) -> RankStatesReply:
         sealed = {rank: max(table.live_steps(token), default=0) for rank, table in job.machine.tables.items()}
         ranks = [
             RankSnapshotState(
@@ -113,7 +131,7 @@ class SnapshotRequester:
             )
             for client in _trainers(job)
         ]
-        return NodeSnapshotReply(ranks=ranks, last_skip=job.stats.last_skip[:4000])
+        return RankStatesReply(ranks=ranks, last_skip=job.stats.last_skip[:4000])
 
     def on_reconnect(self, job: LocalJob, client: Client) -> None:
         """Repeat the active request to a trainer that may have missed it."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from typing import TypeAlias
 
 import msgpack
 
@@ -32,7 +31,6 @@ from baftd.wire.messages.nodes import (
     DeleteDurable,
     DropMemory,
     NodeCatalog,
-    NodeReply,
     PersistCheckpoint,
     PersistNewest,
     ShardCopied,
@@ -44,11 +42,6 @@ __all__ = ["LocalOperations"]
 
 IDLE_TIMEOUT = 20.0
 """Seconds that a removal waits for the transfers of a stopped job to finish."""
-
-_Operation: TypeAlias = (
-    CatalogRequest | UpdateTags | PersistCheckpoint | PersistNewest | CopyShard | CommitFork | DropMemory
-    | DeleteDurable
-)  # fmt: skip
 
 
 class LocalOperations:
@@ -66,29 +59,30 @@ class LocalOperations:
         self._jobs = jobs
         self._release = release
 
-    async def handle(self, request: _Operation) -> NodeReply:
-        """Answer the daemon that coordinates the operation."""
-        workers = self._context.workers
-        if isinstance(request, CatalogRequest):
-            return await self._catalog(request)
-        if isinstance(request, CopyShard) and request.from_slot and request.job in self._jobs:
+    async def copy_shard(self, request: CopyShard) -> ShardCopied:
+        """Copy a shard to a fork, from the store or from a slot."""
+        if request.from_slot and request.job in self._jobs:
             from baftd.daemon.management._partial_fork import copy_slot  # imports NumPy
 
             record = await copy_slot(self._jobs[request.job], request)
             return ShardCopied(msgpack.packb([record.to_fields()]))
-        if isinstance(request, CopyShard):
-            with workers.store_waiter(request.new_job, "write") as waiter:
-                return await workers.urgent(run_waiting, waiter, self._copy_shard, request)
-        if isinstance(request, UpdateTags):
-            await workers.query_storage(self._update_tags, request)
-        elif isinstance(request, PersistCheckpoint | PersistNewest):
-            await self._persist(request)
-        elif isinstance(request, CommitFork):
-            await CheckpointFinalizer(self._context, self._tier).write(request.manifest, History())
-        elif isinstance(request, DeleteDurable):
-            await workers.urgent(self._delete_durable, request)
-        else:
-            await self._drop_memory(request)
+        workers = self._context.workers
+        with workers.store_waiter(request.new_job, "write") as waiter:
+            return await workers.urgent(run_waiting, waiter, self._copy_stored_shard, request)
+
+    async def commit_fork(self, request: CommitFork) -> Ack:
+        """Write the manifest of a fork."""
+        await CheckpointFinalizer(self._context, self._tier).write(request.manifest, History())
+        return Ack()
+
+    async def update_tags(self, request: UpdateTags) -> Ack:
+        """Write tags and delete pins."""
+        await self._context.workers.query_storage(self._update_tags, request)
+        return Ack()
+
+    async def delete_durable(self, request: DeleteDurable) -> Ack:
+        """Delete a checkpoint or a job from the store."""
+        await self._context.workers.urgent(self._delete_durable, request)
         return Ack()
 
     def is_open(self, name: str) -> bool:
@@ -115,7 +109,8 @@ class LocalOperations:
     def _is_running(self, name: str) -> bool:
         return has_trainers(self._jobs.get(name), self._clients.of_job(name), self._context.root.job(name))
 
-    async def _catalog(self, request: CatalogRequest) -> NodeCatalog:
+    async def catalog(self, request: CatalogRequest) -> NodeCatalog:
+        """List a job's checkpoints on this node."""
         context, name = self._context, request.job
         catalog = NodeCatalog()
         if request.durable and context.tier is not None:
@@ -167,16 +162,29 @@ class LocalOperations:
         for name in request.unpin:
             self._tier.delete_tag(request.job, PIN, name)
 
-    async def _persist(self, request: PersistCheckpoint | PersistNewest) -> None:
-        job = self._jobs.get(request.job)
-        if job is None:
-            return
-        job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))
-        newest = () if job.view is None else (newest_persistable(job), job.view.restored, *job.view.persisting)
-        if isinstance(request, PersistNewest) or CheckpointId(*request.checkpoint) in newest:
+    async def persist_newest(self, request: PersistNewest) -> Ack:
+        """Make the newest checkpoint in memory durable."""
+        if (job := await self._refreshed_job(request.job)) is not None:
             await persist_newest(self._context, job)
+        return Ack()
 
-    def _copy_shard(self, request: CopyShard) -> ShardCopied:
+    async def persist_checkpoint(self, request: PersistCheckpoint) -> Ack:
+        """Make a checkpoint durable, if it is the newest in memory or is being written."""
+        job = await self._refreshed_job(request.job)
+        if job is not None and job.view is not None:
+            newest = (newest_persistable(job), job.view.restored, *job.view.persisting)
+            if CheckpointId(*request.checkpoint) in newest:
+                await persist_newest(self._context, job)
+        return Ack()
+
+    async def _refreshed_job(self, name: str) -> LocalJob | None:
+        """Return an open job with the coordinator's newest view."""
+        job = self._jobs.get(name)
+        if job is not None:
+            job.apply(job.machine.apply_view(await self._context.coordinator.view(name)))
+        return job
+
+    def _copy_stored_shard(self, request: CopyShard) -> ShardCopied:
         with self._context.workers.write_progress.track(request.new_job, 0) as progress:
             record = copy_shard(
                 self._tier,
@@ -197,7 +205,8 @@ class LocalOperations:
         elif request.owner is None or self._tier.newest_token(request.job) == read_token(request.owner):
             self._tier.delete_job(request.job)
 
-    async def _drop_memory(self, request: DropMemory) -> None:
+    async def drop_memory(self, request: DropMemory) -> None:
+        """Discard a checkpoint or a job from memory."""
         name = request.job
         checkpoint = CheckpointId(*request.checkpoint) if request.checkpoint else None
         job = self._jobs.get(name)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import TypeVar
 
 from msgspec import structs
 
@@ -22,7 +23,7 @@ from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.replica_flush import ReplicaFlusher
 from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime._progress import WRITES
-from baftd.daemon.runtime.clients import Client
+from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import Fenced, Unreachable, UsageError
 from baftd.wire.messages import (
@@ -33,12 +34,16 @@ from baftd.wire.messages import (
     PinReply,
     PinRequest,
     Progress,
+    RemoveRequest,
     Reply,
     SaveReply,
     SaveRequest,
     UnpinRequest,
 )
-from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply, NodeSnapshotRequest, PersistNewest
+from baftd.wire.messages.nodes import (
+    ForwardedPin,
+    PersistAfterLoss,
+)
 from baftd.wire.server import Peer
 
 __all__ = ["CheckpointManager"]
@@ -46,6 +51,7 @@ __all__ = ["CheckpointManager"]
 KEEPALIVE_INTERVAL = 2.0
 PROGRESS_INTERVAL = 0.25
 _Fork = ForkRequest | PartialForkRequest
+_RequestT = TypeVar("_RequestT", bound=ManagementRequest)
 
 
 class CheckpointManager:
@@ -54,6 +60,7 @@ class CheckpointManager:
     def __init__(
         self,
         context: DaemonContext,
+        clients: ClientTable,
         restorer: Restorer,
         local: LocalOperations,
         open_job: Callable[[str], Awaitable[LocalJob]],
@@ -67,32 +74,38 @@ class CheckpointManager:
         self._context = context
         self._restorer = restorer
         self._local = local
+        self._clients = clients
         self._open_job = open_job
         self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
         self._pending_pins: dict[tuple[object, ...], asyncio.Task[PinReply]] = {}
 
-    async def handle(self, peer: Peer, request: ManagementRequest, trainer: Client | None) -> None:
-        """Answer a request from the command line, or from `trainer`."""
+    async def run(
+        self, work: Callable[[Peer, _RequestT], Coroutine[None, None, Reply]], peer: Peer, request: _RequestT
+    ) -> Reply:
+        """Return the result of `work`, and report its progress meanwhile if a command has sent the request."""
         check_job_name(request.job)
-        task = start_optional_task(self._run(peer, request, trainer))
+        is_command = self._clients.of_peer(peer) is None
+        task = start_optional_task(work(peer, request))
         keepalive_at = self._context.clock() + KEEPALIVE_INTERVAL
         try:
             while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL))[0]:
                 progress = self._progress(request)
-                if trainer is None and (progress.total or self._context.clock() >= keepalive_at):
+                if is_command and (progress.total or self._context.clock() >= keepalive_at):
                     self._context.server.send(peer, progress)
                     keepalive_at = self._context.clock() + KEEPALIVE_INTERVAL
         finally:
             task.cancel()
-        self._context.server.send(peer, structs.replace(task.result(), id=request.id))
+        return task.result()
 
-    async def _recover_shards(self, name: str) -> None:
+    async def persist_after_loss(self, request: PersistAfterLoss) -> Ack:
         """Persist a job that has lost nodes from its replicas. Raises `TryAgain` while another node prepares that."""
+        name = request.job
         await self._flush_lost(name)
         view = await self._context.coordinator.view(name)
         if view.token is not None and view.token.is_provisional and view.restored != view.durable:
             async with self._restorer.exclusive(await self._open_job(name), "a save"):
                 pass
+        return Ack()
 
     def _progress(self, request: ManagementRequest) -> Progress:
         """Report the bytes that a fork has copied or that this node has written for a save, if there are any."""
@@ -103,15 +116,8 @@ class CheckpointManager:
                 return Progress(id=request.id, what=what, done=min(done, total), total=total, unit="bytes")
         return Progress(id=request.id, what=f"working on job {request.job}", done=0, total=0)
 
-    async def handle_node(self, message: ManagementStep | ForwardedPin) -> NodeReply:
-        """Answer a request from a daemon."""
-        if isinstance(message, NodeSnapshotRequest):
-            return self.requester.handle(message)
-        if isinstance(message, PersistNewest) and message.only_after_loss:
-            await self._recover_shards(message.job)
-            return Ack()
-        if not isinstance(message, ForwardedPin):
-            return await self._local.handle(message)
+    async def on_forwarded_pin(self, message: ForwardedPin) -> PinReply:
+        """Coordinate a pin that another daemon has received."""
         # All ranks send the same pin at about the same time; they share one operation.
         key = (message.job, message.step, message.epoch, message.label, message.from_trainer)
         task = self._pending_pins.get(key)
@@ -120,30 +126,34 @@ class CheckpointManager:
             task.add_done_callback(lambda _: self._pending_pins.pop(key))
         return structs.replace(await asyncio.shield(task))
 
-    async def _run(self, peer: Peer, request: ManagementRequest, trainer: Client | None) -> Reply:
-        context = self._context
-        if isinstance(request, SaveRequest):
-            return await self._save(request)
-        if isinstance(request, PinRequest):
-            return await self._forward_pin(request, trainer)
-        if isinstance(request, UnpinRequest):
-            async with self._lock(request.job):
-                return await unpin(context, request)
-        if isinstance(request, _Fork):
-            await check_name_unused(context, check_job_name(request.new_job), request.job)
-            if isinstance(request, PartialForkRequest):
-                return await self._fork_partial(peer, request)
-            async with self._exclusive(request.new_job, "fork", peer):
-                reply = await fork(context, request)
-                await self._record_fork(request.new_job)
-                return reply
-        (await read_catalog(context, request.job)).check_exists()
-        async with self._exclusive(request.job, "rm", peer) as job:
-            return await Remover(context, self._restorer, job, request).run()
+    async def pin(self, peer: Peer, request: PinRequest) -> PinReply:
+        """Pin a checkpoint for a command or a trainer."""
+        return await self._forward_pin(request, self._clients.of_peer(peer))
 
-    async def _fork_partial(self, peer: Peer, request: PartialForkRequest) -> Reply:
+    async def unpin(self, peer: Peer, request: UnpinRequest) -> Reply:
+        """Remove pins."""
+        async with self._lock(request.job):
+            return await unpin(self._context, request)
+
+    async def remove(self, peer: Peer, request: RemoveRequest) -> Reply:
+        """Remove a job or one of its checkpoints."""
+        (await read_catalog(self._context, request.job)).check_exists()
+        async with self._exclusive(request.job, "rm", peer) as job:
+            return await Remover(self._context, self._restorer, job, request).run()
+
+    async def fork(self, peer: Peer, request: ForkRequest) -> Reply:
+        """Copy a checkpoint to a new job."""
+        await check_name_unused(self._context, check_job_name(request.new_job), request.job)
+        async with self._exclusive(request.new_job, "fork", peer):
+            reply = await fork(self._context, request)
+            await self._record_fork(request.new_job)
+            return reply
+
+    async def fork_partial(self, peer: Peer, request: PartialForkRequest) -> Reply:
+        """Make a new job from the shards that have survived, and older ones in place of the lost ones."""
         from baftd.daemon.management._partial_fork import fork_partial  # imports NumPy
 
+        await check_name_unused(self._context, check_job_name(request.new_job), request.job)
         (await read_catalog(self._context, request.job)).check_exists()
         # A start of the source job would overwrite the survivors' slots.
         async with self._exclusive(request.job, "fork", peer) as job, self._exclusive(request.new_job, "fork", peer):
@@ -158,7 +168,8 @@ class CheckpointManager:
         with noting_on_error(f"Job {new_job} was created all the same, and `baftd rm --job {new_job}` removes it."):
             await self._restorer.survey(new_job, hold=False)
 
-    async def _save(self, request: SaveRequest) -> SaveReply:
+    async def save(self, peer: Peer, request: SaveRequest) -> SaveReply:
+        """Save a job now, and pin that checkpoint if the request has a label."""
         if request.pin:
             check_pin_label(request.pin)
             if request.memory or self._context.tier is None:

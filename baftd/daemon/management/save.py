@@ -20,7 +20,7 @@ from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
 from baftd.wire.messages import Ack, SaveReply, SaveRequest
 from baftd.wire.messages._delegates import DelegatedSave
-from baftd.wire.messages.nodes import NodeSnapshotReply, PersistNewest, RankSnapshotState
+from baftd.wire.messages.nodes import PersistAfterLoss, PersistNewest, RankSnapshotState, RankStatesReply
 
 __all__ = ["JobSaver"]
 
@@ -33,7 +33,7 @@ SIGNAL_TIMEOUT = 600.0
 MAX_SNAPSHOTS = 5
 """Snapshots without a commit after which further ones no longer count as progress."""
 
-_Replies = Mapping[str, NodeSnapshotReply]
+_Replies = Mapping[str, RankStatesReply]
 
 
 class JobSaver:
@@ -81,10 +81,12 @@ class JobSaver:
         request = SaveRequest(name, delegated.timeout, delegated.memory, follows_progress=delegated.follows_progress)
         if delegated.signaled is not None:
             signaled, step = read_token(delegated.signaled[0]), delegated.signaled[1]
-            return await self._save_running(request, signaled, step, await self._requester.broadcast(name, signaled))
+            return await self._save_running(
+                request, signaled, step, await self._requester.collect_states(name, signaled)
+            )
         view = await required_view(context, name)
         token = view.token
-        replies = await self._requester.broadcast(name, token) if token is not None else {}
+        replies = await self._requester.collect_states(name, token) if token is not None else {}
         ranks = _ranks(replies)
         if token is not None and ranks:
             return await self._save_running(request, token, max(rank.finished_step for rank in ranks), replies)
@@ -207,12 +209,12 @@ class JobSaver:
         if holders:
             await self._ask_holder(
                 context.node if context.node in holders else holders[0],
-                PersistNewest(node=context.node, job=catalog.job, only_after_loss=True),
+                PersistAfterLoss(node=context.node, job=catalog.job),
             )
 
     # ------------------------------------------------------------------ durable tier
 
-    async def _ask_holder(self, holder: str, request: PersistNewest) -> None:
+    async def _ask_holder(self, holder: str, request: PersistNewest | PersistAfterLoss) -> None:
         timeout = self._context.settings.durable_timeout + METADATA_TIMEOUT
         await ask_node(self._context, holder, request, Ack, timeout, follow=WRITES)
 

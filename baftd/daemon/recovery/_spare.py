@@ -19,7 +19,7 @@ from baftd.daemon.recovery.reclaim import MemoryReclaimer
 from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
+from baftd.wire.messages.nodes import SlotNeedsReply, SlotNeedsRequest
 
 POLL_INTERVAL = 0.1
 RETRY_DELAY = 30.0
@@ -120,8 +120,8 @@ class Spare:
             if has_moved and job is not None and job.token == view.token and not self._reclaimer.in_use(name):
                 self._reclaimer.remove(name, "its shards have moved to other nodes")
         elif is_spare and view.has_own_commit and not view.finished:  # All ranks have registered by then.
-            request = InventoryRequest(node=context.node, job=name, shards=False)
-            answers = await ask_nodes(context, roster.members, request, InventoryReply, 1.0)
+            request = SlotNeedsRequest(node=context.node, job=name)
+            answers = await ask_nodes(context, roster.members, request, SlotNeedsReply, 1.0)
             if members := [reply.slots for reply in answers.replies.values() if reply.slots]:
                 self._slots, self._allocate_at = SpareSlots(await self._open_job(name), members), 0.0
 

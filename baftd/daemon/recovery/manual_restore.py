@@ -87,11 +87,9 @@ class ManualRestoreHandler:
         self._known_jobs = known_jobs
         self._commands: dict[str, _Command] = {}
 
-    async def restore(self, peer: Peer, message: RestoreRequest) -> None:
+    async def restore(self, peer: Peer, message: RestoreRequest) -> RestoreReply:
         """Answer a command on this node, and report the progress to it."""
-        self._context.server.send(
-            peer, await self.select(message, f"pid {peer.pid} on node {self._context.node}", peer)
-        )
+        return await self.select(message, f"pid {peer.pid} on node {self._context.node}", peer)
 
     async def select(self, message: RestoreRequest, sender: str, peer: Peer | None = None) -> RestoreReply:
         """Select the checkpoint that the job resumes from next. With `dry_run`, only report the selection."""
@@ -110,10 +108,6 @@ class ManualRestoreHandler:
             raise _canceled_error(message.job)
         return command.task.result()
 
-    async def answer_query(self, peer: Peer, message: RestoreQuery) -> None:
-        """Answer a command on this node."""
-        self._context.server.send(peer, await self.query(message))
-
     async def query(self, message: RestoreQuery) -> RestoreState:
         """Return the state of a command's restore, after canceling it if that is requested and still possible."""
         command = self._find_command(message.command)
@@ -125,7 +119,6 @@ class ManualRestoreHandler:
         changes = command.selection.describe_changes() if command.selection is not None else ""
         progress = command.progress(self._context.clock())
         return RestoreState(
-            id=message.id,
             is_known=command.task is not None,
             progress=progress,
             is_applied=command.is_applied,
@@ -211,7 +204,6 @@ class ManualRestoreHandler:
             ) from error
         plan, survey, lost = restore.plan, restore.survey, restore.lost_steps
         reply = RestoreReply(
-            id=message.id,
             job=job.name,
             epoch=plan.checkpoint.epoch if plan.checkpoint else 0,
             step=plan.step,

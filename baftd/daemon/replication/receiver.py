@@ -67,7 +67,7 @@ class ReplicaReceiver:
     async def probe(self, job: LocalJob, message: ReplicaProbeRequest) -> ReplicaProbeReply:
         """Report whether ranks of the attempt train on this node and, if asked, its sketch and its capacity."""
         takes_part = job.machine.participates_in(read_token(message.token))
-        reply = ReplicaProbeReply(takes_part=takes_part, stopping=self._context.is_shutting_down)
+        reply = ReplicaProbeReply(takes_part=takes_part)
         head, placement = job.machine.history.head, job.replicas.placement
         if not reply.takes_part or head is None:
             return reply

@@ -19,7 +19,16 @@ from baftd.daemon.runtime._progress import DIGESTS, Kinds
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import BaftError, ProtocolError, Unreachable
 from baftd.wire.messages._delegates import DelegatedRequest, IdleQuery, ShardCount, ShardCountQuery, SpreadEnd
-from baftd.wire.messages.nodes import CapacityRequest, CopyShard, InventoryReply, InventoryRequest, NodeRequest, Relay
+from baftd.wire.messages.nodes import (
+    CopyShard,
+    ExpediteWrites,
+    IdleProbe,
+    IdleTimes,
+    InventoryReply,
+    InventoryRequest,
+    NodeRequest,
+    WritesExpedited,
+)
 from baftd.wire.records import read_inventory
 
 REQUEST_TIMEOUT = 3.0
@@ -80,8 +89,8 @@ async def ask_node(
     With `follow`, the timeout starts again whenever such work makes progress for the request's job on that node.
     If it includes durable writes, in which all nodes take part, progress on any node counts.
     """
-    if follow and node != context.node and not isinstance(request, CapacityRequest | Relay):
-        job = request.new_job if isinstance(request, CopyShard) else request.job
+    job = request.new_job if isinstance(request, CopyShard) else getattr(request, "job", "")
+    if follow and job and node != context.node:
         answer = start_optional_task(context.ask(node, request, timeout=MAX_REQUEST_SECONDS))
         stall = start_optional_task(until_stalled(context, job, timeout, follow, None if "write" in follow else [node]))
         try:
@@ -226,13 +235,6 @@ async def ask_any_delegate(context: DaemonContext, request: DelegatedRequest, re
     )
 
 
-async def ask_through_delegate(
-    context: DaemonContext, request: DelegatedRequest, reply_type: type[T], directly: object
-) -> T:
-    """See `ask_any_delegate`."""
-    return await ask_any_delegate(context, request, reply_type)
-
-
 async def idle_seconds(
     context: DaemonContext, job: str, kinds: Kinds, enough: float, nodes: Collection[str] | None = None
 ) -> float:
@@ -248,30 +250,30 @@ async def idle_seconds(
     rounded = 2.0 ** floor(log2(enough)) if 0 < enough < inf else max(enough, 0.0)
     query = IdleQuery(node=context.node, job=job, kinds=list(kinds), enough=rounded)
     try:
-        reply = await ask_any_delegate(context, query, InventoryReply)
+        reply = await ask_any_delegate(context, query, IdleTimes)
     except Unreachable:
         return own
-    return min(own, _least_idle(reply.idle, kinds))
+    return min(own, _least_idle(reply.seconds, kinds))
 
 
-async def answer_idle_query(context: DaemonContext, query: IdleQuery) -> InventoryReply:
+async def answer_idle_query(context: DaemonContext, query: IdleQuery) -> IdleTimes:
     """Combine this node's idle times with those of all others."""
     idle = context.workers.progress.idle(query.job)
     if _least_idle(idle, query.kinds) >= query.enough:
         remote = await _collect_idle(context, await live_peers(context), query.job, query.kinds, query.enough)
         idle = _merge_idle([idle, remote])
-    return InventoryReply(idle=idle)
+    return IdleTimes(idle)
 
 
 async def _collect_idle(
     context: DaemonContext, nodes: Iterable[str], job: str, kinds: Collection[str], enough: float
 ) -> dict[str, float]:
-    def is_enough(reply: InventoryReply) -> bool:
-        return _least_idle(reply.idle, kinds) < enough
+    def is_enough(reply: IdleTimes) -> bool:
+        return _least_idle(reply.seconds, kinds) < enough
 
-    request = InventoryRequest(node=context.node, job=job, shards=False)
-    answers = await ask_nodes(context, nodes, request, InventoryReply, until_any=is_enough)
-    return _merge_idle(reply.idle for reply in answers.replies.values())
+    request = IdleProbe(node=context.node, job=job)
+    answers = await ask_nodes(context, nodes, request, IdleTimes, until_any=is_enough)
+    return _merge_idle(reply.seconds for reply in answers.replies.values())
 
 
 def _merge_idle(reports: Iterable[Mapping[str, float]]) -> dict[str, float]:
@@ -331,22 +333,21 @@ def _decode_shards(reply: InventoryReply) -> Iterator[StoredShard]:
         yield from read_inventory(record).shards
 
 
-async def expedite_writes(context: DaemonContext, nodes: Iterable[str], job: str) -> Answers[InventoryReply]:
+async def expedite_writes(context: DaemonContext, nodes: Iterable[str], job: str) -> Answers[WritesExpedited]:
     """Have `nodes` finish a job's snapshots and stop throttling its durable writes."""
-    request = InventoryRequest(node=context.node, job=job, shards=False, rescue=True, ends=True)
-    return await ask_nodes(context, nodes, request, InventoryReply)
+    return await ask_nodes(context, nodes, ExpediteWrites(node=context.node, job=job), WritesExpedited)
 
 
 async def expedite_all_writes(context: DaemonContext, job: str) -> bool:
     """Have `expedite_writes` called for all live nodes. Return True if a trainer has died, finished or left."""
-    reply = await ask_any_delegate(context, SpreadEnd(node=context.node, job=job), InventoryReply)
-    return reply.broken
+    reply = await ask_any_delegate(context, SpreadEnd(node=context.node, job=job), WritesExpedited)
+    return reply.has_lost_trainer
 
 
-async def spread_end(context: DaemonContext, job: str) -> InventoryReply:
+async def spread_end(context: DaemonContext, request: SpreadEnd) -> WritesExpedited:
     """Call `expedite_writes` for this node and all other live ones, and combine the replies."""
-    answers = await expedite_writes(context, [context.node, *await live_peers(context)], job)
-    return InventoryReply(broken=any(reply.broken for reply in answers.replies.values()))
+    answers = await expedite_writes(context, [context.node, *await live_peers(context)], request.job)
+    return WritesExpedited(has_lost_trainer=any(reply.has_lost_trainer for reply in answers.replies.values()))
 
 
 async def count_shards(

@@ -20,12 +20,12 @@ from baftd.supervision._inquiry import answer_inquiry
 from baftd.wire._cluster_timing import round_seconds
 from baftd.wire.messages._gathering import EvidenceQuery, EvidenceSummary, Query, RanksQuery, RanksSummary
 from baftd.wire.messages.nodes import (
-    CapacityReply,
-    CapacityRequest,
+    EvidenceReply,
+    EvidenceRequest,
     GatherReply,
     GatherRequest,
-    NodeSnapshotReply,
-    NodeSnapshotRequest,
+    RankStatesReply,
+    RankStatesRequest,
 )
 from baftd.wire.messages.operator import RankProgress
 
@@ -94,11 +94,11 @@ class Gatherer:
 
     async def _gather_ranks(self, job: str, query: RanksQuery) -> RanksSummary:
         context = self._context
-        request = NodeSnapshotRequest(node=context.node, job=job, token=query.token)  # requests no snapshot
+        request = RankStatesRequest(node=context.node, job=job, token=query.token)
         others = [node for node in await self._nodes_of(job) if node not in query.suspects]
         live, suspects = await asyncio.gather(
-            ask_nodes(context, others, request, NodeSnapshotReply, _live_timeout(query, len(others))),
-            ask_nodes(context, query.suspects, request, NodeSnapshotReply, query.timeout),
+            ask_nodes(context, others, request, RankStatesReply, _live_timeout(query, len(others))),
+            ask_nodes(context, query.suspects, request, RankStatesReply, query.timeout),
         )
         # A node that has only lost Redis still answers, if only with an error.
         unreachable = [node for node, error in suspects.errors.items() if isinstance(error, Unreachable)]
@@ -115,16 +115,13 @@ async def ask_for_evidence(
     context: DaemonContext, nodes: Sequence[str], job: str, epoch: int, timeout: float = EVIDENCE_TIMEOUT
 ) -> dict[str, Evidence]:
     """Return the evidence about an epoch of those `nodes` that have any and answer in time."""
-    request = CapacityRequest(node=context.node, evidence_of=(job, epoch))
-    peers = [node for node in nodes if node != context.node]
-    answers = await ask_nodes(context, peers, request, CapacityReply, timeout)
+    request = EvidenceRequest(node=context.node, job=job, epoch=epoch)
+    answers = await ask_nodes(context, nodes, request, EvidenceReply, timeout)
     found = {node: reply.evidence for node, reply in answers.replies.items()}
-    if context.node in nodes:
-        found[context.node] = context.incidents.evidence(job, epoch)
     return {node: evidence for node, evidence in found.items() if evidence is not None}
 
 
-def summarize_ranks(replies: Mapping[str, NodeSnapshotReply], world: int, unreachable: list[str]) -> RanksSummary:
+def summarize_ranks(replies: Mapping[str, RankStatesReply], world: int, unreachable: list[str]) -> RanksSummary:
     """Reduce the nodes' answers to a size that does not depend on their number, apart from the missing ranks."""
     ranks = [
         RankProgress(rank.rank, node, rank.finished_step, rank.waiting, rank.silent)

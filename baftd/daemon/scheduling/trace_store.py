@@ -86,6 +86,4 @@ class TraceStore:
         begin = min((step.begun for step in found), default=0)
         end = max((step.begun + step.period for step in found), default=-1)
         work = [DaemonSpan(**span._asdict()) for span in spans.within(begin, end)] if found else []
-        return TraceReply(
-            id=message.id, job=message.job, node=node, epoch=epoch, kept=self.step_range(), steps=found, spans=work
-        )
+        return TraceReply(job=message.job, node=node, epoch=epoch, kept=self.step_range(), steps=found, spans=work)

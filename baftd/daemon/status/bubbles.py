@@ -107,7 +107,6 @@ def _rank_status(timings: AttemptTimings, rank: int, interval: int) -> RankPacin
 async def bubble_report(job: LocalJob, timings: AttemptTimings, message: BubblesRequest) -> BubblesReply:
     """Return the predicted and measured bubbles of this node's ranks, for the attempt of `timings`."""
     reply = BubblesReply(
-        id=message.id,
         job=job.name,
         epoch=timings.epoch,
         steps=0,

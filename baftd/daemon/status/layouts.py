@@ -34,7 +34,6 @@ async def describe_layout(context: DaemonContext, jobs: Mapping[str, LocalJob], 
     epoch, world = token_from_record(first["token"]).epoch, int(first["world"])
     interval, stall_seconds = context.settings.interval, _stall_seconds(job, epoch)
     reply = LayoutReply(
-        id=message.id,
         job=job.name,
         epoch=epoch,
         world=world,

@@ -62,7 +62,7 @@ class CheckpointLister:
         rows = [row for name in names for row in await self._rows(name, durable_errors, unreachable)]
         problem = durable_errors[0][:4000] if durable_errors else ""
         absent = join_limited(list(unreachable))[:4000]
-        return ListReply(id=message.id, rows=rows, durable_problem=problem, absent=absent)
+        return ListReply(rows=rows, durable_problem=problem, absent=absent)
 
     async def locate(
         self, name: str, durable_errors: list[str], unreachable: dict[str, None]

@@ -10,7 +10,7 @@ from baftd.checkpoint.model.membership import running_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 from baftd.wire._cluster_timing import round_seconds
-from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
+from baftd.wire.messages.nodes import NodeStatusReply, NodeStatusRequest
 
 __all__ = ["REPORT_TIMEOUT", "PeerReports"]
 
@@ -29,7 +29,7 @@ class PeerReports:
         self._context = context
         self._nodes = NodeView()
         self._requests: dict[str, asyncio.Task[None]] = {}
-        self._results: dict[str, tuple[float, CapacityReply | str]] = {}
+        self._results: dict[str, tuple[float, NodeStatusReply | str]] = {}
         """Node -> the time of its last result, and its report or why there is none."""
 
     def set_nodes(self, nodes: NodeView) -> None:
@@ -59,9 +59,9 @@ class PeerReports:
         if self._requests:
             await asyncio.wait(list(self._requests.values()), timeout=wait)
 
-    def reports(self) -> dict[str, CapacityReply]:
+    def reports(self) -> dict[str, NodeStatusReply]:
         """Return the recent reports, sorted by node."""
-        return {node: result for node, result in self._recent() if isinstance(result, CapacityReply)}
+        return {node: result for node, result in self._recent() if isinstance(result, NodeStatusReply)}
 
     @property
     def is_complete(self) -> bool:
@@ -72,7 +72,7 @@ class PeerReports:
         """Return why each node that was recently asked in vain did not answer."""
         return {node: result for node, result in self._recent() if isinstance(result, str)}
 
-    def _recent(self) -> list[tuple[str, CapacityReply | str]]:
+    def _recent(self) -> list[tuple[str, NodeStatusReply | str]]:
         oldest = self._context.clock() - MAX_AGE - 2 * AGE_PER_NODE * len(self._nodes)
         peers = self._peers if self._results else ()
         return [
@@ -82,8 +82,8 @@ class PeerReports:
     async def _ask(self, node: str) -> None:
         context = self._context
         try:
-            reply = await context.ask(node, CapacityRequest(node=context.node, status=True), timeout=self.timeout)
-            result = reply if isinstance(reply, CapacityReply) else f"it replied with {type(reply).__name__}."
+            reply = await context.ask(node, NodeStatusRequest(node=context.node), timeout=self.timeout)
+            result = reply if isinstance(reply, NodeStatusReply) else f"it replied with {type(reply).__name__}."
         except BaftError as error:
             result = error.message[:4000]
         finally:

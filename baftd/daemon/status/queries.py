@@ -1,4 +1,4 @@
-"""Route the queries of `baftd status`, `list`, `show`, `verify`, `plan` and `trace`, and answer heartbeats."""
+"""Answer the queries of `baftd status`, `list`, `show`, `verify`, `plan` and `trace`, and heartbeats."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.scheduling.planner import AttemptTimings
 from baftd.daemon.status.bubbles import bubble_report
 from baftd.daemon.status.health import host_problems, job_problems
 from baftd.daemon.status.layouts import describe_layout
@@ -20,14 +21,12 @@ from baftd.errors import UsageError
 from baftd.wire.messages import (
     BubblesReply,
     BubblesRequest,
+    LayoutReply,
     LayoutRequest,
-    ListRequest,
     Ping,
     Pong,
-    StatusRequest,
     TraceReply,
     TraceRequest,
-    VerifyRequest,
 )
 from baftd.wire.messages._roster import RosterReply
 from baftd.wire.messages.keepalive import Problem
@@ -57,7 +56,7 @@ class QueryHandler:
         lister = CheckpointLister(context, jobs, restorer)
         self.known_jobs = lister.known_jobs
         self.list_checkpoints = lister.list_checkpoints
-        self._verifier = CheckpointVerifier(context, jobs, lister)
+        self.verifier = CheckpointVerifier(context, jobs, lister)
         self.activity = ActivityTracker(context, jobs, read_rosters)
         self.reporter = StatusReporter(context, jobs, replicators, restorer, self.activity, started, http_url)
         context.server.on_ping = self._heartbeat
@@ -87,25 +86,22 @@ class QueryHandler:
             job.log.exception("health_check_failed")
         return pong
 
-    async def handle(
-        self,
-        peer: Peer,
-        message: StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest,
-    ) -> None:
-        """Answer one query."""
-        if isinstance(message, StatusRequest):
-            self._context.server.send(peer, await self.reporter.status(message))
-        elif isinstance(message, ListRequest):
-            self._context.server.send(peer, await self.list_checkpoints(message))
-        elif isinstance(message, LayoutRequest):
-            self._context.server.send(peer, await describe_layout(self._context, self._jobs, message))
-        elif isinstance(message, BubblesRequest | TraceRequest):
-            self._context.server.send(peer, await self._timings_reply(message))
-        else:
-            self._context.server.send(peer, await self._verifier.verify(peer, message))
+    async def layout(self, message: LayoutRequest) -> LayoutReply:
+        """Report the tensor ranges that each rank holds."""
+        return await describe_layout(self._context, self._jobs, message)
 
-    async def _timings_reply(self, message: BubblesRequest | TraceRequest) -> BubblesReply | TraceReply:
-        """Answer a query about the step timings that ranks have reported."""
+    async def bubbles(self, message: BubblesRequest) -> BubblesReply:
+        """Summarize the windows in which a job's ranks wait."""
+        job, timings = self._find_timings(message)
+        return await bubble_report(job, timings, message)
+
+    def trace(self, message: TraceRequest) -> TraceReply:
+        """Return the timings of a job's recent steps."""
+        job, timings = self._find_timings(message)
+        return timings.traces.reply(message, self._context.node, timings.epoch, job.spans)
+
+    def _find_timings(self, message: BubblesRequest | TraceRequest) -> tuple[LocalJob, AttemptTimings]:
+        """Return a job and the step timings that its ranks have reported, or raise `UsageError`."""
         job = self._jobs.get(message.job)
         if job is None:
             raise UsageError(
@@ -119,6 +115,4 @@ class QueryHandler:
                 f"started, {self._context.clock() - self._started:.0f} s ago, or the job has finished.",
                 hint="Timings exist from a job's first step until it finishes. `baftd status` shows the running jobs.",
             )
-        if isinstance(message, BubblesRequest):
-            return await bubble_report(job, timings, message)
-        return timings.traces.reply(message, self._context.node, timings.epoch, job.spans)
+        return job, timings

@@ -27,7 +27,7 @@ async def rank_progress(
     job = jobs.get(name or "")
     if job is None or job.token is None:
         return None
-    replies = await SnapshotRequester(context, jobs).broadcast(job.name, job.token)  # requests no snapshot
+    replies = await SnapshotRequester(context, jobs).collect_states(job.name, job.token)
     return [
         RankProgress(rank.rank, node, rank.finished_step, rank.waiting, rank.silent)
         for node, reply in replies.items()

@@ -50,7 +50,7 @@ from baftd.wire.messages import (
     StatusReply,
     StatusRequest,
 )
-from baftd.wire.messages.nodes import CapacityReply
+from baftd.wire.messages.nodes import NodeStatusReply
 from baftd.wire.messages.progress import JobProgress, JobReport
 
 __all__ = ["StatusReporter", "private_rss_bytes"]
@@ -230,7 +230,6 @@ class StatusReporter:
         """Return the status, without what Redis, other nodes and the durable tier fail to supply in time."""
         context = self._context
         reply = await (self._node_status(message.job) if message.local else self._cluster_status(message))
-        reply.id = message.id
         reply.finished = {
             name: record.step
             for name, record in context.activity.records.items()
@@ -290,9 +289,9 @@ class StatusReporter:
         self._add_progress(reply, None)
         return reply
 
-    def node_report(self) -> CapacityReply:
+    def node_report(self) -> NodeStatusReply:
         """Return what other nodes show of this one."""
-        return CapacityReply(free=0, faults=self._context.faults.current(), jobs=self._activity.reports())
+        return NodeStatusReply(faults=self._context.faults.current(), jobs=self._activity.reports())
 
     def _drop_erased_steps(self, jobs: Sequence[JobStatus]) -> None:
         """Remove the steps that the coordinator remembers, if all nodes report that they have nothing in memory."""

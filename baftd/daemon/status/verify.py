@@ -85,7 +85,6 @@ class CheckpointVerifier:
         history = await self._context.coordinator.history(message.job)  # with the quarantines as they are now
         return structs.replace(
             build_report(findings, durable_errors[0] if durable_errors else ""),
-            id=message.id,
             elsewhere=sorted(elsewhere),
             none_whole=not any(checkpoint_row(message.job, one, found[one], history, view).tiers for one in chosen),
             absent=join_limited(list(unreachable))[:4000],

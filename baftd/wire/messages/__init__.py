@@ -219,7 +219,6 @@ __all__ = [
     "StatusReply",
     "StatusRequest",
     "StopRequest",
-    "SupervisorRequest",
     "TerminationNotice",
     "TerminationRequest",
     "Tier",
@@ -237,15 +236,13 @@ __all__ = [
 ManagementRequest: TypeAlias = (
     PinRequest | UnpinRequest | ForkRequest | PartialForkRequest | RemoveRequest | SaveRequest
 )
-SupervisorRequest: TypeAlias = (
-    HangReport | AttemptEnded | RestartNotice | TerminationAhead | FailuresRequest | HeadRequest | IncidentSync
-)
 
 Request: TypeAlias = (
     Hello | Resume | Restored | Declare | ReserveBuffers | Begin | Seal | Skip | Save | Finish
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
-    | RestoreRequest | RestoreQuery | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest
+    | RestoreRequest | RestoreQuery | GcRequest | PrefetchRequest | StopRequest | ManagementRequest
+    | HangReport | AttemptEnded | RestartNotice | TerminationAhead | FailuresRequest | HeadRequest | IncidentSync
     | RosterSync | RosterRequest | WarmImports | RunsRequest | IdleRequest | LeaseChunks | ListShards
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""

@@ -89,13 +89,13 @@ class SpreadSnapshot(NodeMessage, tag="spread_snapshot"):
 
 
 class SpreadEnd(NodeMessage, tag="spread_end"):
-    """Send an `InventoryRequest` with `ends` to all nodes. Reply: an `InventoryReply` with only `broken`."""
+    """Send `ExpediteWrites` to all nodes. Reply: `WritesExpedited`, for all of them."""
 
     job: Job
 
 
 class IdleQuery(NodeMessage, tag="idle_query"):
-    """Ask when work of `kinds` last moved a job's data on any node. Reply: an `InventoryReply` with only `idle`."""
+    """Ask when work of `kinds` last moved a job's data on any node. Reply: `IdleTimes`."""
 
     job: Job
     kinds: list[Name]

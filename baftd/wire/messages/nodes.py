@@ -39,59 +39,6 @@ from baftd.wire.messages.operator import HostFault
 from baftd.wire.messages.progress import JobReport
 from baftd.wire.messages.saving import SaveReply
 
-__all__ = [
-    "BadShard",
-    "CapacityReply",
-    "CapacityRequest",
-    "CatalogEntry",
-    "CatalogRequest",
-    "CommitFork",
-    "CopyShard",
-    "DeleteDurable",
-    "DropMemory",
-    "EncodeParityRequest",
-    "FetchOffer",
-    "FetchRequest",
-    "FinalizeRequest",
-    "ForwardedPin",
-    "InterimCall",
-    "InterimInvitation",
-    "InterimProbe",
-    "InterimProbeReply",
-    "InterimReply",
-    "InterimRequest",
-    "InventoryReply",
-    "InventoryRequest",
-    "LiveTrainer",
-    "LoadShardsReply",
-    "LoadShardsRequest",
-    "ManagementStep",
-    "NodeCatalog",
-    "NodeMessage",
-    "NodeReply",
-    "NodeRequest",
-    "NodeSnapshotReply",
-    "NodeSnapshotRequest",
-    "PatchRequest",
-    "PersistCheckpoint",
-    "PersistNewest",
-    "RankDied",
-    "RankPresence",
-    "RankSnapshotState",
-    "RebuildOffer",
-    "RebuildRequest",
-    "RendezvousReply",
-    "RendezvousRequest",
-    "ReplicaProbeReply",
-    "ReplicaProbeRequest",
-    "ReplicateReply",
-    "ReplicateRequest",
-    "ShardCopied",
-    "UpdateTags",
-    "WireTag",
-]
-
-
 # ---------------------------------------------------------------- rendezvous
 
 
@@ -170,16 +117,11 @@ class InventoryRequest(NodeMessage, tag="holdings_request"):
     shards: bool = True
     """Include the shards in memory."""
     hold: bool = False
-    """Do not overwrite those shards until `LoadShardsRequest` arrives, or for one minute."""
+    """Keep those shards until `LoadShardsRequest` arrives, or for one minute. A second request would come too late."""
     durable: bool = False
     """Include the shards in the node's durable directory."""
     rescue: bool = False
     """The sender is salvaging a dead rank's snapshot, so do not wait for other salvage operations."""
-    ends: bool = False
-    """The sender's trainers received SIGTERM and are waiting for the current durable write."""
-    report_parent: tuple[WireToken, list[Rank]] | None = None
-    """Report these ranks' shards of the checkpoint that the epoch starts from, although no process has loaded them."""
-    digests: DigestQuery | None = None
     waits_for_store: bool = False
     """Wait for a throttled object store, instead of reporting it as unreadable."""
     epochs: bool = True
@@ -199,15 +141,6 @@ class LiveTrainer(Struct, frozen=True, kw_only=True):
     pid: Count
 
 
-class SlotNeed(Struct, frozen=True):
-    """The slots that a rank keeps allocated."""
-
-    rank: Rank
-    capacity: Count
-    count: Count
-    numa_node: int
-
-
 class InventoryReply(Message, tag="holdings"):
     """Reply to `InventoryRequest`."""
 
@@ -223,13 +156,44 @@ class InventoryReply(Message, tag="holdings"):
     """Why the requested durable inventory could not be read."""
     relocated: Text = ""
     """Why the job must not start: its durable directory was renamed or copied from another job."""
-    idle: dict[Text, float] = {}
-    """Seconds since each kind of work last moved the job's data on this node."""
-    slots: list[SlotNeed] = []
-    """Those of the newest attempt's registered ranks on this node, by rank. A spare allocates the same."""
-    digests: DigestReport | None = None
     report: JobReport | None = None
     """What the node reports for `baftd status`, if it has the job open."""
+
+
+class SlotNeedsRequest(NodeMessage, tag="slot_needs_request"):
+    """Ask which slots a node's ranks keep, so that a spare can allocate the same. Reply: `SlotNeedsReply`."""
+
+    job: Job
+
+
+class SlotNeed(Struct, frozen=True):
+    """The slots that a rank keeps allocated."""
+
+    rank: Rank
+    capacity: Count
+    count: Count
+    numa_node: int
+
+
+class SlotNeedsReply(Message, tag="slot_needs_reply"):
+    """Reply to `SlotNeedsRequest`."""
+
+    slots: list[SlotNeed] = []
+    """Those of the newest attempt's registered ranks on this node, by rank."""
+
+
+class DigestRequest(NodeMessage, tag="digest_request"):
+    """Ask for the digests of replicated tensors, to compare them between nodes. Reply: `DigestReply`."""
+
+    job: Job
+    query: DigestQuery
+
+
+class DigestReply(Message, tag="digest_reply"):
+    """Reply to `DigestRequest`."""
+
+    report: DigestReport | None = None
+    """None if the query's attempt is not the node's current one."""
 
 
 class LoadShardsRequest(NodeMessage, tag="bring"):
@@ -348,8 +312,6 @@ class ReplicaProbeReply(Message, tag="keeper_reply"):
     """Reply to `ReplicaProbeRequest`."""
 
     takes_part: bool = False
-    stopping: bool = False
-    """The daemon is shutting down, so its node may be about to lose its memory."""
     shard_bytes: Count = 0
     """The size of the node's own shards at that step."""
     capacity: Count = 0
@@ -359,6 +321,21 @@ class ReplicaProbeReply(Message, tag="keeper_reply"):
     has_step: bool = False
     ranks: Count = 0
     """The number of its shards at that step that this attempt has saved."""
+
+
+class ParticipationRequest(NodeMessage, tag="participation_request"):
+    """Ask whether a node still takes part in an attempt. Reply: `ParticipationReply`."""
+
+    job: Job
+    token: WireToken
+
+
+class ParticipationReply(Message, tag="participation_reply"):
+    """Reply to `ParticipationRequest`."""
+
+    takes_part: bool = False
+    stopping: bool = False
+    """The daemon is shutting down, so its node may be about to lose its memory."""
 
 
 class ReplicateRequest(NodeMessage, tag="keep"):
@@ -453,6 +430,19 @@ class RunProbeReply(Message, tag="run_probe_reply"):
     silent: float
 
 
+class EvidenceRequest(NodeMessage, tag="evidence_request"):
+    """Ask what a node's `baftd run` has seen of the failure in a fencing epoch. Reply: `EvidenceReply`."""
+
+    job: Job
+    epoch: Count
+
+
+class EvidenceReply(Message, tag="evidence_reply"):
+    """Reply to `EvidenceRequest`."""
+
+    evidence: Evidence | None = None
+
+
 class GatherRequest(NodeMessage, tag="gather_request"):
     """Have the receiver put a question to all nodes of a job. Reply: `GatherReply`."""
 
@@ -485,31 +475,77 @@ class RelayReply(Message, tag="relay_reply"):
     data: bytes
 
 
-class CapacityRequest(NodeMessage, tag="room_request"):
+class CapacityRequest(NodeMessage, tag="capacity_request"):
     """Ask how much memory a node has available for replicas. Reply: `CapacityReply`."""
 
-    status: bool = False
-    """Ask for the node's status instead, which needs no I/O."""
-    lease_expired: bool = False
-    """The receiver's lease has expired in the sender's Redis."""
-    evidence_of: tuple[Job, Count] | None = None
-    """Ask only for the evidence about a job's epoch."""
 
-
-class CapacityReply(Message, tag="room"):
+class CapacityReply(Message, tag="capacity_reply"):
     """Reply to `CapacityRequest`."""
 
     free: Count
-    """Bytes of shared memory available for slots and replicas. Not measured for a status request."""
-    faults: list[HostFault] = []
-    jobs: list[JobReport] = []
-    """Empty unless the status was requested."""
-    renews_lease: bool = False
-    """In reply to `lease_expired`: the node has been renewing its lease, so it uses another Redis."""
-    evidence: Evidence | None = None
+    """Bytes of shared memory available for slots and replicas."""
+
+
+class NodeStatusRequest(NodeMessage, tag="node_status_request"):
+    """Ask for a node's faults and jobs, which needs no I/O. Reply: `NodeStatusReply`."""
+
+
+class NodeStatusReply(Message, tag="node_status_reply"):
+    """Reply to `NodeStatusRequest`."""
+
+    faults: list[HostFault]
+    jobs: list[JobReport]
+
+
+class LeaseExpired(NodeMessage, tag="lease_expired"):
+    """The receiver's lease has expired in the sender's Redis. Reply: `LeaseExpiredReply`."""
+
+
+class LeaseExpiredReply(Message, tag="lease_expired_reply"):
+    """Reply to `LeaseExpired`."""
+
+    renews_lease: bool
+    """The node has been renewing its lease, so it uses another Redis."""
 
 
 # ---------------------------------------------------------------- durable directories
+
+
+class ExpediteWrites(NodeMessage, tag="expedite_writes"):
+    """Finish a job's snapshots and stop throttling its durable writes for a while. Reply: `WritesExpedited`."""
+
+    job: Job
+
+
+class WritesExpedited(Message, tag="writes_expedited"):
+    """Reply to `ExpediteWrites`."""
+
+    has_lost_trainer: bool = False
+    """A trainer of the running attempt has died, finished or left."""
+
+
+class IdleProbe(NodeMessage, tag="idle_probe"):
+    """Ask when a node last moved a job's data, to tell slow work from stalled work. Reply: `IdleTimes`."""
+
+    job: Job
+
+
+class IdleTimes(Message, tag="idle_times"):
+    """Reply to `IdleProbe`."""
+
+    seconds: dict[Text, float] = {}
+    """The time since each kind of work last made progress."""
+
+
+class ReportParent(NodeMessage, tag="report_parent"):
+    """Report these ranks' shards of the checkpoint that an attempt starts from, although none has loaded. Reply: `Ack`.
+
+    The coordinator can then select that checkpoint for a durable write.
+    """
+
+    job: Job
+    token: WireToken
+    ranks: list[Rank]
 
 
 class FinalizeRequest(NodeMessage, tag="name_checkpoint"):
@@ -725,13 +761,19 @@ class DeleteDurable(NodeMessage, tag="delete_durable"):
 # ---------------------------------------------------------------- snapshots on demand
 
 
-class NodeSnapshotRequest(NodeMessage, tag="node_snapshot_request"):
-    """Pass a `SnapshotRequest` on to the node's trainers. Reply: `NodeSnapshotReply`."""
+class RankStatesRequest(NodeMessage, tag="rank_states_request"):
+    """Ask how far the node's trainers of an attempt are. Reply: `RankStatesReply`."""
 
     job: Job
     token: WireToken
-    step: Count = 0
-    """0 requests no snapshot, only the reply."""
+
+
+class NodeSnapshotRequest(NodeMessage, tag="node_snapshot_request"):
+    """Pass a `SnapshotRequest` on to the node's trainers. Reply: `RankStatesReply`."""
+
+    job: Job
+    token: WireToken
+    step: Count
     active: bool = True
 
 
@@ -742,15 +784,14 @@ class RankSnapshotState(Struct, frozen=True, kw_only=True):
     finished_step: Count
     sealed_step: Count
     """The newest step of this attempt that the rank holds in a slot, or 0."""
-    accepts_requests: bool = True
     waiting: bool = False
     """See `Ping.waiting`."""
     silent: float = 0.0
     """Seconds since its last message."""
 
 
-class NodeSnapshotReply(Message, tag="node_snapshot_reply"):
-    """Reply to `NodeSnapshotRequest`."""
+class RankStatesReply(Message, tag="rank_states_reply"):
+    """Reply to `RankStatesRequest` and `NodeSnapshotRequest`."""
 
     ranks: list[RankSnapshotState] = []
     last_skip: Text = ""
@@ -761,8 +802,12 @@ class PersistNewest(NodeMessage, tag="persist_newest"):
     """Make the newest checkpoint in memory durable, and wait for the write. Reply: `Ack`."""
 
     job: Job
-    only_after_loss: bool = False
-    """Instead, write the newest restorable step, if the job has crashed and lost a node."""
+
+
+class PersistAfterLoss(NodeMessage, tag="persist_after_loss"):
+    """Write the newest restorable step, if the job has crashed and lost a node. Reply: `Ack`."""
+
+    job: Job
 
 
 # ---------------------------------------------------------------- interim coordination
@@ -832,44 +877,34 @@ class InterimReply(Message, tag="interim_reply"):
     """The coordinator has stopped, and has not applied the calls. These are its last events."""
 
 
-InterimRequest: TypeAlias = InterimProbe | InterimInvitation | InterimCall
-
-ManagementStep: TypeAlias = (
-    CatalogRequest | UpdateTags | PersistCheckpoint | CopyShard | CommitFork | DropMemory | DeleteDurable
-    | NodeSnapshotRequest | PersistNewest
-)  # fmt: skip
-
 NodeRequest: TypeAlias = (
-    RendezvousRequest
-    | RankDied
-    | RunProbe
-    | GatherRequest
-    | NodeRunRequest
-    | Relay
-    | InventoryRequest
-    | LoadShardsRequest
-    | ShardSourcesRequest
-    | OperationRequest
-    | ShardWorkRequest
-    | FinalizeRequest
+    RendezvousRequest | RankDied
+    | InventoryRequest | SlotNeedsRequest | DigestRequest
+    | LoadShardsRequest | ShardSourcesRequest | OperationRequest | ShardWorkRequest
     | FetchRequest
-    | ReplicaProbeRequest
-    | ReplicateRequest
-    | EncodeParityRequest
-    | RebuildRequest
-    | CapacityRequest
-    | ForwardedPin
-    | InterimRequest
-    | ManagementStep
+    | ReplicaProbeRequest | ParticipationRequest | ReplicateRequest | EncodeParityRequest | RebuildRequest
+    | RankStatesRequest | NodeSnapshotRequest
+    | ExpediteWrites | IdleProbe | ReportParent | PersistNewest | PersistCheckpoint | PersistAfterLoss | FinalizeRequest
+    | CatalogRequest | ForwardedPin | UpdateTags | CopyShard | CommitFork | DropMemory | DeleteDurable
+    | CapacityRequest | NodeStatusRequest | LeaseExpired
+    | RunProbe | EvidenceRequest | GatherRequest | NodeRunRequest | Relay
+    | InterimProbe | InterimInvitation | InterimCall
     | DelegatedRequest
-)
+)  # fmt: skip
 """Requests that a daemon accepts from other daemons."""
 
 NodeReply: TypeAlias = (
-    Ack | ErrorReply | RendezvousReply | InventoryReply | LoadShardsReply | ShardSourcesReply | FetchOffer
-    | ReplicaProbeReply | ReplicateReply | RebuildOffer | CapacityReply | RunProbeReply | RunsReply | RelayReply
-    | NodeCatalog | ShardCopied | PinReply | NodeSnapshotReply | InterimProbeReply | InterimReply
-    | OperationReply | ShardWorkReply | PlacementReply | SpreadReply | ShardCount | TwinReply | SaveReply | GatherReply
+    Ack | ErrorReply | RendezvousReply
+    | InventoryReply | SlotNeedsReply | DigestReply
+    | LoadShardsReply | ShardSourcesReply | OperationReply | ShardWorkReply
+    | FetchOffer | RebuildOffer
+    | ReplicaProbeReply | ParticipationReply | ReplicateReply
+    | RankStatesReply | WritesExpedited | IdleTimes | SaveReply
+    | NodeCatalog | ShardCopied | PinReply
+    | CapacityReply | NodeStatusReply | LeaseExpiredReply
+    | RunProbeReply | EvidenceReply | GatherReply | RunsReply | RelayReply
+    | InterimProbeReply | InterimReply
+    | PlacementReply | SpreadReply | ShardCount | TwinReply
 )  # fmt: skip
 """Replies to those requests."""
 

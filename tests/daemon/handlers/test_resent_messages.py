@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import subprocess
 import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from typing import Any, get_args
 
 import pytest
 from msgspec.structs import replace
 
 from baft_client.snapshot.registration import wire_entry
+from baftd.daemon.dispatch import resolve
 from baftd.daemon.handlers import provision
 from baftd.daemon.service import Service, ServiceHooks
 from baftd.memory.slot_file import SlotFile
@@ -32,6 +35,7 @@ KINDS = [kind for kind in get_args(m.Request) if kind not in NEVER_RESENT]
 @pytest.fixture
 def service(run_dirs: RunDirs) -> Iterator[Service]:
     with own_daemon(run_dirs.settings(durable_dir=str(run_dirs.durable)), ServiceHooks()) as (running, _):
+        wait_until(lambda: hasattr(running, "dispatcher"), "the daemon's routes")
         yield running
 
 
@@ -49,21 +53,25 @@ def flush(rank: WireRank) -> None:
     rank.request(m.Ping(), m.Pong)
 
 
+def wrap_handlers(service: Service, wrapper: Any) -> None:
+    """Have `wrapper(handler, peer, message)` handle every message but `Hello`."""
+    routes = service.dispatcher.routes
+    for kind in routes.keys() - {m.Hello}:
+        routes[kind] = dataclasses.replace(routes[kind], handler=partial(wrapper, routes[kind].handler))
+
+
 @pytest.mark.parametrize("when", ["during", "after", "one-way"])
 def test_every_type_is_handled_once(service: Service, rank: WireRank, when: str) -> None:
-    handled, real = [], service._handler
+    handled = []
 
-    def handler(peer: Any, message: Any) -> Any:
-        async def record() -> None:
-            handled.append((peer, message))
-
-        return real(peer, message) if isinstance(message, m.Hello) else record
+    def record(handler: Any, peer: Any, message: Any) -> None:
+        handled.append((peer, message))
 
     def answer_all() -> None:
         for peer, message in handled:
             service.context.call_in_loop(service.context.server.send, peer, m.Ack(id=message.id))
 
-    service._handler = handler
+    wrap_handlers(service, record)
     requests = [replace(sample_request(kind), id=0 if when == "one-way" else rank.next_id()) for kind in KINDS]
     for request in requests:
         rank.say(request)
@@ -145,31 +153,28 @@ def test_a_job_finishes_although_each_request_loses_its_connection(
 ) -> None:
     arrivals: Counter[int] = Counter()
     handled: Counter[str] = Counter()
-    dispatch, real_handler, send = service._dispatch, service._handler, Server._send
+    dispatch, send = service.dispatcher.dispatch, Server._send
     disconnect = m.ErrorReply("usage", "reconnect", field="hello")
 
-    async def count(incoming: Any) -> None:
-        if incoming.message.id and not isinstance(incoming.message, m.Hello):
-            arrivals[incoming.message.id] += 1
-        await dispatch(incoming)
+    async def count(peer: Any, message: Any) -> None:
+        if message.id and not isinstance(message, m.Hello):
+            arrivals[message.id] += 1
+        await dispatch(peer, message)
 
-    def handler(peer: Any, message: Any) -> Any:
-        async def run() -> None:
-            handled[type(message).__name__] += 1
-            if when == "during" and arrivals[message.id] == 1 and not isinstance(message, m.Resume):  # it cannot wait
-                client = service.clients.of_peer(peer)
-                send(service.context.server, peer.identity, disconnect)
-                await asyncio.to_thread(wait_until, lambda: arrivals[message.id] > 1, "the resent request")
-                await real_handler(client.peer, message)()
-            else:
-                await real_handler(peer, message)()
-
-        return run
+    async def handle(handler: Any, peer: Any, message: Any) -> Any:
+        handled[type(message).__name__] += 1
+        if when == "during" and arrivals[message.id] == 1 and not isinstance(message, m.Resume):  # it cannot wait
+            client = service.clients.of_peer(peer)
+            send(service.context.server, peer.identity, disconnect)
+            await asyncio.to_thread(wait_until, lambda: arrivals[message.id] > 1, "the resent request")
+            peer = client.peer
+        return await resolve(handler(peer, message))
 
     def lose_first_reply(server: Server, identity: bytes, reply: Any) -> bool:
         return send(server, identity, disconnect if arrivals[reply.id] == 1 else reply)
 
-    service._dispatch, service._handler = count, handler
+    service.dispatcher.dispatch = count
+    wrap_handlers(service, handle)
     monkeypatch.setattr(Server, "_send", lose_first_reply)
     monkeypatch.setattr(provision, "SMALL_POOL_BYTES", 0)
     env = run_dirs.environ()

@@ -23,7 +23,7 @@ from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.wire.messages import TerminationRequest, WireToken
-from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest, WritesExpedited
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot
 
@@ -35,7 +35,7 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
     async def ask(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         asked.append(node)
         await asyncio.sleep(0)
-        return InventoryReply(broken=node == "node-7")
+        return WritesExpedited(has_lost_trainer=node == "node-7")
 
     async def nodes(**_: object) -> NodeView:
         names = sorted(["node-a", *(f"node-{number}" for number in range(1, 512))])

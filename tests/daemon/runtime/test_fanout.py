@@ -15,7 +15,7 @@ from baftd.daemon.runtime._fanout import ask_nodes, has_memory_shards, memory_sh
 from baftd.daemon.runtime._progress import WRITES, DataProgress
 from baftd.errors import Degraded, ProtocolError, Unreachable
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import IdleProbe, IdleTimes, InventoryReply, InventoryRequest, NodeReply, NodeRequest
 from baftd.wire.records import inventory_record
 
 
@@ -66,7 +66,7 @@ def test_only_the_awaited_work_extends_a_timeout(idle: dict[str, float], queries
 
     async def answer(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
         asked.append(node)
-        return InventoryReply(idle=idle if len(asked) <= 3 else {"write": 1.0})
+        return IdleTimes(idle if len(asked) <= 3 else {"write": 1.0})
 
     context: Any = SimpleNamespace(node="good", ask=answer)
     asyncio.run(asyncio.wait_for(until_stalled(context, "job", 0.01, WRITES, ["busy"]), 30))
@@ -74,8 +74,8 @@ def test_only_the_awaited_work_extends_a_timeout(idle: dict[str, float], queries
 
 
 def test_a_node_that_moves_no_data_times_out() -> None:
-    async def answer(node: str, message: InventoryRequest, *, timeout: float) -> NodeReply:
-        return await ask("hung" if message.shards else "good", message, timeout=timeout)
+    async def answer(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+        return IdleTimes() if isinstance(message, IdleProbe) else await ask("hung", message, timeout=timeout)
 
     context: Any = SimpleNamespace(node="good", ask=answer)
     _, answers = asyncio.run(asyncio.wait_for(memory_shards(context, ["stuck"], "job", 0.01), 30))

@@ -13,6 +13,8 @@ from tests.site.system import replace
 
 QUESTIONS = {
     "ReplicaProbeRequest", "RankDied", "NodeSnapshotRequest", "InventoryRequest", "CatalogRequest", "PersistNewest",
+    "ParticipationRequest", "RankStatesRequest", "ExpediteWrites", "IdleProbe", "ReportParent", "SlotNeedsRequest",
+    "PersistAfterLoss",
 }  # fmt: skip
 """The requests that one node would otherwise send to all."""
 SPARSE = {**SMALL, "settings": {"interval": "5 steps"}}
@@ -25,7 +27,7 @@ def watch_requests(site):
     asked = defaultdict(set)
 
     def request(links, node, message, *, timeout, real=Links.request):
-        if type(message).__name__ in QUESTIONS and not getattr(message, "digests", None):
+        if type(message).__name__ in QUESTIONS:
             asked[links.node, type(message).__name__].add(node)
         return real(links, node, message, timeout=timeout)
 

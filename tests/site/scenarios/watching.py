@@ -17,13 +17,12 @@ LARGE = {"nodes": [SIZE], "settings": UNATTENDED, "hang_timeout": 20, **SMALL}
 def record_questions(site):
     """Return the nodes that each daemon asks, from now on, for their ranks, evidence or status."""
     from baftd.daemon.runtime.context import DaemonContext
-    from baftd.wire.messages.nodes import CapacityRequest, NodeSnapshotRequest
+    from baftd.wire.messages.nodes import EvidenceRequest, NodeStatusRequest, RankStatesRequest
 
     asked, real = defaultdict(set), DaemonContext.ask
 
     async def ask(context, node, message, **options):
-        is_for_ranks = isinstance(message, NodeSnapshotRequest) and not message.step
-        if node != context.node and (is_for_ranks or (isinstance(message, CapacityRequest) and message.status)):
+        if node != context.node and isinstance(message, RankStatesRequest | EvidenceRequest | NodeStatusRequest):
             asked[context.node].add(node)
         return await real(context, node, message, **options)
 
