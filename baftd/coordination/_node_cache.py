@@ -148,6 +148,7 @@ def _parse_row(item: list[Any]) -> _Row | None:
 def _parse_entry(name: bytes, packed: bytes) -> _Entry:
     incarnation, metadata, lease_seconds, *flags = msgpack.unpackb(packed, raw=True)
     fields: dict[str, Any] = msgpack.unpackb(metadata)
+    fields.setdefault("protocol", 1)  # Release 0.1.0 did not store one.
     known = {field: str(fields[field]) for field in NodeInfo.__dataclass_fields__ if field in fields}
     known |= {"name": name.decode(), "incarnation": incarnation.decode()}
     return _Entry(NodeLease(NodeInfo(**known), True, 0.0, stopped=flags[:1] == [True]), float(lease_seconds))

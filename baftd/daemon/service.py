@@ -82,7 +82,6 @@ from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
 from baftd.memory.manifest import node_identity
 from baftd.memory.ownership import JobLocks
-from baftd.protocol import PROTOCOL
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
 from baftd.storage.base.interface import Tier
@@ -257,7 +256,6 @@ class Service:
             durable_dir=guard.root if guard is not None else "",
             version=__version__,
             policy=format_policy(settings),
-            protocol=str(PROTOCOL),
         )
         if settings.redis:
             metadata = await self._open_peer_channels(metadata)

@@ -41,8 +41,8 @@ class NodeInfo:
     """The baftd version."""
     policy: str = ""
     """The settings that all nodes must share, as text: "interval every step, durable_every 10 min"."""
-    protocol: str = "1"
-    """Its `PROTOCOL`. Release 0.1.0 does not register one."""
+    protocol: str = str(PROTOCOL)
+    """The daemon's `PROTOCOL`."""
     durable_dir: str = ""
     """The path of its durable directory. Releases before 0.3.0 do not register one."""
 
