@@ -33,16 +33,29 @@ from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.status.queries import QueryHandler
 from baftd.wire import messages as m
-from baftd.wire.messages import Message, Reply, nodes
-from baftd.wire.messages import _delegates as delegates
+from baftd.wire.messages import Message, Reply
 from baftd.wire.messages._chunk_lease import LeaseChunks
 from baftd.wire.messages._idle import IdleRequest
 from baftd.wire.messages._incidents import IncidentSync
-from baftd.wire.messages._node_common import NodeMessage
 from baftd.wire.messages._operating import RunsRequest
 from baftd.wire.messages._roster import RosterRequest, RosterSync, WarmImports
 from baftd.wire.messages._shard_list import ListShards
-from baftd.wire.messages.nodes import NodeReply
+from baftd.wire.messages.nodes import (
+    NodeReply,
+    delegates,
+    durable,
+    interim,
+    inventory,
+    management,
+    rendezvous,
+    replication,
+    restore,
+    runs,
+    snapshots,
+    status,
+    transfer,
+)
+from baftd.wire.messages.nodes.base import NodeMessage
 from baftd.wire.messages.operator import RestoreQuery
 from baftd.wire.messages.supervision import AttemptEnded, FailuresRequest, HeadRequest, RestartNotice, TerminationAhead
 from baftd.wire.server import Peer
@@ -162,52 +175,52 @@ def node_routes(handlers: Handlers) -> list[NodeRoute]:
 
     routes = [
         # Rendezvous
-        _node(nodes.RendezvousRequest, peers.on_rendezvous),
-        _node(nodes.RankDied, peers.on_rank_died),
+        _node(rendezvous.RendezvousRequest, peers.on_rendezvous),
+        _node(rendezvous.RankDied, peers.on_rank_died),
         # What a node has
-        _node(nodes.InventoryRequest, peers.inventory),
-        _node(nodes.SlotNeedsRequest, peers.slot_needs),
-        _node(nodes.DigestRequest, peers.digests),
+        _node(inventory.InventoryRequest, peers.inventory),
+        _node(inventory.SlotNeedsRequest, peers.slot_needs),
+        _node(inventory.DigestRequest, peers.digests),
         # Restores
-        _node(nodes.LoadShardsRequest, peers.load_shards),
-        _node(nodes.ShardSourcesRequest, handlers.trainers.shards.list_sources),
-        _node(nodes.OperationRequest, peers.update_operation),
-        _node(nodes.ShardWorkRequest, peers.work_on_shards),
+        _node(restore.LoadShardsRequest, peers.load_shards),
+        _node(restore.ShardSourcesRequest, handlers.trainers.shards.list_sources),
+        _node(restore.OperationRequest, peers.update_operation),
+        _node(restore.ShardWorkRequest, peers.work_on_shards),
         # Transfers and replication
-        _node(nodes.FetchRequest, peers.offer_shard),
-        _node(nodes.ReplicaProbeRequest, peers.probe_for_replicas),
-        _node(nodes.ParticipationRequest, peers.participation),
-        _node(nodes.ReplicateRequest, peers.replicate),
-        _node(nodes.EncodeParityRequest, peers.encode_parity),
-        _node(nodes.RebuildRequest, peers.rebuild),
+        _node(transfer.FetchRequest, peers.offer_shard),
+        _node(replication.ReplicaProbeRequest, peers.probe_for_replicas),
+        _node(replication.ParticipationRequest, peers.participation),
+        _node(replication.ReplicateRequest, peers.replicate),
+        _node(replication.EncodeParityRequest, peers.encode_parity),
+        _node(transfer.RebuildRequest, peers.rebuild),
         # Saving
-        _node(nodes.RankStatesRequest, manager.requester.rank_states),
-        _node(nodes.NodeSnapshotRequest, manager.requester.handle),
-        _node(nodes.ExpediteWrites, peers.expedite_writes),
-        _node(nodes.IdleProbe, peers.idle_times),
-        _node(nodes.ReportParent, peers.report_parent),
-        _node(nodes.PersistNewest, local.persist_newest),
-        _node(nodes.PersistCheckpoint, local.persist_checkpoint),
-        _node(nodes.PersistAfterLoss, manager.persist_after_loss),
-        _node(nodes.FinalizeRequest, peers.finalize),
+        _node(snapshots.RankStatesRequest, manager.requester.rank_states),
+        _node(snapshots.NodeSnapshotRequest, manager.requester.handle),
+        _node(durable.ExpediteWrites, peers.expedite_writes),
+        _node(durable.IdleProbe, peers.idle_times),
+        _node(durable.ReportParent, peers.report_parent),
+        _node(durable.PersistNewest, local.persist_newest),
+        _node(durable.PersistCheckpoint, local.persist_checkpoint),
+        _node(durable.PersistAfterLoss, manager.persist_after_loss),
+        _node(durable.FinalizeRequest, peers.finalize),
         # Pins, forks and removal
-        _node(nodes.CatalogRequest, local.catalog),
-        _node(nodes.ForwardedPin, manager.on_forwarded_pin),
-        _node(nodes.UpdateTags, local.update_tags),
-        _node(nodes.CopyShard, local.copy_shard),
-        _node(nodes.CommitFork, local.commit_fork),
-        _node(nodes.DropMemory, peers.drop_memory),
-        _node(nodes.DeleteDurable, local.delete_durable),
+        _node(management.CatalogRequest, local.catalog),
+        _node(management.ForwardedPin, manager.on_forwarded_pin),
+        _node(management.UpdateTags, local.update_tags),
+        _node(management.CopyShard, local.copy_shard),
+        _node(management.CommitFork, local.commit_fork),
+        _node(management.DropMemory, peers.drop_memory),
+        _node(management.DeleteDurable, local.delete_durable),
         # Status
-        _node(nodes.CapacityRequest, peers.capacity),
-        _node(nodes.NodeStatusRequest, lambda _: handlers.queries.reporter.node_report()),
-        _node(nodes.LeaseExpired, lambda request: handlers.host.redis.on_lease_expired(request.node)),
+        _node(status.CapacityRequest, peers.capacity),
+        _node(status.NodeStatusRequest, lambda _: handlers.queries.reporter.node_report()),
+        _node(status.LeaseExpired, lambda request: handlers.host.redis.on_lease_expired(request.node)),
         # `baftd run`, and commands on other hosts
-        _node(nodes.RunProbe, handlers.rosters.on_probe, needs_jobs=False),
-        _node(nodes.EvidenceRequest, peers.evidence, needs_jobs=False),
-        _node(nodes.GatherRequest, handlers.gatherer.answer),
-        _node(nodes.NodeRunRequest, handlers.operators.on_run_request),
-        _node(nodes.Relay, handlers.operators.on_relay),
+        _node(runs.RunProbe, handlers.rosters.on_probe, needs_jobs=False),
+        _node(runs.EvidenceRequest, peers.evidence, needs_jobs=False),
+        _node(runs.GatherRequest, handlers.gatherer.answer),
+        _node(runs.NodeRunRequest, handlers.operators.on_run_request),
+        _node(runs.Relay, handlers.operators.on_relay),
         # As a job's delegate
         _node(delegates.PlacementRequest, delegate.placements.place),
         _node(delegates.SpreadDeath, handlers.rank_failures.notices.spread),
@@ -221,11 +234,11 @@ def node_routes(handlers: Handlers) -> list[NodeRoute]:
         shared(delegates.DelegatedParentWrite, delegate.write_parent),
     ]
     if isinstance(context.coordinator, ClusterCoordinator):
-        interim = context.coordinator.interim
+        member = context.coordinator.interim
         routes += [
-            _node(nodes.InterimProbe, interim.on_probe),
-            _node(nodes.InterimInvitation, interim.on_invitation),
-            _node(nodes.InterimCall, interim.on_call),
+            _node(interim.InterimProbe, member.on_probe),
+            _node(interim.InterimInvitation, member.on_invitation),
+            _node(interim.InterimCall, member.on_call),
         ]
     return routes
 

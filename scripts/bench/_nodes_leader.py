@@ -39,17 +39,10 @@ from baftd.wire.keys import NodeKeys, allow_shared_key, make_keys
 from baftd.wire.link import HeartbeatConfig, Link
 from baftd.wire.links import LISTEN_BACKLOG
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import (
-    InventoryReply,
-    InventoryRequest,
-    LoadShardsReply,
-    LoadShardsRequest,
-    NodeReply,
-    NodeRequest,
-    RankPresence,
-    RendezvousReply,
-    RendezvousRequest,
-)
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
+from baftd.wire.messages.nodes.rendezvous import RankPresence, RendezvousReply, RendezvousRequest
+from baftd.wire.messages.nodes.restore import LoadShardsReply, LoadShardsRequest
 from baftd.wire.messages.progress import JobReport
 from scripts.bench._cpu import process_cpu_seconds
 from scripts.harness.daemon import Daemon, RunDirs

@@ -33,7 +33,7 @@ from baftd.daemon.interim.host import InterimHost
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.telemetry import get_logger
 from baftd.wire import codec
-from baftd.wire.messages.nodes import InterimCall, InterimInvitation
+from baftd.wire.messages.nodes.interim import InterimCall, InterimInvitation
 from scripts.bench._virtual_redis import VirtualLoop
 
 JOB = "scale"

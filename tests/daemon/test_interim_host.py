@@ -18,7 +18,7 @@ from baftd.daemon.interim import host as host_module
 from baftd.daemon.interim.host import InterimHost
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import InterimCall, InterimInvitation, InterimReply
+from baftd.wire.messages.nodes.interim import InterimCall, InterimInvitation, InterimReply
 
 STORE = next_incarnation(None, 1)
 LEASE = 10.0

@@ -20,7 +20,8 @@ from baftd.wire.links import Links
 from baftd.wire.messages._equality import DigestQuery
 from baftd.wire.messages._gathering import RanksQuery
 from baftd.wire.messages.common import WireToken
-from baftd.wire.messages.nodes import FinalizeRequest, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.durable import FinalizeRequest
 from scripts.harness.cluster import Attempt, Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote

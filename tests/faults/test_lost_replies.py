@@ -7,8 +7,8 @@ from typing import get_args
 
 import pytest
 
-from baftd.wire.messages._delegates import DelegatedRequest
 from baftd.wire.messages.nodes import NodeRequest
+from baftd.wire.messages.nodes.delegates import DelegatedRequest
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import PRELOAD, Zygote

@@ -26,7 +26,8 @@ from baftd.errors import Unreachable
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.header import SlotHeader
 from baftd.settings import Settings
-from baftd.wire.messages.nodes import FetchRequest, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.transfer import FetchRequest
 from baftd.wire.server import Server
 from tests.support.images import Slot
 

@@ -18,7 +18,9 @@ from baftd.daemon.recovery.shard_loader import fill_slot
 from baftd.daemon.replication.parity_decoder import ParityDecoder
 from baftd.daemon.replication.parity_encoder import ParityEncoder
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.wire.messages.nodes import EncodeParityRequest, NodeReply, NodeRequest, RebuildRequest, ReplicateReply
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.replication import EncodeParityRequest, ReplicateReply
+from baftd.wire.messages.nodes.transfer import RebuildRequest
 from tests.support.bulk_nodes import JOB, FakeControlChannel, Node
 from tests.support.images import Slot, default_entries, make_slot
 

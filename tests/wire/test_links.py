@@ -19,7 +19,8 @@ from baftd.checkpoint.model.membership import NodeInfo
 from baftd.errors import BaftError, NoRoom, ProtocolError, TryAgain
 from baftd.wire import codec, link, links
 from baftd.wire.messages import ErrorReply
-from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.inventory import InventoryReply
 from scripts.harness.daemon import NEVER, freeze
 from scripts.harness.zygote import Zygote
 from tests.support.fakes.linked_node import QUICK, Mesh, question, refusal, run, until

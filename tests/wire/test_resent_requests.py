@@ -8,7 +8,8 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
-from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.inventory import InventoryReply
 from tests.support.fakes.linked_node import Mesh, question, refusal, run, until
 from tests.support.sample_requests import sample_request
 

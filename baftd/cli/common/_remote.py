@@ -24,7 +24,7 @@ from baftd.wire.keys import AllowList, load_keys
 from baftd.wire.links import Links
 from baftd.wire.messages import Message, Ping, RestoreRequest, StatusReply
 from baftd.wire.messages._roster import RosterRequest
-from baftd.wire.messages.nodes import Relay, RelayReply
+from baftd.wire.messages.nodes.runs import Relay, RelayReply
 from baftd.wire.messages.operator import RestoreQuery, RestoreState
 
 MAX_CANDIDATES = 4

@@ -31,7 +31,7 @@ from baftd.daemon.runtime._progress import LOADS, WRITES
 from baftd.daemon.runtime.context import start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, Degraded
-from baftd.wire.messages.nodes import (
+from baftd.wire.messages.nodes.restore import (
     BadShard,
     OperationReply,
     OperationRequest,

@@ -22,7 +22,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.supervision._last_steps import LastStep
 from baftd.wire.messages import Ack
-from baftd.wire.messages._delegates import DelegatedParentWrite
+from baftd.wire.messages.nodes.delegates import DelegatedParentWrite
 
 
 async def until_all_stalled(context: DaemonContext, jobs: Collection[LocalJob]) -> None:

@@ -26,7 +26,7 @@ from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import Degraded, UsageError
 from baftd.wire._cluster_timing import round_seconds
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import ReportParent
+from baftd.wire.messages.nodes.durable import ReportParent
 
 __all__ = ["newest_persistable", "persist_newest", "persist_parent", "persist_unloaded_parent"]
 

@@ -18,14 +18,14 @@ from baftd.daemon.runtime._fanout import delegate_spacing
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.wire import codec
 from baftd.wire.messages import Ack
-from baftd.wire.messages._delegates import (
+from baftd.wire.messages.nodes import NodeReply
+from baftd.wire.messages.nodes.base import NodeMessage
+from baftd.wire.messages.nodes.delegates import (
     DelegatedFlush,
     DelegatedParentWrite,
     TwinQuery,
     TwinReply,
 )
-from baftd.wire.messages._node_common import NodeMessage
-from baftd.wire.messages.nodes import NodeReply
 
 _RequestT = TypeVar("_RequestT", bound=NodeMessage)
 

@@ -15,7 +15,7 @@ from baftd.errors import ProtocolError, TryAgain, Unreachable
 from baftd.wire import codec
 from baftd.wire.messages import ListRequest, Message, Ping, Pong, RestoreRequest, StatusRequest
 from baftd.wire.messages._operating import RunsReply, RunsRequest
-from baftd.wire.messages.nodes import NodeRunRequest, Relay, RelayReply
+from baftd.wire.messages.nodes.runs import NodeRunRequest, Relay, RelayReply
 from baftd.wire.messages.operator import RestoreQuery
 
 if TYPE_CHECKING:

@@ -30,7 +30,7 @@ from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import TryAgain, Unreachable, UsageError
 from baftd.settings.addresses import parse_address
 from baftd.wire.messages._roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply, WarmImports
-from baftd.wire.messages.nodes import RunProbe, RunProbeReply
+from baftd.wire.messages.nodes.runs import RunProbe, RunProbeReply
 
 if TYPE_CHECKING:
     from baftd.coordination.redis_coordinator import RedisCoordinator

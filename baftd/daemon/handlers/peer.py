@@ -27,47 +27,46 @@ from baftd.daemon.status.node_loss import available_memory
 from baftd.errors import Degraded, Fenced, ProtocolError
 from baftd.storage.base.relocated import relocation_problem
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import (
-    CapacityReply,
-    CapacityRequest,
-    DigestReply,
-    DigestRequest,
-    DropMemory,
-    EncodeParityRequest,
-    EvidenceReply,
-    EvidenceRequest,
+from baftd.wire.messages.nodes.durable import (
     ExpediteWrites,
-    FetchOffer,
-    FetchRequest,
     FinalizeRequest,
     IdleProbe,
     IdleTimes,
+    ReportParent,
+    WritesExpedited,
+)
+from baftd.wire.messages.nodes.inventory import (
+    DigestReply,
+    DigestRequest,
     InventoryReply,
     InventoryRequest,
     LiveTrainer,
-    LoadShardsReply,
-    LoadShardsRequest,
-    OperationReply,
-    OperationRequest,
+    SlotNeed,
+    SlotNeedsReply,
+    SlotNeedsRequest,
+)
+from baftd.wire.messages.nodes.management import DropMemory
+from baftd.wire.messages.nodes.rendezvous import RankDied, RendezvousReply, RendezvousRequest
+from baftd.wire.messages.nodes.replication import (
+    EncodeParityRequest,
     ParticipationReply,
     ParticipationRequest,
-    RankDied,
-    RebuildOffer,
-    RebuildRequest,
-    RendezvousReply,
-    RendezvousRequest,
     ReplicaProbeReply,
     ReplicaProbeRequest,
     ReplicateReply,
     ReplicateRequest,
-    ReportParent,
+)
+from baftd.wire.messages.nodes.restore import (
+    LoadShardsReply,
+    LoadShardsRequest,
+    OperationReply,
+    OperationRequest,
     ShardWorkReply,
     ShardWorkRequest,
-    SlotNeed,
-    SlotNeedsReply,
-    SlotNeedsRequest,
-    WritesExpedited,
 )
+from baftd.wire.messages.nodes.runs import EvidenceReply, EvidenceRequest
+from baftd.wire.messages.nodes.status import CapacityReply, CapacityRequest
+from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest, RebuildOffer, RebuildRequest
 from baftd.wire.records import inventory_record
 
 __all__ = ["PeerHandler"]

@@ -29,11 +29,7 @@ from baftd.wire.messages import (
     Resume,
     ResumeProgress,
 )
-from baftd.wire.messages.nodes import (
-    RankPresence,
-    RendezvousReply,
-    RendezvousRequest,
-)
+from baftd.wire.messages.nodes.rendezvous import RankPresence, RendezvousReply, RendezvousRequest
 
 __all__ = ["RendezvousClient"]
 

@@ -29,7 +29,7 @@ from baftd.wire.messages import (
 )
 from baftd.wire.messages._chunk_lease import ChunksLeased, LeaseChunks
 from baftd.wire.messages._shard_list import ListShards, ShardList
-from baftd.wire.messages.nodes import (
+from baftd.wire.messages.nodes.restore import (
     BadShard,
     LoadShardsReply,
     LoadShardsRequest,

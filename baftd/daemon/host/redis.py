@@ -10,7 +10,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable
 from baftd.system.mounts import DependencyChanged
-from baftd.wire.messages.nodes import LeaseExpired, LeaseExpiredReply
+from baftd.wire.messages.nodes.status import LeaseExpired, LeaseExpiredReply
 
 __all__ = ["RedisCheck"]
 

@@ -15,7 +15,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import Unreachable
-from baftd.wire.messages.nodes import InterimProbe, InterimProbeReply
+from baftd.wire.messages.nodes.interim import InterimProbe, InterimProbeReply
 
 __all__ = ["find_host", "find_members", "local_ranks"]
 

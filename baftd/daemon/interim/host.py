@@ -24,7 +24,7 @@ from baftd.daemon.interim.codec import decode, encode
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, Unreachable
-from baftd.wire.messages.nodes import InterimCall, InterimInvitation, InterimReply
+from baftd.wire.messages.nodes.interim import InterimCall, InterimInvitation, InterimReply
 
 __all__ = ["REQUEST_TIMEOUT", "InterimHost", "seed_coordinator"]
 

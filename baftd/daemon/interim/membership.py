@@ -29,7 +29,7 @@ from baftd.daemon.runtime.coordinator_factory import policy_from_settings
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, TryAgain, Unreachable
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import (
+from baftd.wire.messages.nodes.interim import (
     InterimCall,
     InterimInvitation,
     InterimProbe,

@@ -14,7 +14,7 @@ from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.errors import BaftError, Unreachable
-from baftd.wire.messages.nodes import InterimCall, InterimInvitation, InterimReply
+from baftd.wire.messages.nodes.interim import InterimCall, InterimInvitation, InterimReply
 
 __all__ = ["InterimSession"]
 

@@ -66,7 +66,7 @@ from baftd.storage.base.interface import (
 from baftd.telemetry.spans import Spans
 from baftd.wire.codec import error_reply
 from baftd.wire.messages import Ack, ErrorReply, Saved
-from baftd.wire.messages.nodes import FinalizeRequest
+from baftd.wire.messages.nodes.durable import FinalizeRequest
 
 STALL_TIMEOUT = 20.0
 """Seconds without progress after which a write is reported as stalled."""

@@ -19,7 +19,7 @@ from baftd.daemon.runtime.context import start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.replica_store import ReplicaStore
 from baftd.errors import BaftError, Degraded
-from baftd.wire.messages.nodes import ParticipationReply, ParticipationRequest
+from baftd.wire.messages.nodes.replication import ParticipationReply, ParticipationRequest
 
 MAX_REPLACED_PROGRESS = 0.5
 """A round that has run for more than this fraction of the usual time is finished, since a new one may come too late."""

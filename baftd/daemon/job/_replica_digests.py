@@ -25,7 +25,7 @@ from baftd.daemon.slots.verify import GROUP_BYTES
 from baftd.wire._cluster_timing import round_seconds
 from baftd.wire.messages import WireToken
 from baftd.wire.messages._equality import DigestQuery, DigestReport
-from baftd.wire.messages.nodes import DigestReply, DigestRequest
+from baftd.wire.messages.nodes.inventory import DigestReply, DigestRequest
 
 RECENT_SHARDS = 16
 """Shards per rank whose digests are kept, because the slots of a quarantined step are reused at once."""

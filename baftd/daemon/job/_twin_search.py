@@ -9,8 +9,8 @@ from itertools import islice
 
 from baftd.daemon.runtime._fanout import ask_nodes, delegate_spacing, live_peers
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.wire.messages._delegates import TwinQuery, TwinReply
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
+from baftd.wire.messages.nodes.delegates import TwinQuery, TwinReply
+from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
 from baftd.wire.records import read_inventory
 
 SEARCH_TIMEOUT = 1.0

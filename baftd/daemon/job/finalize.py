@@ -25,7 +25,7 @@ from baftd.storage.base._throttling import Waiter, run_waiting
 from baftd.storage.base.interface import CommitRequest, ShardRecord, Tier
 from baftd.storage.base.recovery import divergence_tag
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import FinalizeRequest
+from baftd.wire.messages.nodes.durable import FinalizeRequest
 from baftd.wire.records import read_parts
 
 __all__ = ["FINALIZE_TIMEOUT", "CheckpointFinalizer", "spans_directories"]

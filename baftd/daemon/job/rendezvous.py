@@ -23,7 +23,7 @@ from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.display import join_limited
 from baftd.errors import BaftError, RankError, TryAgain
 from baftd.wire._cluster_timing import admission_seconds
-from baftd.wire.messages.nodes import RankPresence
+from baftd.wire.messages.nodes.rendezvous import RankPresence
 
 __all__ = ["Phase", "Predecessor", "Rendezvous", "validate_new_rank"]
 

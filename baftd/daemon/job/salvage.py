@@ -51,8 +51,8 @@ from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.file_range import FileRange
 from baftd.telemetry.counters import Counters
 from baftd.telemetry.log import Logger
-from baftd.wire.messages._delegates import TwinQuery, TwinReply
-from baftd.wire.messages.nodes import InventoryReply
+from baftd.wire.messages.nodes.delegates import TwinQuery, TwinReply
+from baftd.wire.messages.nodes.inventory import InventoryReply
 
 __all__ = ["SnapshotSalvager"]
 

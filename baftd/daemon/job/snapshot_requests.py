@@ -21,8 +21,13 @@ from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import FormatError
 from baftd.memory.control import ControlPage
 from baftd.wire.messages import Ack, SnapshotRequest
-from baftd.wire.messages._delegates import SpreadSnapshot
-from baftd.wire.messages.nodes import NodeSnapshotRequest, RankSnapshotState, RankStatesReply, RankStatesRequest
+from baftd.wire.messages.nodes.delegates import SpreadSnapshot
+from baftd.wire.messages.nodes.snapshots import (
+    NodeSnapshotRequest,
+    RankSnapshotState,
+    RankStatesReply,
+    RankStatesRequest,
+)
 
 __all__ = ["SnapshotRequester", "committed_step", "finished_step"]
 

@@ -35,7 +35,7 @@ from baftd.storage.base.interface import ChunkTable, FileSink, ShardRecord
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.tags import inexact_tag
 from baftd.wire.messages import PartialForkReply, PartialForkRequest, WireToken
-from baftd.wire.messages.nodes import CopyShard, ShardCopied, WireTag
+from baftd.wire.messages.nodes.management import CopyShard, ShardCopied, WireTag
 from baftd.wire.records import read_parts
 
 

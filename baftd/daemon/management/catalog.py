@@ -13,7 +13,8 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import CatalogEntry, CatalogRequest, NodeCatalog, NodeRequest, WireTag
+from baftd.wire.messages.nodes import NodeRequest
+from baftd.wire.messages.nodes.management import CatalogEntry, CatalogRequest, NodeCatalog, WireTag
 
 __all__ = ["Catalog", "broadcast", "noting_on_error", "read_catalog", "select_checkpoint"]
 

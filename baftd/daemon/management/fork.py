@@ -21,15 +21,8 @@ from baftd.storage.base._temporary_pins import describe_temporary_pins
 from baftd.storage.base.interface import ShardRecord
 from baftd.storage.base.tags import INEXACT
 from baftd.wire.messages import ForkReply, ForkRequest, WireToken
-from baftd.wire.messages.nodes import (
-    CommitFork,
-    CopyShard,
-    DeleteDurable,
-    FinalizeRequest,
-    ShardCopied,
-    UpdateTags,
-    WireTag,
-)
+from baftd.wire.messages.nodes.durable import FinalizeRequest
+from baftd.wire.messages.nodes.management import CommitFork, CopyShard, DeleteDurable, ShardCopied, UpdateTags, WireTag
 from baftd.wire.records import read_parts
 
 __all__ = ["check_name_unused", "fork"]

@@ -23,7 +23,8 @@ from baftd.storage.base.forking import copy_shard
 from baftd.storage.base.interface import DurableCheckpoint, Tier
 from baftd.storage.base.tags import PIN, Tag
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import (
+from baftd.wire.messages.nodes.durable import PersistCheckpoint, PersistNewest
+from baftd.wire.messages.nodes.management import (
     CatalogEntry,
     CatalogRequest,
     CommitFork,
@@ -31,8 +32,6 @@ from baftd.wire.messages.nodes import (
     DeleteDurable,
     DropMemory,
     NodeCatalog,
-    PersistCheckpoint,
-    PersistNewest,
     ShardCopied,
     UpdateTags,
     WireTag,

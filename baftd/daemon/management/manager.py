@@ -40,10 +40,8 @@ from baftd.wire.messages import (
     SaveRequest,
     UnpinRequest,
 )
-from baftd.wire.messages.nodes import (
-    ForwardedPin,
-    PersistAfterLoss,
-)
+from baftd.wire.messages.nodes.durable import PersistAfterLoss
+from baftd.wire.messages.nodes.management import ForwardedPin
 from baftd.wire.server import Peer
 
 __all__ = ["CheckpointManager"]

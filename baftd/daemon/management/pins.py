@@ -17,7 +17,8 @@ from baftd.errors import BaftError, Degraded, UsageError
 from baftd.storage.base._temporary_pins import TEMPORARY_PREFIX
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import PinReply, PinRequest, RemovedPin, UnpinReply, UnpinRequest
-from baftd.wire.messages.nodes import PersistCheckpoint, UpdateTags, WireTag
+from baftd.wire.messages.nodes.durable import PersistCheckpoint
+from baftd.wire.messages.nodes.management import UpdateTags, WireTag
 
 __all__ = ["hold_durable", "persist", "pin", "unpin"]
 

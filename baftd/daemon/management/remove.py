@@ -19,7 +19,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import NothingRestorable, TryAgain, UsageError
 from baftd.wire.messages import RemovedCheckpoint, RemoveReply, RemoveRequest, Tier
-from baftd.wire.messages.nodes import DeleteDurable, DropMemory
+from baftd.wire.messages.nodes.management import DeleteDurable, DropMemory
 
 __all__ = ["Remover"]
 

@@ -19,8 +19,9 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
 from baftd.wire.messages import Ack, SaveReply, SaveRequest
-from baftd.wire.messages._delegates import DelegatedSave
-from baftd.wire.messages.nodes import PersistAfterLoss, PersistNewest, RankSnapshotState, RankStatesReply
+from baftd.wire.messages.nodes.delegates import DelegatedSave
+from baftd.wire.messages.nodes.durable import PersistAfterLoss, PersistNewest
+from baftd.wire.messages.nodes.snapshots import RankSnapshotState, RankStatesReply
 
 __all__ = ["JobSaver"]
 

@@ -9,8 +9,8 @@ from baftd.daemon.runtime._delegation import SharedRounds
 from baftd.daemon.runtime._fanout import delegate_spacing
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import BaftError, Fenced
-from baftd.wire.messages._delegates import SpreadDeath, SpreadReply
-from baftd.wire.messages.nodes import RankDied
+from baftd.wire.messages.nodes.delegates import SpreadDeath, SpreadReply
+from baftd.wire.messages.nodes.rendezvous import RankDied
 
 REQUEST_TIMEOUT = 10.0
 """Seconds for another node to answer."""

@@ -11,7 +11,7 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.wire.messages.nodes import InventoryRequest
+from baftd.wire.messages.nodes.inventory import InventoryRequest
 from baftd.wire.records import inventory_record
 
 

@@ -30,7 +30,7 @@ from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, NothingRestorable, TryAgain
 from baftd.wire.messages import Progress
-from baftd.wire.messages.nodes import BadShard, LoadShardsRequest
+from baftd.wire.messages.nodes.restore import BadShard, LoadShardsRequest
 
 
 class Selection(Restore):

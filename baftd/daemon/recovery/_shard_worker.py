@@ -28,7 +28,7 @@ from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.slots.fetch import run_until_stopped
 from baftd.errors import BaftError, Degraded, VerificationFailed
 from baftd.storage.base.interface import ShardRecord, ShardWrite
-from baftd.wire.messages.nodes import OperationReply, OperationRequest, ShardWorkReply, ShardWorkRequest
+from baftd.wire.messages.nodes.restore import OperationReply, OperationRequest, ShardWorkReply, ShardWorkRequest
 from baftd.wire.records import read_plan
 
 OPERATION_LEASE = 60.0

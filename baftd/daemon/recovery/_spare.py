@@ -19,7 +19,7 @@ from baftd.daemon.recovery.reclaim import MemoryReclaimer
 from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
-from baftd.wire.messages.nodes import SlotNeedsReply, SlotNeedsRequest
+from baftd.wire.messages.nodes.inventory import SlotNeedsReply, SlotNeedsRequest
 
 POLL_INTERVAL = 0.1
 RETRY_DELAY = 30.0

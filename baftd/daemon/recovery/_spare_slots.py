@@ -11,7 +11,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import gather_all
 from baftd.daemon.slots.fetch import run_until_stopped
 from baftd.memory.slot_file import SlotFile, file_size
-from baftd.wire.messages.nodes import SlotNeed
+from baftd.wire.messages.nodes.inventory import SlotNeed
 
 
 class SpareSlots:

@@ -23,7 +23,7 @@ from baftd.daemon.runtime._progress import ALL_WORK
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, RankError, TryAgain, Unreachable
 from baftd.wire.codec import error_reply, reply_error
-from baftd.wire.messages.nodes import RendezvousReply, RendezvousRequest
+from baftd.wire.messages.nodes.rendezvous import RendezvousReply, RendezvousRequest
 
 __all__ = ["RendezvousLeader"]
 

@@ -45,7 +45,7 @@ from baftd.peers.file_range import FileRange
 from baftd.storage.base.interface import ChunkSelector, ChunkTable
 from baftd.wire.messages import SlotShard
 from baftd.wire.messages._chunk_lease import Chunk, ChunkRun, LeaseChunks, by_rank, to_runs
-from baftd.wire.messages.nodes import BadShard
+from baftd.wire.messages.nodes.restore import BadShard
 
 __all__ = ["PartialShards"]
 

@@ -17,8 +17,8 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Fenced
 from baftd.wire.messages import Ack, RankLost
-from baftd.wire.messages._delegates import SpreadDeath, SpreadReply
-from baftd.wire.messages.nodes import RankDied
+from baftd.wire.messages.nodes.delegates import SpreadDeath, SpreadReply
+from baftd.wire.messages.nodes.rendezvous import RankDied
 
 __all__ = ["RankFailureNotifier"]
 

@@ -26,7 +26,7 @@ from baftd.daemon.runtime._progress import ALL_WORK
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain, Unreachable
 from baftd.wire.messages import Ack
-from baftd.wire.messages._delegates import DelegatedFlush
+from baftd.wire.messages.nodes.delegates import DelegatedFlush
 
 __all__ = ["ReplicaFlusher"]
 

@@ -68,13 +68,8 @@ from baftd.storage.base._rollback import rollback_tag
 from baftd.storage.base.lineage import StoredLineage
 from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.storage.base.tags import Tag
-from baftd.wire.messages.nodes import (
-    BadShard,
-    LoadShardsReply,
-    LoadShardsRequest,
-    UpdateTags,
-    WireTag,
-)
+from baftd.wire.messages.nodes.management import UpdateTags, WireTag
+from baftd.wire.messages.nodes.restore import BadShard, LoadShardsReply, LoadShardsRequest
 from baftd.wire.records import inventory_record, plan_record
 
 __all__ = ["Restore"]

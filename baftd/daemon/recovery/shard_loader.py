@@ -37,7 +37,7 @@ from baftd.errors import BaftError, NoRoom, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.peers.file_range import FileRange
 from baftd.wire.messages import RankShard, SlotShard
-from baftd.wire.messages.nodes import BadShard
+from baftd.wire.messages.nodes.restore import BadShard
 
 __all__ = ["LoadResult", "ShardLoader", "describe_bad_shard", "fill_slot"]
 

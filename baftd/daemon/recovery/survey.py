@@ -22,7 +22,7 @@ from baftd.daemon.runtime._progress import DIGESTS, LOADS
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import NO_INSTANCE_ID
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
+from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
 from baftd.wire.records import read_inventory
 
 __all__ = ["RETRY_DELAY", "SURVEY_TIMEOUT", "JobSurvey", "SurveyCheck", "Surveyor"]

@@ -19,7 +19,7 @@ from baftd.display import format_bytes
 from baftd.errors import FormatError, NoRoom
 from baftd.memory.copy_files import ChunkKey, list_chunks
 from baftd.memory.slot_file import file_size
-from baftd.wire.messages.nodes import ReplicateRequest
+from baftd.wire.messages.nodes.replication import ReplicateRequest
 
 REFUSAL_DELAY = 1.0
 """Seconds by which a refusal is delayed if fewer slots would make it unnecessary. It aborts the round, and the other

@@ -17,8 +17,8 @@ from baftd.checkpoint.redundancy.placement import PlacementCandidate
 from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import Degraded
-from baftd.wire.messages._delegates import PlacementPeer, PlacementReply, PlacementRequest
-from baftd.wire.messages.nodes import ReplicaProbeReply, ReplicaProbeRequest
+from baftd.wire.messages.nodes.delegates import PlacementPeer, PlacementReply, PlacementRequest
+from baftd.wire.messages.nodes.replication import ReplicaProbeReply, ReplicaProbeRequest
 
 REQUEST_TIMEOUT = 10.0
 """Seconds to wait for a reply. Peers reply within a few seconds even while a transfer is running."""

@@ -12,8 +12,8 @@ from baftd.daemon.replication._census import MEMBERSHIP_TTL, Census, Probed, pro
 from baftd.daemon.runtime._delegation import round_spacing
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import TryAgain
-from baftd.wire.messages._delegates import PlacementReply, PlacementRequest
-from baftd.wire.messages.nodes import RendezvousRequest
+from baftd.wire.messages.nodes.delegates import PlacementReply, PlacementRequest
+from baftd.wire.messages.nodes.rendezvous import RendezvousRequest
 
 MAX_VALIDITY = 300.0
 """The most seconds for which a census is used. Up to that, it lasts as long as the attempt has had its nodes."""

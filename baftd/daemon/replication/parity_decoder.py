@@ -40,7 +40,8 @@ from baftd.errors import BaftError, Degraded, Unreachable, VerificationFailed
 from baftd.peers.fetch import ChunkSink, Peer, fetch
 from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
-from baftd.wire.messages.nodes import RebuildOffer, RebuildRequest, ReplicateReply
+from baftd.wire.messages.nodes.replication import ReplicateReply
+from baftd.wire.messages.nodes.transfer import RebuildOffer, RebuildRequest
 
 __all__ = ["ParityDecoder", "PartUnavailable", "fetch_from_parity"]
 

@@ -21,7 +21,7 @@ from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.slots.fetch import ShardTransfer, run_transfers, run_until_stopped
 from baftd.errors import Degraded, NoRoom, ProtocolError, TryAgain
-from baftd.wire.messages.nodes import EncodeParityRequest, ReplicateReply
+from baftd.wire.messages.nodes.replication import EncodeParityRequest, ReplicateReply
 
 __all__ = ["ParityEncoder"]
 

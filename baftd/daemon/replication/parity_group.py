@@ -16,7 +16,7 @@ from baftd.daemon.replication.replicator import Replicator, poll_until_done
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain
-from baftd.wire.messages.nodes import EncodeParityRequest
+from baftd.wire.messages.nodes.replication import EncodeParityRequest
 
 __all__ = ["ParityReplicator"]
 

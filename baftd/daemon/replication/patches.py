@@ -29,7 +29,7 @@ from baftd.peers.server import BulkServer
 from baftd.storage.base.chunk_map import BLOCK_BYTES, MIN_PATCHED_BYTES, PATCH_ENTRY_BYTES, block_count
 from baftd.storage.io.incremental_reader import ChunkBuffers
 from baftd.storage.io.writer import run_niced
-from baftd.wire.messages.nodes import FetchOffer, FetchRequest, PatchRequest
+from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest, PatchRequest
 
 __all__ = ["PatchFetcher", "held_slot", "offer_patches"]
 

@@ -27,14 +27,14 @@ from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ChunkLocation
 from baftd.errors import BaftError, Degraded, Fenced, NoRoom, ProtocolError, TryAgain
 from baftd.memory.copy_files import ChunkKey, StoredReplica, consecutive_runs, list_chunks
 from baftd.peers.file_range import FileRange
-from baftd.wire.messages.nodes import (
+from baftd.wire.messages.nodes.replication import (
     EncodeParityRequest,
-    FetchOffer,
     ReplicaProbeReply,
     ReplicaProbeRequest,
     ReplicateReply,
     ReplicateRequest,
 )
+from baftd.wire.messages.nodes.transfer import FetchOffer
 from baftd.wire.records import read_shards
 
 __all__ = ["ReplicaReceiver", "validate_shards"]

@@ -25,14 +25,9 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
 from baftd.errors import BaftError, Degraded, NoRoom, ProtocolError, TryAgain, Unreachable
-from baftd.wire.messages._delegates import PlacementReply, PlacementRequest
-from baftd.wire.messages.nodes import (
-    EncodeParityRequest,
-    RebuildOffer,
-    RebuildRequest,
-    ReplicateReply,
-    ReplicateRequest,
-)
+from baftd.wire.messages.nodes.delegates import PlacementReply, PlacementRequest
+from baftd.wire.messages.nodes.replication import EncodeParityRequest, ReplicateReply, ReplicateRequest
+from baftd.wire.messages.nodes.transfer import RebuildOffer, RebuildRequest
 from baftd.wire.messages.progress import PlacementReport
 
 __all__ = ["Replicator", "poll_until_done", "replication_request"]

@@ -26,7 +26,7 @@ from baftd.peers.server import BulkServer
 from baftd.peers.tls import make_certificate
 from baftd.settings import Settings
 from baftd.telemetry.counters import Counters
-from baftd.wire.messages.nodes import FetchOffer, FetchRequest
+from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest
 
 __all__ = ["offer_shard", "open_bulk"]
 

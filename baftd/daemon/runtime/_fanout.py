@@ -18,17 +18,11 @@ from baftd.daemon.runtime._delegation import rank_candidates, round_spacing
 from baftd.daemon.runtime._progress import DIGESTS, Kinds
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import BaftError, ProtocolError, Unreachable
-from baftd.wire.messages._delegates import DelegatedRequest, IdleQuery, ShardCount, ShardCountQuery, SpreadEnd
-from baftd.wire.messages.nodes import (
-    CopyShard,
-    ExpediteWrites,
-    IdleProbe,
-    IdleTimes,
-    InventoryReply,
-    InventoryRequest,
-    NodeRequest,
-    WritesExpedited,
-)
+from baftd.wire.messages.nodes import NodeRequest
+from baftd.wire.messages.nodes.delegates import DelegatedRequest, IdleQuery, ShardCount, ShardCountQuery, SpreadEnd
+from baftd.wire.messages.nodes.durable import ExpediteWrites, IdleProbe, IdleTimes, WritesExpedited
+from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
+from baftd.wire.messages.nodes.management import CopyShard
 from baftd.wire.records import read_inventory
 
 REQUEST_TIMEOUT = 3.0

@@ -19,14 +19,8 @@ from baftd.errors import ProtocolError, Unreachable
 from baftd.supervision._inquiry import answer_inquiry
 from baftd.wire._cluster_timing import round_seconds
 from baftd.wire.messages._gathering import EvidenceQuery, EvidenceSummary, Query, RanksQuery, RanksSummary
-from baftd.wire.messages.nodes import (
-    EvidenceReply,
-    EvidenceRequest,
-    GatherReply,
-    GatherRequest,
-    RankStatesReply,
-    RankStatesRequest,
-)
+from baftd.wire.messages.nodes.runs import EvidenceReply, EvidenceRequest, GatherReply, GatherRequest
+from baftd.wire.messages.nodes.snapshots import RankStatesReply, RankStatesRequest
 from baftd.wire.messages.operator import RankProgress
 
 EVIDENCE_TIMEOUT = 1.0

@@ -23,7 +23,7 @@ from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
 from baftd.peers.tls import context as tls_context
 from baftd.storage.base.interface import ChunkSelector, ChunkTable
-from baftd.wire.messages.nodes import FetchOffer, FetchRequest, PatchRequest
+from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest, PatchRequest
 
 __all__ = [
     "FetchedChunks",

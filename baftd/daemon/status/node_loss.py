@@ -17,7 +17,7 @@ from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 from baftd.settings.addresses import parse_address
-from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
+from baftd.wire.messages.nodes.status import CapacityReply, CapacityRequest
 from baftd.wire.messages.operator import IncompleteStatus, NodeLossStatus
 from baftd.wire.messages.progress import PlacementReport
 

@@ -10,7 +10,7 @@ from baftd.checkpoint.model.membership import running_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 from baftd.wire._cluster_timing import round_seconds
-from baftd.wire.messages.nodes import NodeStatusReply, NodeStatusRequest
+from baftd.wire.messages.nodes.status import NodeStatusReply, NodeStatusRequest
 
 __all__ = ["REPORT_TIMEOUT", "PeerReports"]
 

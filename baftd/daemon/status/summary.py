@@ -50,7 +50,7 @@ from baftd.wire.messages import (
     StatusReply,
     StatusRequest,
 )
-from baftd.wire.messages.nodes import NodeStatusReply
+from baftd.wire.messages.nodes.status import NodeStatusReply
 from baftd.wire.messages.progress import JobProgress, JobReport
 
 __all__ = ["StatusReporter", "private_rss_bytes"]

@@ -19,7 +19,7 @@ from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.verify import Finding
 from baftd.memory._memory_file import MemoryFile
 from baftd.memory.copy_files import StoredReplica
-from baftd.wire.messages.nodes import ReplicateReply
+from baftd.wire.messages.nodes.replication import ReplicateReply
 
 __all__ = ["verify_replicas"]
 

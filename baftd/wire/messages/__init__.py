@@ -6,8 +6,7 @@ version) and `id` (chosen by the requester and echoed in the reply; 0 for one-wa
 in seconds, unless stated otherwise. After a reconnect, a trainer may resend any message unchanged, and it takes effect
 once (`baftd.wire._duplicates`).
 
-Tags and field names are part of the wire format and must not change. Unknown fields are ignored. Unknown types and
-other protocol versions get an `ErrorReply`.
+Any change to a message takes the next `baftd.protocol.PROTOCOL`. Unknown types and other protocols get an `ErrorReply`.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from baftd.memory.preflight import CgroupLimit, MemoryLimits
 from baftd.settings import load_settings
 from baftd.wire.keys import make_keys
 from baftd.wire.messages import ClientStatus, JobStatus, NodeLossStatus, NodeStatus, StatusReply
-from baftd.wire.messages.nodes import CapacityReply
+from baftd.wire.messages.nodes.status import CapacityReply
 from scripts.harness.daemon import RunDirs
 
 GB = 1 << 30

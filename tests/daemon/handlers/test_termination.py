@@ -23,7 +23,8 @@ from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.wire.messages import TerminationRequest, WireToken
-from baftd.wire.messages.nodes import NodeReply, NodeRequest, WritesExpedited
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.durable import WritesExpedited
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot
 

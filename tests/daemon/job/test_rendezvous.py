@@ -20,7 +20,7 @@ from baftd.daemon.job.rendezvous import (
 )
 from baftd.daemon.scheduling.progress import StepProgress
 from baftd.errors import BaftError, RankError, TryAgain
-from baftd.wire.messages.nodes import RankPresence
+from baftd.wire.messages.nodes.rendezvous import RankPresence
 
 A = "a" * 32
 B = "b" * 32

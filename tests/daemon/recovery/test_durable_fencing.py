@@ -17,7 +17,7 @@ from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Fenced
-from baftd.wire.messages.nodes import LoadShardsReply
+from baftd.wire.messages.nodes.restore import LoadShardsReply
 
 TOKEN = FencingToken(2, "b" * 32)
 AFRESH = RestorePlan(None, None, 0, 1, {}, (), 0)

@@ -17,7 +17,9 @@ from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.service import Service
 from baftd.errors import TryAgain, Unreachable
-from baftd.wire.messages.nodes import LoadShardsRequest, NodeReply, NodeRequest, RankPresence, RendezvousRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.rendezvous import RankPresence, RendezvousRequest
+from baftd.wire.messages.nodes.restore import LoadShardsRequest
 from baftd.wire.records import plan_record
 from scripts.harness.daemon import RunDirs, look_for, wait_until
 from tests.support.fakes.wire_rank import WireRank, start_of, train

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from baftd.daemon.job.rendezvous import NODE_TIMEOUT, Rendezvous
 from baftd.daemon.recovery.leader import RendezvousLeader
-from baftd.wire.messages.nodes import RankPresence, RendezvousReply, RendezvousRequest
+from baftd.wire.messages.nodes.rendezvous import RankPresence, RendezvousReply, RendezvousRequest
 
 ATTEMPT = "a" * 32
 

@@ -10,7 +10,7 @@ import pytest
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.service import Service
 from baftd.settings import Settings
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
+from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer
 from tests.support.fakes.wire_rank import WireRank, start_of, train

@@ -22,15 +22,9 @@ from baftd.daemon.recovery.shard_loader import ShardLoader
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.telemetry import get_logger
-from baftd.wire.messages.nodes import (
-    BadShard,
-    InventoryReply,
-    InventoryRequest,
-    LoadShardsReply,
-    LoadShardsRequest,
-    NodeReply,
-    NodeRequest,
-)
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
+from baftd.wire.messages.nodes.restore import BadShard, LoadShardsReply, LoadShardsRequest
 from baftd.wire.records import inventory_record, read_plan
 from tests.support.bulk_nodes import JOB, two_nodes
 from tests.support.images import default_entries, make_slot

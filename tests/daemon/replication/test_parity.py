@@ -17,7 +17,9 @@ from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots import parity_store
 from baftd.daemon.slots.parity_store import ParityStore
 from baftd.errors import Degraded, TryAgain, Unreachable, VerificationFailed
-from baftd.wire.messages.nodes import NodeReply, NodeRequest, RebuildOffer, ReplicateReply
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.replication import ReplicateReply
+from baftd.wire.messages.nodes.transfer import RebuildOffer
 from tests.support.parity_nodes import Group, parity_group
 
 MIB = 1 << 20

@@ -22,11 +22,8 @@ from baftd.daemon.replication.shard_server import offer_shard
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import Degraded, NoRoom, TryAgain, VerificationFailed
 from baftd.memory.copy_files import StoredReplica
-from baftd.wire.messages.nodes import (
-    FetchRequest,
-    ReplicateReply,
-    ReplicateRequest,
-)
+from baftd.wire.messages.nodes.replication import ReplicateReply, ReplicateRequest
+from baftd.wire.messages.nodes.transfer import FetchRequest
 from tests.support.bulk_nodes import JOB, FakeControlChannel, Node, two_nodes
 from tests.support.images import Slot, default_entries, make_slot
 

@@ -19,12 +19,10 @@ from baftd.daemon.replication._placement_service import PlacementService
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.replicator import Replicator
 from baftd.errors import TryAgain, Unreachable
-from baftd.wire.messages._delegates import PlacementRequest
-from baftd.wire.messages.nodes import (
-    NodeReply,
-    NodeRequest,
-    RankPresence,
-    RendezvousRequest,
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.delegates import PlacementRequest
+from baftd.wire.messages.nodes.rendezvous import RankPresence, RendezvousRequest
+from baftd.wire.messages.nodes.replication import (
     ReplicaProbeReply,
     ReplicaProbeRequest,
     ReplicateReply,

@@ -12,7 +12,7 @@ from baftd.daemon.runtime._fanout import ask_delegates, find_delegates
 from baftd.daemon.runtime.context import BackgroundTasks
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.wire.messages import Ack
-from baftd.wire.messages._delegates import SpreadEnd
+from baftd.wire.messages.nodes.delegates import SpreadEnd
 
 
 def lease(name: str, *, stopped: bool = False) -> NodeLease:

@@ -15,7 +15,9 @@ from baftd.daemon.runtime._fanout import ask_nodes, has_memory_shards, memory_sh
 from baftd.daemon.runtime._progress import WRITES, DataProgress
 from baftd.errors import Degraded, ProtocolError, Unreachable
 from baftd.wire.messages import Ack
-from baftd.wire.messages.nodes import IdleProbe, IdleTimes, InventoryReply, InventoryRequest, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.durable import IdleProbe, IdleTimes
+from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
 from baftd.wire.records import inventory_record
 
 

@@ -20,7 +20,8 @@ from baftd.daemon.slots.fetch import run_transfers
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers._streams import StreamBudget
 from baftd.peers.server import BulkServer
-from baftd.wire.messages.nodes import FetchOffer, FetchRequest, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest
 from tests.support.bulk import SHORT_TIMEOUTS
 from tests.support.bulk_nodes import JOB, Node, two_nodes
 from tests.support.images import default_entries, make_slot

@@ -17,7 +17,9 @@ LARGE = {"nodes": [SIZE], "settings": UNATTENDED, "hang_timeout": 20, **SMALL}
 def record_questions(site):
     """Return the nodes that each daemon asks, from now on, for their ranks, evidence or status."""
     from baftd.daemon.runtime.context import DaemonContext
-    from baftd.wire.messages.nodes import EvidenceRequest, NodeStatusRequest, RankStatesRequest
+    from baftd.wire.messages.nodes.runs import EvidenceRequest
+    from baftd.wire.messages.nodes.snapshots import RankStatesRequest
+    from baftd.wire.messages.nodes.status import NodeStatusRequest
 
     asked, real = defaultdict(set), DaemonContext.ask
 

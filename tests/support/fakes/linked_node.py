@@ -20,7 +20,8 @@ from baftd.errors import BaftError, Unreachable
 from baftd.wire.keys import AllowList, load_keys, make_keys
 from baftd.wire.link import HeartbeatConfig
 from baftd.wire.links import Links
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest, NodeReply, NodeRequest
+from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
 from scripts.harness.daemon import ROOT
 from scripts.harness.zygote import Forked, Zygote
 

@@ -12,7 +12,7 @@ from baftd.daemon.slots.replica_store import ChunkLocation, ReplicaStore
 from baftd.memory.copy_files import StoredReplica
 from baftd.peers.file_range import FileRange
 from baftd.system.syscalls import memfd_create
-from baftd.wire.messages.nodes import ReplicateReply, ReplicateRequest
+from baftd.wire.messages.nodes.replication import ReplicateReply, ReplicateRequest
 
 
 def report_complete_without_fetching() -> None:

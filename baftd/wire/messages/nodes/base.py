@@ -1,4 +1,4 @@
-"""What the modules with messages between daemons have in common. See `nodes`."""
+"""What all messages between daemons have in common."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
-from baftd.wire.messages._node_common import NodeMessage, WireCheckpoint
 from baftd.wire.messages.common import Count, Job, Message, Name, Rank, Text, WireToken, World
+from baftd.wire.messages.nodes.base import NodeMessage, WireCheckpoint
 from baftd.wire.messages.saving import MAX_SAVE_TIMEOUT
 
 Seconds = Annotated[float, Meta(ge=0)]
