@@ -103,11 +103,9 @@ def source_from_job(reply: LayoutReply) -> LayoutSource:
     )
 
 
-def _pacing(reply: LayoutReply) -> JobPacing | None:
+def _pacing(reply: LayoutReply) -> JobPacing:
     from baftd.settings import Every
 
-    if reply.overhead_budget is None:
-        return None  # older daemons do not report it
     fixed = reply.interval_steps or reply.interval_seconds
     return JobPacing(
         reply.overhead_budget,

@@ -81,15 +81,6 @@ def test_a_running_job_is_planned_by_its_own_settings_where_no_flag_says_otherwi
         assert one["interval"] == interval.get("steps", 600)
 
 
-def test_a_daemon_that_says_nothing_of_its_settings_leaves_those_of_the_command(
-    cli: Cli, serve: Serve, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("BAFTD_INTERVAL", "99 steps")
-    serve({LayoutRequest: running()})
-    found = bubbles_of(cli, "--job", "gpt", *STEP)
-    assert (found["overhead_budget"], found["interval"]) == (0.01, {"steps": 99})
-
-
 def test_what_a_snapshot_was_measured_to_hold_counts_as_its_cost(cli: Cli, serve: Serve) -> None:
     serve({LayoutRequest: job(held=0.02, overhead_budget=0.01)})
     fast = ("--job", "gpt", "--step-ms", "100", "--copy-rate", "100 GB")
