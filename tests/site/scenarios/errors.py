@@ -136,6 +136,8 @@ def _outage(site, *, tries_spares=False, **conditions):
     site.inject("no_data", **conditions)
     if is_unattended(site):
         site.sleep(60)
+        if site.spec.nnodes and not tries_spares:  # A trial during which the outage ends would appear to have helped.
+            site.wait_until(lambda: not site.roster.set_aside, "the end of a spare's trial", within=30)
         site.repair()
         site.wait_for_commit("peer" if site.spec.nodes > 1 else "memory", within=120)  # an attempt may just be starting
     else:

@@ -52,7 +52,11 @@ def _take_over(site, *spares, within):
             one.fields["rank"] for one in _logged(site, spare, "prefetched", began) if one.fields["step"] == step
         ]
         assert sorted(fetched) == sorted(rank for rank, one in site.ranks.items() if one.node is spare)
-        assert slots == _files(spare, "*.slot-*")
+        files = _files(spare, "*.slot-*")
+        assert slots <= files
+        # A round of replication that is retried during a snapshot needs one more slot.
+        was_retried = any(event.time > began + resumed + 1 for event in _logged(site, spare, "not_copied", began))
+        assert len(files) <= len(slots) + was_retried
         assert not _files(spare, "spare-*")
     assert not site.log.find("crashed") + site.log.find("restore_waits") + site.log.find("leader_not_reached")
     return step
