@@ -157,7 +157,7 @@ class Launcher:
         environment = {name: value for name, value in os.environ.items() if name not in _SUPERVISOR_VARIABLES}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # SIGKILL would discard buffered output
         environment[OUTPUT_VARIABLE] = str(self._output_directory)
-        # These also confine a client of an older release, which does not know about the check.
+        # These keep any process away from real checkpoints, even one that does not know about the check.
         for variable in (SETTINGS[name].variable for name in ISOLATED_SETTINGS):
             environment[variable] = self._daemon.environment[variable]
         if self._restarts and (first := environment.get(_INCARNATION_VARIABLE)):

@@ -20,7 +20,7 @@ _WAIT = re.compile(
     r"(\w*_)?(all_?reduce|all_?gather|reduce_?scatter|all_?to_?all|barrier|synchronize|block_until_ready|asnumpy)\w* "
     r"|_engine_run_backward |\w+ \((distributed_c10d|_functional_collectives)\.py"
 )
-"""Frames of waits that have no `WAIT_FRAME`: those of older trainers, and of a script's own collectives."""
+"""Frames of waits that have no `WAIT_FRAME`: those of a script's own collectives."""
 _PENDING = (DeviceQueue.PENDING, DeviceQueue.STARTED, DeviceQueue.NOT_STARTED)
 _ENDED = ("left", "finished")
 _NOT_ENTERED = "did not enter a collective that other ranks have entered"

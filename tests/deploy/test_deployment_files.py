@@ -118,6 +118,11 @@ def test_the_daemon_pod_keeps_its_data_outside_the_pod() -> None:
     assert f"USER {pod['securityContext']['runAsUser']}:" in DOCKERFILE
 
 
+def test_a_new_image_does_not_replace_the_daemons_under_running_jobs() -> None:
+    daemons = yaml.safe_load((KUBERNETES / "daemonset.yaml").read_text())
+    assert daemons["spec"]["updateStrategy"] == {"type": "OnDelete"}
+
+
 def test_the_example_job_reaches_the_daemon_of_its_node() -> None:
     daemon, job = load_pod("daemonset.yaml", "DaemonSet"), load_pod("job.yaml", "Job")
     theirs, ours = pod_settings(daemon, KUBERNETES / "baftd.toml"), pod_settings(job)
