@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -16,10 +16,9 @@ import pytest
 
 from baft_client import ArrayCheckpointer, Part, attach_arrays
 from baft_client.loop import LoopCheckpointer, StepUpdates
-from baft_client.restore.checkpoint_reader import SavedShards
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.errors import FormatError, LayoutError, UsageError
-from baftd.wire.messages import Declare, Restored, Resume, ResumePlan, Seal, WireToken
+from baftd.errors import FormatError, LayoutError, ProtocolError, UsageError
+from baftd.wire.messages import Declare, Restored, ResumePlan, Seal, WireToken
 from scripts.harness.daemon import ROOT, Daemon, RunDirs
 from scripts.harness.zygote import Zygote
 from tests.checkpoint.reshard_cases import Held, entry_of, tensor_of
@@ -115,8 +114,8 @@ def attach(where: Places, arrays: dict[str, Any], **options: Any) -> ArrayCheckp
     return attach_arrays("job", arrays, settings=where.settings(), incarnation=INCARNATION, **options)
 
 
-def saved_by_two(directory: Path, small: Any = None) -> Callable[[Resume], ResumePlan]:
-    """A plan of two ranks that have a row of `w` each, and an `own` that differs."""
+def saved_by_two(scripted: Any, directory: Path, small: Any = None, world: int = 2) -> None:
+    """Have the daemon offer a step of two ranks that have a row of `w` each, and an `own` that differs."""
     whole = tensor_of("w", "F64", (2, 3), 1)
     slots = []
     for rank in range(2):
@@ -124,7 +123,10 @@ def saved_by_two(directory: Path, small: Any = None) -> Callable[[Resume], Resum
         entries = [entry_of(whole, Held(((rank, rank + 1), (0, 3)), False)), (bare(own[0]), own[1])]
         slots.append(write_slot(directory, rank, 2, entries, small).rank_shard)
     token = WireToken(2, INCARNATION)
-    return lambda _: ResumePlan(token=token, step=7, updates=7, epoch=1, world=2, shards=slots, tier="memory")
+    scripted.shards = slots
+    scripted.plan = lambda _: ResumePlan(
+        token=token, step=7, updates=7, epoch=1, world=world, shards=slots[:1], lists_shards=True, tier="memory"
+    )
 
 
 def bare(entry: TensorEntry) -> TensorEntry:
@@ -134,7 +136,7 @@ def bare(entry: TensorEntry) -> TensorEntry:
 
 def test_what_cannot_be_cut_is_named_before_anything_changes(where: Places, tmp_path: Path) -> None:
     with where.daemon() as scripted:
-        scripted.plan = saved_by_two(tmp_path)
+        saved_by_two(scripted, tmp_path)
         arrays = {"w": np.zeros((2, 3)), "own": np.zeros(2), "head": np.zeros(4), "tail": np.zeros(3)}
         parts = {"w": Part((2, 3), ((0, 2), (0, 3))), "head": Part((8,), ((4, 8),)), "tail": Part((4, 3), ((1, 4),))}
         ckpt = attach(where, arrays, parts=parts)
@@ -157,7 +159,7 @@ def test_what_cannot_be_cut_is_named_before_anything_changes(where: Places, tmp_
 
 def test_whole_arrays_are_put_together_and_the_loop_goes_on(where: Places, tmp_path: Path) -> None:
     with where.daemon() as scripted:
-        scripted.plan = saved_by_two(tmp_path)
+        saved_by_two(scripted, tmp_path)
         array = np.zeros((2, 3))
         seen: list[dict[str, Any]] = []
         with attach(where, {"w": array}, load_extra=seen.append) as ckpt:
@@ -172,15 +174,10 @@ def test_whole_arrays_are_put_together_and_the_loop_goes_on(where: Places, tmp_p
         assert scripted.wait_for(Seal)[-1].step == 8
 
 
-def with_own_shard_first(shards, engine, **options):
-    return SavedShards(shards[:1], engine, **options | {"list_all": lambda: shards})
-
-
-def test_a_session_can_describe_all_shards_after_restored(where: Places, tmp_path: Path, monkeypatch) -> None:
+def test_a_session_can_describe_all_shards_after_restored(where: Places, tmp_path: Path) -> None:
     """`restored()` reads the headers before it closes the shards."""
-    monkeypatch.setattr("baft_client.connection.handshake.SavedShards", with_own_shard_first)
     with where.daemon() as scripted:
-        scripted.plan = saved_by_two(tmp_path)
+        saved_by_two(scripted, tmp_path)
         session = attach(where, {"w": np.zeros((2, 3))}).session
         shards = session.resume(reshard=True).shards
         session.restored()
@@ -189,16 +186,15 @@ def test_a_session_can_describe_all_shards_after_restored(where: Places, tmp_pat
         session.close()
 
 
-def test_an_adapter_can_describe_all_shards_after_its_load(where: Places, tmp_path: Path, monkeypatch) -> None:
+def test_an_adapter_can_describe_all_shards_after_its_load(where: Places, tmp_path: Path) -> None:
     class Adapter(LoopCheckpointer):
         _collect = _identities = _detach = _capture_aux_state = _state_fingerprint = Mock(return_value=[])
 
         def _load(self, resumed):
             self.shards = resumed.shards
 
-    monkeypatch.setattr("baft_client.connection.handshake.SavedShards", with_own_shard_first)
     with where.daemon() as scripted:
-        scripted.plan = saved_by_two(tmp_path)
+        saved_by_two(scripted, tmp_path)
         session = attach(where, {"w": np.zeros((2, 3))}).session
         adapter = Adapter(session, StepUpdates(), framework="test")
         adapter.resume(reshard=True)
@@ -208,20 +204,18 @@ def test_an_adapter_can_describe_all_shards_after_its_load(where: Places, tmp_pa
 
 def test_images_that_are_not_what_they_claim_are_told(where: Places, tmp_path: Path) -> None:
     with where.daemon() as scripted:
-        for small, words in (
-            ([1, 2], "the auxiliary state of rank 0 is a list"),
-            (None, "expected 3 shards for step 7, got 2"),
+        for small, world, kind, words in (
+            ([1, 2], 2, FormatError, "the auxiliary state of rank 0 is a list"),
+            (None, 3, ProtocolError, "the daemon listed no shard from rank 2 on"),
         ):
-            plan = saved_by_two(tmp_path, small)(Resume(job="job", rank=0))
-            if small is None:
-                plan.world = 3
-            scripted.plan = lambda _, plan=plan: plan  # type: ignore[misc]
+            saved_by_two(scripted, tmp_path, small, world)
             ckpt = attach(where, {"w": np.zeros((2, 3))})
-            with pytest.raises(FormatError, match=words):
+            with pytest.raises(kind, match=words):
                 ckpt.resume(reshard=True)
             ckpt.close()
         told = scripted.wait_for(Restored, count=2)
-        assert all(answer.reason.startswith("FormatError: ") and not answer.ok for answer in told)
+        outcomes = [(answer.ok, answer.reason.partition(":")[0]) for answer in told]
+        assert outcomes == [(False, "FormatError"), (False, "ProtocolError")]
 
 
 def test_parts_must_fit_their_arrays(where: Places) -> None:

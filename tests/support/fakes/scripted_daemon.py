@@ -31,6 +31,7 @@ from baftd.wire.messages import (
     Hello,
     Leave,
     Message,
+    RankShard,
     Restored,
     Resume,
     ResumePlan,
@@ -43,6 +44,7 @@ from baftd.wire.messages import (
     Welcome,
     WireToken,
 )
+from baftd.wire.messages._shard_list import ListShards, ShardList
 from baftd.wire.server import Incoming, Peer, Server
 from tests.support.engines import soon
 
@@ -81,6 +83,8 @@ class ScriptedDaemon:
         self.knows_layout = True
         self.fenced = False
         self.fixed_interval = False
+        self.shards: list[RankShard] = []
+        """What it answers `ListShards` with."""
         self.plan: Callable[[Resume], ResumePlan] | None = None
         self.lock_path = ""
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -179,6 +183,8 @@ class ScriptedDaemon:
             hello = next(m for m in self.received if isinstance(m, Hello))
             self.token = WireToken(1, hello.incarnation)
             return [ResumePlan(id=message.id, token=self.token, step=0)]
+        if isinstance(message, ListShards):
+            return [ShardList(id=message.id, shards=self.shards[message.start :])]
         if isinstance(message, Restored | Leave):
             return [Ack(id=message.id)]
         if isinstance(message, Declare):
