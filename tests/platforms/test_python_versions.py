@@ -61,8 +61,6 @@ SUITES = {
         "launch/test_evidence.py",
         "launch/test_run_failures.py::test_a_crash_skips_only_the_interpreters_teardown",
         "launch/test_run_warm.py",
-        "launch/test_run_warm.py::test_a_trainer_in_a_new_interpreter_is_reported_as_cold[spawn]",
-        "launch/test_run_warm.py::test_slow_imports_suggest_the_flag_once[600-flags0-1]",
         "launch/test_tracebacks.py",
         "launch/test_tracebacks.py::test_the_log_of_a_worker_that_never_attached_is_kept",
         "launch/test_warm_pool.py",
