@@ -114,7 +114,7 @@ def attach(where: Places, arrays: dict[str, Any], **options: Any) -> ArrayCheckp
     return attach_arrays("job", arrays, settings=where.settings(), incarnation=INCARNATION, **options)
 
 
-def saved_by_two(scripted: Any, directory: Path, small: Any = None, world: int = 2) -> None:
+def saved_by_two(scripted: Any, directory: Path, small: Any = None) -> None:
     """Have the daemon offer a step of two ranks that have a row of `w` each, and an `own` that differs."""
     whole = tensor_of("w", "F64", (2, 3), 1)
     slots = []
@@ -125,7 +125,7 @@ def saved_by_two(scripted: Any, directory: Path, small: Any = None, world: int =
     token = WireToken(2, INCARNATION)
     scripted.shards = slots
     scripted.plan = lambda _: ResumePlan(
-        token=token, step=7, updates=7, epoch=1, world=world, shards=slots[:1], lists_shards=True, tier="memory"
+        token=token, step=7, updates=7, epoch=1, world=2, shards=slots[:1], lists_shards=True, tier="memory"
     )
 
 
@@ -204,11 +204,12 @@ def test_an_adapter_can_describe_all_shards_after_its_load(where: Places, tmp_pa
 
 def test_images_that_are_not_what_they_claim_are_told(where: Places, tmp_path: Path) -> None:
     with where.daemon() as scripted:
-        for small, world, kind, words in (
+        for small, listed, kind, words in (
             ([1, 2], 2, FormatError, "the auxiliary state of rank 0 is a list"),
-            (None, 3, ProtocolError, "the daemon listed no shard from rank 2 on"),
+            (None, 1, ProtocolError, "the daemon listed no shard from rank 1 on"),
         ):
-            saved_by_two(scripted, tmp_path, small, world)
+            saved_by_two(scripted, tmp_path, small)
+            del scripted.shards[listed:]
             ckpt = attach(where, {"w": np.zeros((2, 3))})
             with pytest.raises(kind, match=words):
                 ckpt.resume(reshard=True)
