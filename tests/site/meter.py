@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 import msgspec
 
 from tests.site import tcp, zeromq
-from tests.site.costs import REDIS_PRICES, price
+from tests.site.costs import REDIS_PRICES, price, weigh
 from tests.site.kernel import kernel
 from tests.site.system import real_cpu_time, replace
 
@@ -25,7 +25,7 @@ QUANTITIES = {
     "cpu_us": "real CPU microseconds, including the simulation's; the only count that varies between runs",
 }
 ROSTER_TURN = "roster.turn"
-"""The kind of a report to the roster whose sender gets all reports, to decide on them."""
+"""The kind of a report to the roster whose sender gets all reports, to decide on them. Its bytes are theirs."""
 _FILE_FUNCTIONS = ("open", "stat", "lstat", "mkdir", "rmdir", "unlink", "rename", "replace", "link")
 
 
@@ -66,11 +66,14 @@ class Meter:
             self._peers[node.name].add(peer.name)
 
     def _on_redis_call(self, call):
-        node, kind = call.node, call.kind
+        node, kind, nbytes = call.node, call.kind, call.nbytes
         if kind == "roster.sync" and isinstance(call.reply, list) and call.reply[-1]:
+            # A turn is an ordinary report too. In a small cluster, it is a far larger share of a node's reports.
+            _, nbytes = weigh(call.reply[-1])
+            self._add(node, "redis_bytes", kind, call.nbytes - nbytes)
             kind = ROSTER_TURN
         self._add(node, "redis_calls", kind)
-        self._add(node, "redis_bytes", kind, call.nbytes)
+        self._add(node, "redis_bytes", kind, nbytes)
         self._add(node, "redis_us", kind, price(call.work, REDIS_PRICES) * 1e6)
 
     def _on_message(self, here, there, data):
