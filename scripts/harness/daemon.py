@@ -293,10 +293,11 @@ class Daemon:
 
     def _is_responding(self) -> bool:
         from baftd.errors import Unreachable
-        from baftd.wire.messages import StatusRequest
+        from baftd.wire.stopping import StopClient
 
         try:
-            self.request(StatusRequest(), timeout=2.0)
+            with self.connection(2.0) as connection:
+                StopClient(connection).status(2.0)  # A release's daemon may have another protocol.
         except Unreachable:
             return False
         return True

@@ -40,11 +40,9 @@ def make_cluster(current: Zygote, daemons: list[Zygote], **settings: str) -> Clu
     return cluster
 
 
-def spawn(node: Node, zygote: Zygote) -> None:
-    """Start a daemon that may have another protocol, and so cannot be asked whether it is ready."""
+def start(node: Node, zygote: Zygote) -> None:
     node.daemon.zygote = zygote
-    node.daemon.spawn()
-    wait_until(lambda: "event=started" in node.daemon.log, lambda: node.daemon.log, timeout=TIMEOUT)
+    node.daemon.start(timeout=TIMEOUT)
 
 
 def launch(cluster: Cluster, zygote: Zygote, per_node: int = 1, **options: object) -> LockstepJob:
@@ -79,8 +77,7 @@ def restart(node: Node, job: LockstepJob, zygote: Zygote, how: str = "sigterm") 
     else:
         assert node.daemon.terminate(timeout=TIMEOUT) == 0
     job.wait_step(job.step + 6)
-    node.daemon.zygote = zygote
-    node.daemon.start(timeout=TIMEOUT)
+    start(node, zygote)
     return wait_protected(node, job)
 
 
@@ -153,7 +150,7 @@ def test_a_released_job_is_upgraded_without_losing_a_step(current: Zygote, old: 
     with start_release(old, tmp_path) as release, make_cluster(current, []) as cluster:
         nodes = [cluster.add(), cluster.add()]
         for node in nodes:
-            spawn(node, release)
+            start(node, release)
         with launch(cluster, release, pause_at=LAST_STEP) as job:
             job.wait_step(LAST_STEP)
             for node, rank in zip(nodes, job.ranks, strict=True):
@@ -179,7 +176,7 @@ def test_no_daemon_starts_beside_a_released_trainer(
 ) -> None:
     node = Node("node-a", run_dirs, current)
     with start_release(old, tmp_path) as release:
-        spawn(node, release)
+        start(node, release)
         with LockstepJob(release, [run_dirs]) as job:
             job.wait_step(3)
             assert run(node, "stop", "--force")[0] == 0
