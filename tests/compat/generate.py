@@ -61,10 +61,12 @@ def write_tags(node: Node) -> States:
 
 
 def overflow(node: Node) -> States:
-    """Crash once the overflows count as a divergence. Steps 6 and 8 are then durable, but must not be resumed."""
-    return crash(
-        node, "--steps 40 --save 5 6 8", "durable", lambda: bool(look_for(node.dirs.durable, "TAG-diverged-*"))
-    )
+    """Crash once the overflows count as a divergence. Step 40 is then durable, but must not be resumed."""
+
+    def is_marked() -> bool:
+        return 40 in node.checkpoints("durable") and bool(look_for(node.dirs.durable, "TAG-diverged-step-40.*"))
+
+    return crash(node, "--steps 40 --save 5 40", "durable", is_marked)
 
 
 def write_roster(node: Node) -> States:
@@ -136,6 +138,7 @@ def generate_scenario(name: str, make_node: Callable[[str], Node], path: Path) -
     with make_node(name) as node:
         NEUTRAL_BASE.symlink_to(node.dirs.base)
         node.callback(NEUTRAL_BASE.unlink)
+        node.callback(node.daemon.close)  # after a failure, it would create a directory in place of the link
         node.dirs.more["durable_dir"] = str(NEUTRAL_BASE / "durable")
         node.start()
         original = populate(node, name)

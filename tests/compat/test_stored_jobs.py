@@ -21,7 +21,7 @@ IN_CI = {
     V060: {
         "finished", "deduplicated-crashed", "rollback", "own-rollback-pending", "own-lineage-rollback-pending",
         "redis-restarted", "own-redis-rollback-pending", "tags", "incremental", "roster-account", "torch-replay",
-        "mindspore-files", "mindspore-auto", "jax-extra", "transformers-auto", "lightning",
+        "mindspore-files", "mindspore-auto", "jax-extra", "transformers-auto", "lightning", "overflows",
     },
 }  # fmt: skip
 """The jobs that are resumed without --full. Most are of the newest release, from which most users upgrade."""
