@@ -39,7 +39,12 @@ def load_base(quantization: str) -> Any:
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_attention_heads": 2, "num_key_value_heads": 2}
     Qwen2ForCausalLM(Qwen2Config(vocab_size=32, num_hidden_layers=1, **sizes)).save_pretrained(directory)
     config = BitsAndBytesConfig(**QUANTIZATIONS[quantization])
-    return AutoModelForCausalLM.from_pretrained(directory, quantization_config=config, device_map="cpu")
+    model = AutoModelForCausalLM.from_pretrained(directory, quantization_config=config, device_map="cpu")
+    # On a CPU with AVX512-BF16, bitsandbytes repacks the weights at the first evaluation, and then cannot train them.
+    for module in model.modules():
+        if hasattr(module, "support_avx512bf16_for_cpu"):
+            module.support_avx512bf16_for_cpu = False
+    return model
 
 
 def build_trainer(config: dict[str, Any]) -> Any:
