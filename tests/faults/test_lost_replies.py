@@ -8,16 +8,20 @@ from typing import get_args
 import pytest
 
 from baftd.wire.messages.nodes import NodeRequest
-from baftd.wire.messages.nodes.delegates import DelegatedRequest
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import PRELOAD, Zygote
+from tests.site.scenarios.repeated_requests import REPEATED
 from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-UNUSED = {"peer": {"EncodeParityRequest", "RebuildRequest", "RunProbe", "Relay"}, "parity": {"RunProbe", "Relay"}}
-"""All other request types must occur, so a new one has to be added to the scenario. `RunProbe` only reads a clock.
+READ_ONLY = {
+    "CapacityRequest", "DigestRequest", "IdleProbe", "IdleQuery", "LeaseExpired", "ParticipationRequest", "RunProbe",
+    "ShardSourcesRequest",
+}  # fmt: skip
+UNUSED = {"peer": {"EncodeParityRequest", "RebuildRequest", "Relay"}, "parity": {"Relay"}}
+"""All other request types must occur here or in the simulated site, so a new one has to be added to a scenario.
 A command sends `Relay`, not a daemon.
 """
 
@@ -72,6 +76,4 @@ def test_every_request_between_daemons_can_be_repeated(nodes: int, redundancy: s
     assert "Traceback" not in logs
     assert "event=quarantined" not in logs
     missing = {kind.__name__ for kind in get_args(NodeRequest)} - set(re.findall(r"resent=(\w+)", logs))
-    only_in_large_clusters = {kind.__name__ for kind in get_args(DelegatedRequest)} | {"GatherRequest"}
-    only_for_resharding = {"ShardSourcesRequest"}
-    assert missing <= UNUSED[redundancy] | only_in_large_clusters | only_for_resharding
+    assert missing <= UNUSED[redundancy].union(READ_ONLY, *REPEATED.values())
