@@ -38,6 +38,8 @@ FINAL_COMMIT_WAIT = 10.0
 """Seconds after SIGTERM until which a device rank waits for a digest, since another snapshot would delay the save."""
 COPY_TIMEOUT = 600.0
 """Upper limit in seconds for the copy of a snapshot that was requested without a deadline."""
+RECONNECT_WAIT = 3.0
+"""Seconds after SIGTERM within which a daemon that is listening must answer a rank that has no connection."""
 POLL_INTERVAL = 0.05
 """Seconds between the heartbeats that ask the daemon whether a step was aborted."""
 
@@ -245,6 +247,8 @@ class OnDemandSaver:
         """Request the last finished step, and notify the daemon, which passes the request on to the other ranks."""
         token, rank = self._state.token, self._state.identity.rank
         if self._training and token is not None:
+            # A daemon may have returned since the last try. Without it, all steps of the outage would be lost.
+            self._link.reconnect(min(RECONNECT_WAIT, self._settings.exit_wait / 2))
             self._sigterm_request = self._make_request(self._step)
             self._link.send_best_effort(lambda: TerminationNotice(token, rank), now=True)
 

@@ -232,6 +232,8 @@ class IoThread:
         self._pinged_at = 0.0
         self._retry_at = 0.0
         self._backoff = MIN_BACKOFF
+        self._failures = 0
+        """How often a connection has ended, or could not be made."""
         self._thread = threading.Thread(target=self._run, name="baft-io", daemon=True)
 
     # ------------------------------------------------------------ for the training thread
@@ -323,6 +325,15 @@ class IoThread:
     def wait_connected(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for a connection and return whether there is one."""
         return self._up.wait(timeout)
+
+    def reconnect(self, timeout: float) -> None:
+        """Without a connection, try again at once. Wait up to `timeout` seconds until that has succeeded or failed."""
+        failures, deadline = self._failures, self._clock() + timeout
+        while self.state in (LinkState.AWAY, LinkState.GREETING) and self._failures == failures:
+            self._retry_at = 0.0
+            self._wake()
+            if self._clock() >= deadline or self.wait_connected(MIN_BACKOFF):
+                return
 
     def close(self, timeout: float = 2.0) -> None:
         """Stop the thread and close the socket. Pending requests fail. Safe to call twice."""
@@ -515,6 +526,7 @@ class IoThread:
     def _retry_later(self, why: str) -> None:
         self.state = LinkState.AWAY
         self.last_error = why
+        self._failures += 1
         self._retry_at = self._clock() + self._backoff * (0.75 + 0.5 * self._jitter())
         self._backoff = min(MAX_BACKOFF, 2 * self._backoff)
 
