@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from baftd.errors import BaftError, TryAgain, Unreachable
+from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable
 from baftd.launch.daemon import PLACEMENT_SETTINGS, DaemonExited, check_placement, log_path, query_daemon, spawn_daemon
 from baftd.settings import SETTINGS, Settings
 from baftd.system.procfs import command_line
@@ -170,6 +170,7 @@ class DaemonWatch:
         plan = "a new one will be started if the job continues" if self._can_replace else "waiting for it to return"
         self._report(f"the daemon has {'died' if crashed else 'stopped'}; {plan}. No snapshots are taken until then.")
         lost_at, retry_at, delay = time.monotonic(), 0.0, 1.0
+        has_met_other_protocol = False
         while not self._sleep():
             try:
                 if (status := query_daemon(self._settings, local=True)) is not None:
@@ -185,6 +186,11 @@ class DaemonWatch:
                         self._is_detached = True
                         self._report(f"started a new daemon (pid {status.pid}); log {log_path(self._settings)}.")
                         return
+            except ProtocolError as error:
+                if not has_met_other_protocol:
+                    self._report(f"cannot use the daemon, and will not start another: {error}")
+                has_met_other_protocol = True
+                self._can_replace = False  # This version may not understand what that one stores.
             except (BaftError, DaemonExited, OSError) as error:
                 if getattr(error, "exit_code", None) != TryAgain.exit_code:
                     self._report(f"cannot start a daemon, retrying in {delay:g} s: {error}")

@@ -19,6 +19,7 @@ from baftd.wire.client import Connection
 from baftd.wire.messages import Ack, ErrorReply, Message, StatusRequest, StopRequest
 
 _LIVE_STATES = ("joining", "restoring", "training")
+_STATES_BETWEEN_ATTEMPTS = ("waiting", "starting", "restarting")
 
 _ReplyT = TypeVar("_ReplyT")
 
@@ -36,20 +37,20 @@ class _Job(msgspec.Struct):
     durable_failure: str = ""
 
 
+class _Progress(msgspec.Struct):
+    state: str
+
+
 class StopStatus(msgspec.Struct):
     """The part of `StatusReply` that all protocols share."""
 
     pid: int
     version: str
     jobs: list[_Job]
+    progress: dict[str, _Progress] = {}
     ending: str = ""
     ending_done: int = 0
     ending_total: int = 0
-
-    def live_trainers(self) -> dict[str, list[int]]:
-        """Return the PIDs of the trainers that still need the daemon, by job."""
-        pids = {job.job: [each.pid for each in job.clients if each.state in _LIVE_STATES] for job in self.jobs}
-        return {job: live for job, live in pids.items() if live}
 
 
 class StopClient:
@@ -63,6 +64,13 @@ class StopClient:
     def status(self, timeout: float, on_silence: Callable[[], None] = lambda: None) -> StopStatus:
         """Return the daemon's status."""
         return self._request(StatusRequest(local=True), StopStatus, timeout, on_silence)
+
+    def live_trainers(self, timeout: float) -> dict[str, list[int]]:
+        """Return the PIDs of the trainers that still need the daemon, by job. `baftd run` may have yet to start any."""
+        status = self._request(StatusRequest(), StopStatus, timeout, lambda: None)  # A local one has no runs.
+        pids = {job.job: [each.pid for each in job.clients if each.state in _LIVE_STATES] for job in status.jobs}
+        supervised = [job for job, progress in status.progress.items() if progress.state in _STATES_BETWEEN_ATTEMPTS]
+        return {job: [] for job in supervised} | {job: live for job, live in pids.items() if live}
 
     def stop(self, timeout: float, *, force: bool) -> None:
         """Ask the daemon to stop, and return without waiting for its exit."""

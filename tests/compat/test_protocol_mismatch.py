@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 
 import pytest
 import redis
 
 from baftd import __version__
+from baftd.launch import daemon_watch
 from baftd.protocol import PROTOCOL
 from scripts.harness.cluster import Cluster, Node
-from scripts.harness.daemon import RunDirs, wait_until
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.namespaces import HostNamespaces, needs_containers
 from scripts.harness.zygote import PRELOAD, Zygote
 from tests.compat.variant import start_variant
@@ -144,3 +146,22 @@ def test_state_of_another_format_in_redis_is_left_alone(current: Zygote) -> None
         assert expected in node.daemon.log
         assert expected in words(node.baftd("status").output)
         assert server.hgetall("baft:{job}:state") == state
+
+
+def test_a_run_that_has_met_another_protocol_starts_no_daemon(future: Zygote, run_dirs: RunDirs, monkeypatch) -> None:
+    """Its daemon would be a downgrade, on state that the other one has written."""
+    monkeypatch.setattr(daemon_watch, "OWNER_DELAY", 0.0)
+    reports: list[str] = []
+    checks = itertools.count()
+    watch = daemon_watch.DaemonWatch(run_dirs.settings(), run_dirs.environ(), may_start=True, report=reports.append)
+    monkeypatch.setattr(watch, "_spawn", lambda: pytest.fail("a daemon was started"))
+    with Daemon(run_dirs, zygote=future) as other:
+
+        def sleep() -> bool:
+            if (count := next(checks)) == 3:
+                other.terminate()
+            return count == 6
+
+        monkeypatch.setattr(watch, "_sleep", sleep)
+        watch._recover()
+    assert sum("protocol version mismatch" in report for report in reports) == 1

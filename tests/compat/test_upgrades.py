@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -183,3 +184,26 @@ def test_no_daemon_starts_beside_a_released_trainer(
             code, output = run(node, "start")
             assert code == 2, output
             assert f"the trainers of job job (pid {job.ranks[0].pid}), which use protocol 1" in output
+
+
+def test_stop_waits_for_a_released_run_that_is_between_attempts(
+    current: Zygote, run_dirs: RunDirs, tmp_path: Path
+) -> None:
+    """It would otherwise outlive the upgrade, and start a daemon of its own release once the new one has stopped."""
+    node = Node("node-a", run_dirs, current)
+    script = "import numpy, baft_client; baft_client.attach_arrays('job', {'w': numpy.zeros(9)}).resume(); 1 / 0"
+    with start_release(RELEASES[-1], tmp_path) as release, (tmp_path / "run.log").open("w") as log:
+        start(node, release)
+        environ = run_dirs.environ() | {"PYTHONPATH": f"{tmp_path}:{tmp_path / 'clients'}"}
+        arguments = ["run", "--restart-delay", "10 min", "--", sys.executable, "-c", script]
+        process = release.start("baftd.cli.main", arguments, env=environ, cwd=tmp_path, stdout=log, stderr=log)
+        try:
+            read_log = Path(log.name).read_text
+            wait_until(lambda: "Restart 1 in" in read_log(), read_log, timeout=TIMEOUT)
+            code, output = run(node, "stop")
+            assert (code, "`baftd cancel --job job`" in output) == (75, True), output
+        finally:
+            process.terminate()
+            process.wait(TIMEOUT)
+        assert run(node, "stop")[0] == 0
+        assert node.daemon.process.wait(TIMEOUT) == 0

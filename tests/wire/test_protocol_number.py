@@ -93,6 +93,8 @@ def test_every_protocol_keeps_what_stops_a_daemon():
 def assert_has_fields(whole, part):
     if isinstance(part, inspect.ListType):
         assert_has_fields(whole.item_type, part.item_type)
+    elif isinstance(part, inspect.DictType):
+        assert_has_fields(whole.value_type, part.value_type)
     elif isinstance(part, inspect.StructType):
         fields = {field.encode_name: field.type for field in whole.fields}
         for field in part.fields:

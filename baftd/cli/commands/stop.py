@@ -73,7 +73,7 @@ def run(arguments: argparse.Namespace) -> int:
             print_line(f"baftd is not running in {settings.run_dir}.")
             return 0
         if not arguments.force:
-            _check_no_trainer_is_stranded(status, daemon.protocol)
+            _check_no_trainer_is_stranded(daemon, status.version)
         process = _open_process(connection.daemon_pid)  # `status.pid` may belong to another PID namespace
         if process is not None:
             stack.callback(process.close)
@@ -97,13 +97,14 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _check_no_trainer_is_stranded(status: StopStatus, protocol: int) -> None:
+def _check_no_trainer_is_stranded(daemon: StopClient, version: str) -> None:
     """Raise `TryAgain` if the daemon has trainers that the next one, of this version, could not serve."""
-    if protocol != PROTOCOL and (pids := status.live_trainers()):
+    if daemon.protocol != PROTOCOL and (pids := daemon.live_trainers(timeout=60)):
         raise TryAgain(
-            f"the daemon runs baftd {status.version} (protocol {protocol}), and baftd {__version__} (protocol "
+            f"the daemon runs baftd {version} (protocol {daemon.protocol}), and baftd {__version__} (protocol "
             f"{PROTOCOL}) could not save its trainers: {format_trainers(pids)}. It was left running.",
-            hint="First end each job with SIGTERM to its `baftd run` or its trainers, which saves its last step. "
+            hint=f"First end each job, which saves its last step. Under `baftd run`, use that version's `baftd cancel "
+            f"--job {min(pids)}`, or send SIGTERM to `baftd run` itself. Otherwise, send it to the trainers. "
             "`baftd stop --force` stops the daemon anyway, and they train on without checkpoints.",
         )
 

@@ -38,9 +38,10 @@ def check_trainers(root: ArenaRoot) -> None:
         raise UsageError(
             f"version {__version__} (protocol {PROTOCOL}) cannot save the trainers of {format_trainers(pids)}, which "
             f"use protocol {min(protocols)}. They are training without checkpoints.",
-            hint="To lose no step, first run `baftd start` from the installation that they use. Then end each job with "
-            "that version's `baftd cancel --job JOB`, or with SIGTERM, which saves its last step. Then run "
-            "`baftd stop`, and start this version.",
+            hint="To lose no step, stop this version's daemons on all nodes, and go back to the installation that the "
+            "trainers use. Run its `baftd start`, and wait until its `baftd list` shows a new step. Then end each job "
+            "with its `baftd cancel --job JOB`, or without `baftd run` with SIGTERM, which saves the last step. Then "
+            "run `baftd stop`, and start this version.",
         )
 
 
