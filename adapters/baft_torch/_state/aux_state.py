@@ -1,8 +1,8 @@
 """Convert torch values and collections to and from the state tree that stores auxiliary state.
 
 The tree holds only plain data. Other supported values are wrapped in a dict with the reserved key "baft.kind": dtypes,
-devices, non-CPU tensors, Counter, OrderedDict, deque and Generator state. Anything else passes through unchanged, and
-`baftd.checkpoint.serialization.state_tree` rejects it, with its path, if it is not data.
+devices, non-CPU tensors, Counter, OrderedDict, deque, timedelta, Generator state and plain instances. Anything else
+passes through unchanged, and `baftd.checkpoint.serialization.state_tree` rejects it, with its path, if it is not data.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict, defaultdict
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -22,6 +23,7 @@ from baft_client.source import Source
 from baft_torch._device.device_reads import DeviceNumber, DeviceReads, state_dict_of
 from baft_torch._device.devices import current_device, has_private_format, is_available
 from baft_torch._device.tensors import is_dense, is_dtensor, is_sparse, local_tensor
+from baft_torch._state.instances import is_plain_instance, rebuild_instance, registered_name
 from baft_torch._util.dtypes import dtype_of, tag_of
 from baft_torch._util.resume_step import ResumeStep
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -42,6 +44,7 @@ __all__ = [
 ]
 
 _BUILT_IN_FACTORIES = (int, float, list, dict, set)
+_TREE_TYPES = (LiveTensor, TreeTensor)
 
 
 def to_tree(value: object, path: str = "", reads: DeviceReads | None = None) -> object:
@@ -119,6 +122,10 @@ class TorchWalker(Walker):
         # Existing load_state_dict() methods expect a generator's state as a tensor.
         if isinstance(value, torch.Generator) and (self._in_object or not self.can_nest(path)):
             return {KIND: "generator", "value": tensor_to_tree(value.get_state(), path)}
+        if type(value) is timedelta:
+            return {KIND: "timedelta.v1", "value": [value.days, value.seconds, value.microseconds]}
+        if type(value) not in _TREE_TYPES and is_plain_instance(value) and not self.accessors(value):
+            return {KIND: "instance.v1", "class": registered_name(value, path), "value": self.pack(vars(value), path)}
         return super().pack_leaf(value, path)
 
     def _pack_tensor(self, tensor: torch.Tensor, path: str) -> object:
@@ -158,6 +165,10 @@ class TorchWalker(Walker):
         inner = tree.get("value")
         if kind == "sparse.v1":
             return _sparse_from_tree(tree)
+        if kind == "timedelta.v1":
+            return timedelta(*tree["value"])
+        if kind == "instance.v1":
+            return rebuild_instance(tree["class"], self.unpack(inner))
         if kind == "size":
             return torch.Size(inner or ())
         if kind == "dtype" and isinstance(found := getattr(torch, str(inner), None), torch.dtype):
