@@ -7,7 +7,8 @@
     │   ├── RankError                rank or world size is missing, inconsistent or claimed twice
     │   ├── LayoutError              shard ranges do not form a complete tensor
     │   ├── StateTreeError           auxiliary state contains a value that is not plain data
-    │   └── UnsupportedTensor        tensor that cannot be copied byte by byte
+    │   ├── UnsupportedTensor        tensor that cannot be copied byte by byte
+    │   └── NotResumable             the script has state that a restart would lose
     ├── NothingRestorable        3   the job has made progress, but no step can be restored
     ├── VerificationFailed       4   data does not match its digest
     │   ├── FormatError              malformed header, journal, manifest or shard
@@ -37,6 +38,7 @@ __all__ = [
     "LayoutError",
     "ModelMismatch",
     "NoRoom",
+    "NotResumable",
     "NothingRestorable",
     "ProtocolError",
     "RankError",
@@ -71,7 +73,8 @@ class BaftError(Exception):
         self.hint = hint
 
     def __str__(self) -> str:
-        return f"{self.message} {self.hint}".rstrip()
+        separator = "" if self.hint.startswith("\n") else " "
+        return f"{self.message}{separator}{self.hint}".rstrip()
 
 
 class UsageError(BaftError):
@@ -129,6 +132,12 @@ class UnsupportedTensor(UsageError):
     """A tensor cannot be copied byte by byte (sparse, quantized, meta, freed storage). The message names it."""
 
     code = "unsupported_tensor"
+
+
+class NotResumable(UsageError):
+    """A new job was stopped, because a restart would not continue it exactly. The message says what to change."""
+
+    code = "not_resumable"
 
 
 class NothingRestorable(BaftError):

@@ -185,6 +185,12 @@ def run_dirs() -> Iterator[RunDirs]:
 
 
 @pytest.fixture
+def established_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat the jobs of this process as past their first steps, so that a finding is logged and stops nothing."""
+    monkeypatch.setattr("baft_client.policy.ResumePolicy.begin", lambda *_: None)
+
+
+@pytest.fixture
 def daemon(run_dirs: RunDirs) -> Iterator[Daemon]:
     """A running daemon with a durable tier that writes only when asked (every 1,000,000 steps)."""
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="1000000 steps") as running:

@@ -146,7 +146,8 @@ class Checkpointer(LoopCheckpointer):
         self.callbacks = CallbackState(self._log)
         """The state of the other callbacks of `Model.train`. It is saved with each snapshot."""
         self._dataset: Callable[[], object] = lambda: None
-        self._search = UnsavedStateSearch(MindSporeObjects(parameters, self._saved_objects), self._log, session._check)
+        objects = MindSporeObjects(parameters, self._saved_objects)
+        self._search = UnsavedStateSearch(objects, self._log, session._check, self._policy)
         _ATTACHED.add(self)
         self._launch_gate = launch_gate and launch_gate(self._before_compiled_write if hooks else self.gate())
         self._compiled_write_first = False

@@ -23,6 +23,8 @@ from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState, parse_position
 from baft_torch._data.loader import is_data_source
+from baft_torch._data.recorder import tracked_dataset_generators
+from baft_torch._data.unpositioned import UnpositionedLoaders
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import (
     ASYNCHRONOUS_TYPES,
@@ -98,6 +100,9 @@ class Checkpointer(LoopCheckpointer):
     """
 
     _uses_shards_after_load = False
+    _stops_new_jobs = True
+    _positions_data = False
+    """True if an integration, or the script that it is made for, returns to the data position in its own way."""
     _reports_schedule_end = False
     """True in subclasses that call `waits.on_schedule_end()` themselves, so that no autograd hooks are needed."""
     _watches_backward = True
@@ -128,6 +133,7 @@ class Checkpointer(LoopCheckpointer):
         """If True, `resume()` also loads a checkpoint that is older than `initial_step`."""
         self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
         self._data = DataState(loader, self._warn_once)
+        self._unpositioned: UnpositionedLoaders | None = None
         session.run_specific += RUN_SPECIFIC
         session.fences_updates = True
         self._custom = CustomState(state, optimizers, self._warn_once)
@@ -250,16 +256,15 @@ class Checkpointer(LoopCheckpointer):
         self._checks = RestartChecks(self._state, extra)
         self._add_held_generators()
         _RESUMED.add(self)
-        self._search = UnsavedStateSearch(
-            TorchObjects(self._state, self._saved_objects), self._log, self._session._check
-        )
+        objects = TorchObjects(self._state, self._saved_objects, tracked_dataset_generators)
+        self._search = UnsavedStateSearch(objects, self._log, self._session._check, self._policy)
         step = super().resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
         self._extra.ddp.start(self._state.models, [*extra.values(), *nested.values()], self._warn_once)
         self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
         self._resume_step = self._data.resumed(step, position if step == initial_step else None)
-        if isinstance(self._resume_step, ResumeStep):  # the attached loader is at its last batch
+        if isinstance(self._resume_step, ResumeStep):  # the attached loader is at its last step
             self._session.run_reporter.empty_loop.has_ended = True
         if step and self._pipeline_schedule is not None:
             self._inference_hooks = isolate_shape_inference(
@@ -269,6 +274,14 @@ class Checkpointer(LoopCheckpointer):
         self._watch_epoch_start()
         if self._watches_backward:
             self._backward_updates.watch()
+        self._search.on_resume(step)
+        if not self._positions_data:
+            self._unpositioned = UnpositionedLoaders(
+                self._policy,
+                self._search,
+                has_updated=lambda: self._hooks.updates != self._updates_at_boundary,
+                is_tracked=lambda: self._data.is_fetching,
+            )
         return self._resume_step
 
     def step(self, count: int = 1) -> None:
@@ -279,6 +292,7 @@ class Checkpointer(LoopCheckpointer):
 
         Raises:
             UsageError: Called before `resume()`, `count` is not a positive integer, or the state can never be saved.
+            NotResumable: The job is new, and its script has state that a restart would lose.
             RuntimeError: One of the script's operations has failed on the device.
             BaftError: In strict mode, a snapshot failed.
         """
@@ -310,6 +324,37 @@ class Checkpointer(LoopCheckpointer):
         """
         return self._iterate(loader, epochs)
 
+    def iterate(self, loader: Any, *, name: str | None = None) -> Iterator[Any]:
+        """Return an endless iterator over a loader, for a loop that counts steps. Call it after `resume()`.
+
+        It begins at the first batch that the job has not trained yet, and starts a new epoch whenever one ends. Each
+        `step()` marks all batches taken so far as trained. Samplers and datasets with `set_epoch()` receive the epoch.
+
+        Args:
+            loader: Any loader that `batches()` accepts.
+            name: Tells the loaders of a job apart. One may go without, and then has the position of `batches()`.
+
+        Returns:
+            An iterator to call `next()` on.
+
+        Raises:
+            UsageError: `resume()` was not called, an argument is invalid, or another loader has this name.
+
+        Example:
+            start = ckpt.resume()
+            batches = ckpt.iterate(loader)
+            for step in range(start, steps):
+                train_step(next(batches))
+                ckpt.step()
+        """
+        if self._step is None:
+            raise UsageError("iterate() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
+        return self._data.iterate(self._accept_loader(loader), name, self.waits)
+
+    def _accept_loader(self, loader: Any) -> Any:
+        """Return the loader to follow in place of the script's. Raise UsageError if an integration cannot resume it."""
+        return loader
+
     def progress(self, pipeline: Any, loader: Any, epochs: int) -> Iterator[Any]:
         """Run a TorchRec train pipeline over `batches(loader, epochs)`, and yield the results of its `progress()`.
 
@@ -323,7 +368,7 @@ class Checkpointer(LoopCheckpointer):
     def _iterate(self, loader: Any, epochs: int, pipeline: Any = None) -> Iterator[Any]:
         if self._step is None:
             raise UsageError("batches() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
-        batches = self._data.batches(loader, epochs, self.waits, pipeline)
+        batches = self._data.batches(self._accept_loader(loader), epochs, self.waits, pipeline)
         finished = not self._since_resume and 0 < epochs <= self._data.cursor.epoch
         batches = self._epoch_checks.watch(batches, epochs, already_trained=finished)
         return self._watch_pass(batches, epochs, epoch_was_read=self._epoch_checks.epoch_was_read)
@@ -473,6 +518,8 @@ class Checkpointer(LoopCheckpointer):
         _RESUMED.discard(self)
         if self._observer is not None:
             self._observer.detach()
+        if self._unpositioned is not None:
+            self._unpositioned.close()
         self._inference_hooks.close()
         self._hooks.remove()
         self._scaler_watch.remove()
@@ -490,6 +537,9 @@ class Checkpointer(LoopCheckpointer):
             self._data.check_extra(self._extra.objects)
         self._count_backward_updates()
         self._scaler_watch.end_step()
+        if self._unpositioned is not None:
+            for finding in self._unpositioned.end_step():
+                self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
         problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
         # If no attached optimizer has run, the snapshots are skipped, and that raises its own error.
         if problem is not None and self._session.strict and self._hooks.updates:
@@ -634,7 +684,7 @@ class Checkpointer(LoopCheckpointer):
             return self._weight_sampler.take(self._state.sampled_weights).differ
 
     def _has_fetched(self) -> bool:
-        return self._data.cursor.has_fetched or (self._data.attached is not None and self._data.attached.has_fetched)
+        return self._data.has_fetched
 
     def _is_between_epochs(self) -> bool:
         return self._epoch_checks.is_between_epochs

@@ -40,6 +40,7 @@ RESUME_WARNINGS = {
     "extra_not_restorable": Meaning(Effect.DIFFERS, "saved_value"),
     "changed_after_save": Meaning(Effect.DIFFERS, "saved_value"),
     "rng_used_after_step": Meaning(Effect.DIFFERS, "rng"),
+    "loader_not_saved": Meaning(Effect.DIFFERS, "data_position"),
     "dataloader_not_resumable": Meaning(Effect.DIFFERS, "data_position"),
     "dataset_started": Meaning(Effect.DIFFERS, "data_position"),
     "epoch_not_finished": Meaning(Effect.DIFFERS, "epoch_loop"),

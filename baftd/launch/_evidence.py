@@ -147,6 +147,8 @@ class EvidenceCollector:
         else:
             return
         watch.error, watch.failure = error, self._failure(error.at, error.summary, source, number, has_waited)
+        if error.is_not_resumable:
+            watch.failure = replace(watch.failure, is_not_resumable=True)
         if abort is not None:
             watch.failure = replace(watch.failure, is_timed=abort.is_timed)
 

@@ -181,7 +181,8 @@ class LauncherMembership(Membership):
         assert finding.history is not None
         incident = self._incident = replace(finding.incident, at=time.time())
         self._history = replace(finding.history, incidents=[*finding.history.incidents[:-1], incident])
-        if finding.nodes > 1 or incident.kind not in ("error", "unknown", "not_resumed"):  # otherwise it adds nothing
+        adds_nothing = finding.nodes <= 1 and incident.kind in ("error", "unknown", "not_resumed", "not_resumable")
+        if not adds_nothing:
             self._report(f"attempt {self._attempts} is over: {incident.reason}.")
         action = self._history.action
         _account.add_incident(self._account, self._attempts, incident, finding.lines, replace(action, readmit=()))

@@ -357,6 +357,16 @@ def _http_listen(value: object) -> str:
         ) from None
 
 
+def _finding_names(value: object) -> tuple[str, ...]:
+    """Parse ["unsaved_state", ...], "unsaved_state,loader_not_saved" or "none". Trainers know the valid names."""
+    if _keyword(value) in ("", "none"):
+        return ()
+    items = value.split(",") if isinstance(value, str) else value
+    if not isinstance(items, list | tuple) or not all(isinstance(item, str) and item.strip() for item in items):
+        raise ValueError(f'{value!r} is not a list of findings; expected one such as "loader_not_saved"')
+    return tuple(dict.fromkeys(item.strip().lower() for item in items))
+
+
 def _host_names(value: object) -> tuple[str, ...]:
     """Parse host names from ["a.example.com", ...], "a.example.com,b.example.com" or "none"."""
     if _keyword(value) in ("", "none"):
@@ -640,6 +650,11 @@ class Settings:
     strict: bool = _setting(
         _boolean, "false", "raise in the training loop instead of skipping a snapshot with a warning",
         kind="true or false", reader="trainer", show=_show_boolean,
+    )  # fmt: skip
+    accept: tuple[str, ...] = _setting(
+        _finding_names, "",
+        "findings that do not stop a new job, because the script handles them or you take their risk",
+        kind="names", reader="trainer", default_text="none", show=lambda names: ", ".join(names) or "none",
     )  # fmt: skip
     audit: int = _setting(
         _audit, "auto",

@@ -52,6 +52,7 @@ RULES = {
         is_excused=True, if_recurring="stop", unattended="goes back to the last good step", status=Degraded.exit_code
     ),
     "unknown": Rule(if_recurring="try spares"),
+    "not_resumable": Rule(status=UsageError.exit_code),
     "not_resumed": Rule(status=UsageError.exit_code),
 }
 """In the order of the table of incidents in docs/run.md."""
@@ -125,7 +126,7 @@ def _stop_or_advise(action: Action, incident: Incident, evidence: Mapping[str, E
         if incident.is_recurring:
             return replace(action, stop=f"going back has not helped: {incident.reason}. {bad.advice}".rstrip(". "))
         return replace(action, advice=f"going back to step {bad.good_step}, the last good one.")
-    if incident.kind == "not_resumed":
+    if incident.kind in ("not_resumed", "not_resumable"):
         return replace(action, stop=incident.reason)
     if (place := _new_place(incident, evidence)) is not None:
         history.places = [*history.places, place][-MAX_PLACES:]

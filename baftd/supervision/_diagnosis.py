@@ -117,6 +117,7 @@ class _Case:
         """Return what has ended the attempt. The explanations go from the strongest evidence to the weakest."""
         return (
             self._not_resumed()
+            or self._not_resumable()
             or self._lost(lost)
             or self._hardware()
             or self._unhealthy()
@@ -148,6 +149,12 @@ class _Case:
         for report in self._evidence.values():
             if report.not_resumed:
                 return self._incident("not_resumed", report.not_resumed)
+        return None
+
+    def _not_resumable(self) -> Incident | None:
+        for failed in self._failures:
+            if failed.failure.is_not_resumable:
+                return self._incident("not_resumable", self._describe(failed))
         return None
 
     def _lost(self, gone: Collection[str]) -> Incident | None:

@@ -56,6 +56,8 @@ class RankError:
     at: float
     summary: str
     traceback: str = ""
+    is_not_resumable: bool = False
+    """Whether baftd has stopped a new job, as it would in every further attempt."""
 
 
 @dataclass(frozen=True)

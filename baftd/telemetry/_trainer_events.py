@@ -154,6 +154,10 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
     },
     "Data and random numbers": {
+        "loader_not_saved": Entry(
+            "A `DataLoader` feeds training, but its position is not saved.",
+            "Take its batches from `ckpt.iterate(loader)` or `ckpt.batches(loader, epochs)`.",
+        ),
         "dataloader_not_resumable": Entry(
             "A loader's position would not survive a restart.", "Iterate with `ckpt.batches(loader, epochs)`."
         ),

@@ -13,7 +13,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from baft_client.connection.health import ProblemReporter
@@ -29,11 +29,13 @@ from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.standby import Standby
 from baft_client.snapshot.standby_budget import Stopwatch
-from baft_client.source import Counters, Outcome, OutcomeKind
+from baft_client.source import Counters, Outcome, OutcomeKind, Source
 from baft_client.windows.step_timings import StepTimings
 from baftd.errors import BaftError, Degraded, Fenced
 
 __all__ = ["Omit", "StepRunner"]
+
+_WITHHELD = "withheld"
 
 
 @dataclass(slots=True)
@@ -105,6 +107,15 @@ class StepRunner:
             self.close_step(step)
             self._advance(max(steps.current, step), Omit(step, "asked", reason, expected), force)
 
+    def withhold(self, step: int, sources: Sequence[Source], aux_state: object) -> None:
+        """End a step whose checkpoint might turn out to be incomplete. See `baft_client.policy`."""
+        self.close_step()
+        self._raise_pending_at(step)
+        if self.state.is_active and self.snapshots.registrar.needs_registration:
+            with self.run_reporter.waiting():
+                self.snapshots.registrar.register_early(step, sources, aux_state)
+        self._advance(step, Omit(step, _WITHHELD, "the script may have state that is not saved", expected=True))
+
     def _raise_pending_at(self, step: int) -> None:
         """Raise a deferred error. The boundary of `step` still counts, or only this rank would save the next one."""
         try:
@@ -168,7 +179,11 @@ class StepRunner:
         if self.state.pause_depth:
             return self.skips.skip(decision.step, "paused", "training is paused", expected=True)
         if isinstance(decision, Omit):
-            return self.skips.skip(decision.step, decision.kind, decision.reason, expected=decision.expected)
+            is_withheld = decision.kind == _WITHHELD
+            return self.skips.skip(
+                decision.step, decision.kind, decision.reason, expected=decision.expected, retryable=is_withheld,
+                warn=not is_withheld,
+            )  # fmt: skip
         outcome = self.snapshots.begin(decision, began=began, force=force)
         if outcome.code == "no_slot" and not force:
             self._stage(decision, began)

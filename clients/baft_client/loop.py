@@ -27,6 +27,7 @@ from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.adapter.extra import ExtraState
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
+from baft_client.policy import MARK
 from baft_client.process.exit_reason import describe_error
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
@@ -45,7 +46,7 @@ from baft_client.source import (
     Source,
     freeze_identities,
 )
-from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
+from baftd.errors import BaftError, Degraded, NotResumable, StateTreeError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
 from baftd.telemetry import get_logger
@@ -125,6 +126,8 @@ class LoopCheckpointer(ABC):
 
     _uses_shards_after_load = True
     """If False, `resume()` does not read the headers of the other ranks' shards unless `_load` needs them."""
+    _stops_new_jobs = False
+    """Whether the adapter's findings are reliable enough for `baft_client.policy` to stop a job."""
 
     def __init__(self, session: Session, updates: Updates, *, framework: str) -> None:
         """Initialize the checkpointer.
@@ -140,6 +143,10 @@ class LoopCheckpointer(ABC):
         self._overflows = session._state.overflows
         """An adapter that sees a loss scaler tells it the outcome of each attempted update."""
         session.run_specific.append(f"{_OVERFLOWS}*")  # a device reports outcomes with a varying delay
+        self._policy = session._state.policy
+        self._is_withheld = False
+        """Whether the policy allows the last step a snapshot only if the script asks for one."""
+        session.run_specific.append(MARK)
         self._step: int | None = None
         self._since_resume = 0
         self._begun = False
@@ -306,12 +313,14 @@ class LoopCheckpointer(ABC):
         )
         step = self._session._state.steps.current
         self._overflows.resume(step)
+        aux_state = None
         if resumed.image is not None or resumed.shards is not None:
             try:
                 with self._saved_tensors.open(resumed, self.rank) as checkpoint:
+                    aux_state = self._saved_aux_state(resumed)
                     if resumed.step == step:
                         self._load(checkpoint)
-                        self._overflows.resume(step, self._saved_overflows(resumed))
+                        self._overflows.resume(step, aux_state.get(_OVERFLOWS))
                     else:
                         self._load_superseded(checkpoint)
             except Exception as error:
@@ -321,6 +330,8 @@ class LoopCheckpointer(ABC):
         if resumed.shards is not None and not self._uses_shards_after_load:
             resumed.shards.close()
         self._session.restored(ok=True)
+        if self._stops_new_jobs and self._session._check is None:  # a check shows the effect instead
+            self._policy.begin(aux_state)
         self._step = self._session.run_reporter.empty_loop.resumed_step = step
         self._hooks.resumed(resumed.updates)
         self._updates_at_boundary = self._hooks.updates
@@ -328,13 +339,13 @@ class LoopCheckpointer(ABC):
             self._prepare_slots(resumed.image)
         return self._step
 
-    def _saved_overflows(self, resumed: Resumed) -> Any:
+    def _saved_aux_state(self, resumed: Resumed) -> dict[str, Any]:
         if resumed.image is not None:
             aux_state = resumed.image.small
         else:
             assert resumed.shards is not None
             aux_state = resumed.shards.small(self.rank % resumed.shards.world)
-        return aux_state.get(_OVERFLOWS) if isinstance(aux_state, dict) else None
+        return aux_state if isinstance(aux_state, dict) else {}
 
     def _prepare_slots(self, image: ShardReader | DedupShardReader) -> None:
         """Start on the slots now if the tensors match the checkpoint's, so that the first step will add none."""
@@ -356,6 +367,7 @@ class LoopCheckpointer(ABC):
 
         Raises:
             UsageError: Called before `resume()`, or the state can never be saved.
+            NotResumable: The job is new, and its script has state that a restart would lose.
             RuntimeError: One of the script's operations has failed on the device.
             BaftError: In strict mode, a snapshot failed.
         """
@@ -395,7 +407,10 @@ class LoopCheckpointer(ABC):
         loop.has_ended = True
 
     def _end_step(self, step: int) -> None:
-        """Process the boundary of `step`, deferring errors to `_raise_pending`."""
+        """Process the boundary of `step`, deferring errors to `_raise_pending`. Raises NotResumable instead."""
+        if self._policy.is_new:
+            with self._reporting_stop():
+                self._is_withheld = self._policy.end_step()
         self._step = step
         self._since_resume += 1
         if self._live_objects is not None:
@@ -409,6 +424,14 @@ class LoopCheckpointer(ABC):
             self._handle_error(problem)
         self._large_tensors.sources = ()  # they may be temporary results of a state_dict()
         self._fingerprint = self._state_fingerprint()
+
+    @contextmanager
+    def _reporting_stop(self) -> Iterator[None]:
+        try:
+            yield
+        except NotResumable as error:
+            self._session.run_reporter.stopped(error)
+            raise
 
     def fence(self, *, blocking: bool = True) -> None:
         """Wait for the snapshot in progress, so that the next statement may change parameters or optimizer state.
@@ -706,8 +729,18 @@ class LoopCheckpointer(ABC):
         else:
             self._newest_step.observe(small)
 
+        all_sources = self._large_tensors.append_to(sources)
+        described = self._large_tensors.describe_in(small)
+        # The state has been collected anyway, because other ranks may need this one in a collective for that.
+        if self._is_withheld and not force:
+            session._withhold(self._step, all_sources, described)
+            self._newest_step.record(lambda: (sources, small))
+            return
+        if self._is_withheld:
+            self._policy.note_doubtful_save(self._step)
+
         outcome = session.boundary(
-            self._step, hooks.updates, self._large_tensors.append_to(sources), self._large_tensors.describe_in(small),
+            self._step, hooks.updates, all_sources, described,
             recheck=self._identities, force=force, gathered=perf_counter() - began, stopwatch=stopwatch,
         )  # fmt: skip
         self._begun = outcome.kind is OutcomeKind.BEGAN
@@ -746,9 +779,10 @@ class LoopCheckpointer(ABC):
 
     def _read_aux_state(self, reason: CaptureReason) -> object:
         aux_state = self._capture_aux_state(reason)
-        if not self._overflows.is_overflowing:
-            return aux_state
-        return with_items(aux_state, {_OVERFLOWS: self._overflows.state_dict()})
+        items = self._policy.aux_state()
+        if self._overflows.is_overflowing:
+            items[_OVERFLOWS] = self._overflows.state_dict()
+        return with_items(aux_state, items) if items else aux_state
 
     def _collect_state(self, *, scheduled: bool) -> tuple[Sequence[Source], object]:
         """Return the tensors and the auxiliary state, and tell the session if reading them ran a collective."""
@@ -814,6 +848,8 @@ class LoopCheckpointer(ABC):
     def _force_snapshot(self, timeout: float | None) -> None:
         """Seal a snapshot of the last step, even if none was scheduled, provided that the state is unchanged."""
         script_errors.raise_deferred()
+        with self._reporting_stop():
+            self._policy.stop_if_wrong()
         session, step = self._session, self.steps
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)
@@ -878,6 +914,7 @@ class LoopCheckpointer(ABC):
         kind = "".join(c for c in f"{event} {reason}" if not c.isdigit())
         if kind not in self._warned:
             self._warned.add(kind)
+            self._policy.note_warning(event)
             self._log.warning(event, step=self._step, reason=reason)
 
     def _raise_pending(self) -> None:

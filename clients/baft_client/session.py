@@ -163,6 +163,7 @@ class Session:
             on_demand=lambda message: self._on_demand.on_message(message),
             on_grant=self._layout.prefault,
             shm_dir=settings.shm_dir,
+            accept=settings.accept,
         )
         signals = sigterm.listen(fork_hooks.active_sessions, settings.save_signal)
         self._link = IoThread(
@@ -636,6 +637,11 @@ class Session:
         """
         if self._state.phase == "training":
             self._runner.skip(step, reason, force, expected)
+
+    def _withhold(self, step: int, sources: Sequence[Source], small: object) -> None:
+        """End a step without a snapshot, quietly. `boundary(force=True)` can still take it."""
+        if self._state.phase == "training":
+            self._runner.withhold(step, sources, small)
 
     def record_unsavable(self, step: int, error: BaftError) -> None:
         """Report that the state of `step` could not be collected. Call it before `skip` or `pass_by`.

@@ -18,6 +18,7 @@ from unittest import mock
 from uuid import uuid4
 
 from baft_client.loop import LoopCheckpointer
+from baft_client.policy import ResumePolicy
 
 Script = Callable[[str, str], object]
 
@@ -97,6 +98,7 @@ class Case:
         with (
             mock.patch.object(logger, "handlers", [Collector(logging.WARNING)]),
             mock.patch.object(self.checkpointer, "step", step_or_crash),
+            mock.patch.object(ResumePolicy, "begin"),  # A new job would get the same advice in an error.
             mock.patch.dict(os.environ, BAFTD_INCARNATION=uuid4().hex),
             suppress(Crash),
         ):

@@ -20,6 +20,7 @@ def attach(daemon: Daemon, loop: Loop, *, strict: bool = True) -> closing[baft_t
     return closing(ckpt)
 
 
+@pytest.mark.usefixtures("established_jobs")
 def test_training_with_an_unattached_optimizer_raises(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "FAILURE_SECONDS", 0.0)
     loop = Loop()
@@ -30,6 +31,7 @@ def test_training_with_an_unattached_optimizer_raises(daemon: Daemon, monkeypatc
         wait_until(lambda: bool(daemon.status().jobs[0].problems), "a problem in status")
 
 
+@pytest.mark.usefixtures("established_jobs")
 @pytest.mark.parametrize("mistake", ["unattached optimizer", "no step"])
 def test_a_short_run_that_saved_nothing_raises_at_finish(daemon: Daemon, mistake: str) -> None:
     loop = Loop()

@@ -157,14 +157,19 @@ class LoaderState:
         return {length // self._batches_per_step, -(-length // self._batches_per_step)}
 
     def at_last_batch(self, step: int) -> bool:
-        """Return True if the position loaded for `step` is right after an epoch's last batch."""
+        """Return True if the position loaded for `step` is after an epoch's last batch, or leaves only `leftover`."""
         length = length_of(self._loader)
         if not length or self._base is not self._loader:
             return False
         if not isinstance(self._loader, DataLoader):
             return step % length == 0
         state = getattr(self._loader, "next_iter_state", None) or {}
-        return self._yielded == length and not state.get("_iterator_finished")
+        return self._yielded + self.leftover() == length and not state.get("_iterator_finished")
+
+    def leftover(self) -> int:
+        """Return how many batches the loaded pass has left, if they are too few for a step. A loop may drop those."""
+        remaining = (length_of(self._loader) or 0) - self._yielded
+        return remaining if self._yielded and 0 < remaining < self._batches_per_step else 0
 
     def load(
         self, saved: Mapping[str, Any], restore_rng: Callable[[], None], workers: Mapping[str, Any] | None = None
@@ -245,6 +250,8 @@ class LoaderState:
                 report_copied(self._pass, self._saved_workers)
                 _correct_count(iterator, self._yielded)
                 self._resumed_iterator = weakref.ref(iterator)
+                for _ in range(self.leftover() if skips else 0):
+                    next(iterator)
                 restore_rng()
                 if skips:
                     next(iterator, None)  # StatefulDataLoader.__iter__ replaces a finished iterator

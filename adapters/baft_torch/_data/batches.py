@@ -1,11 +1,13 @@
-"""Implement `ckpt.batches()`: iterate over epochs and resume at the first batch that was not trained."""
+"""Implement `ckpt.batches()` and `ckpt.iterate()`: go through epochs, and resume at the first untrained batch."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
+from math import inf
 from typing import Any
 
 import numpy as np
@@ -36,8 +38,8 @@ from baftd.errors import FormatError, UsageError
 
 __all__ = ["BatchCursor"]
 
-VERSION = 1
-"""Version of the saved position."""
+VERSION = 2
+"""Version of the saved position. Version 1, up to release 0.6.0, has no batch size."""
 WATCHED_STEPS = 4
 """Number of steps whose batches are counted, to recognize a loop that reads ahead."""
 
@@ -59,6 +61,7 @@ class _Position:
 
     epoch: int = 0
     length: int | None = None
+    batch_size: int | None = None
     initial_iterator: bool = False
     """This epoch uses the iterator that `accelerator.prepare()` created for a stateful loader."""
     previous_epoch: Any = None
@@ -74,7 +77,7 @@ class _Position:
 
 
 class BatchCursor:
-    """Tracks the position of `ckpt.batches()` across calls and restarts."""
+    """Tracks the position in one loader across calls and restarts."""
 
     def __init__(self, warn: Callable[[str, str], None]) -> None:
         self.loader: Any = None
@@ -100,6 +103,9 @@ class BatchCursor:
         """Number of batches that this run has yielded."""
         self._yielded_by_step = [0]
         self._in_loop_body = False
+        self._is_endless = False
+        self.is_fetching = False
+        """Whether the loader is being read right now, for the loop or for a resume."""
         self.entered_epoch: int | None = None
         """The epoch whose first batch the saved run had fetched and not yet trained, if any."""
 
@@ -187,9 +193,9 @@ class BatchCursor:
     ) -> None:
         """Set the position to resume from. `rng` is the checkpoint's RNG state."""
         fields = dict(saved)
-        if (version := fields.pop("version", None)) != VERSION:
+        if (version := fields.pop("version", None)) not in range(1, VERSION + 1):
             raise FormatError(
-                f"unsupported data position in the checkpoint: expected version {VERSION}, got {version!r}.",
+                f"unsupported data position in the checkpoint: expected version 1 to {VERSION}, got {version!r}.",
                 hint="Resume with the baftd version that wrote the checkpoint.",
             )
         current = {name: fields.pop(key) for key, name in _PASS_KEYS.items() if key in fields}
@@ -234,32 +240,67 @@ class BatchCursor:
         """Raise UsageError if `iterate(loader, epochs)` could not be resumed."""
         if isinstance(epochs, bool) or not isinstance(epochs, int | np.integer) or epochs < 0:
             raise UsageError(f"invalid epochs for ckpt.batches(): expected an integer >= 0, got {epochs!r}.")
-        if not is_reiterable(loader):
-            raise UsageError(
-                f"ckpt.batches() needs a loader that can be iterated once per epoch, got {type(loader).__name__}.",
-                hint="Pass the DataLoader itself, and apply enumerate() or tqdm() to the result of ckpt.batches().",
-            )
-        if self._pass is not None and self._pass.iterator is not None and loader is not self.loader:
-            raise UsageError(
-                f"ckpt.batches() got a second loader in the middle of epoch {self.epoch}.",
-                hint="Use it for the training loader only, and iterate over validation loaders directly.",
-            )
+        self.validate_loader(loader, "ckpt.batches()")
         if self._yielded and epochs <= self.epoch:
             self._warn(
                 "no_batches",
                 f"ckpt.batches(loader, {epochs}) yields nothing: epochs is the job's total, and {self.epoch} are done",
             )
 
+    def validate_loader(self, loader: Any, call: str) -> None:
+        """Raise UsageError if this cursor cannot follow `loader`. `call` is for the message."""
+        if not is_reiterable(loader):
+            raise UsageError(
+                f"{call} needs a loader that can be iterated once per epoch, got {type(loader).__name__}.",
+                hint=f"Pass the DataLoader itself, and apply enumerate() or tqdm() to the result of {call}.",
+            )
+        is_in_use = self._is_endless or (self._pass is not None and self._pass.iterator is not None)
+        if is_in_use and loader is not self.loader:
+            raise UsageError(
+                f"{call} got a second loader in the middle of epoch {self.epoch}.",
+                hint='Give each further training loader a name, as in ckpt.iterate(loader, name="second"). Iterate '
+                "over validation loaders directly.",
+            )
+
     def iterate(self, loader: Any, epochs: int) -> Iterator[Any]:
         """Yield the remaining batches of the first `epochs` epochs."""
+        tracker = self._track(loader)
+        if self._restoring and self.epoch + bool(self._position.index) <= epochs:
+            with self._fetching():
+                self._restore(tracker)
+        yield from self._fetch_until(tracker, epochs)
+
+    def iterate_endlessly(self, loader: Any) -> Iterator[Any]:
+        """Return to the position now, and return an iterator over the remaining batches of all further epochs.
+
+        A step may draw random numbers before it fetches. So unlike `iterate`, this leaves the script's RNGs alone.
+        """
+        tracker = self._track(loader)
+        self._is_endless = True
+        if self._restoring:
+            with self._fetching(), _rng.preserved(self.extra_generators):
+                self._restore(tracker)
+        return self._fetch_until(tracker, inf)
+
+    @contextmanager
+    def _fetching(self) -> Iterator[None]:
+        self.is_fetching = True
+        try:
+            yield
+        finally:
+            self.is_fetching = False
+
+    def _track(self, loader: Any) -> LoaderPass:
         if self._pass is None or loader is not self.loader:
             self.close()
             self.loader, self._pass = loader, LoaderPass(loader, self._warn, self.extra_generators)
             self._pass.replay.check_order()
-        tracker, self.has_position = self._pass, True
-        tracker.find_generators()
-        if self._restoring and self.epoch + bool(self._position.index) <= epochs:
-            self._restore(tracker)
+        self.has_position = True
+        self._pass.find_generators()
+        return self._pass
+
+    def _fetch_until(self, tracker: LoaderPass, epochs: float) -> Iterator[Any]:
+        loader = tracker.loader
         while self.epoch < epochs:
             position, trained, self._in_loop_body = self._position, self._rewind is None, False
             if tracker.iterator is None:
@@ -274,9 +315,17 @@ class BatchCursor:
                     drop_initial_iterator(loader)  # it was created from an RNG state that was not recorded
                 tracker.begin(rng, seek=position.current.seek)
                 position.current, position.length = tracker.position, length_of(loader)
+                position.batch_size = _batch_size_of(loader)
                 set_epoch(loader, position.epoch)
                 tracker.open()
-            if (batch := tracker.fetch(rng if position.index else None)) is END:
+            with self._fetching():
+                batch = tracker.fetch(rng if position.index else None)
+            if batch is END:
+                if epochs == inf and not position.index:
+                    raise UsageError(
+                        f"the loader of ckpt.iterate() has no batch in epoch {position.epoch}.",
+                        hint="Pass one that starts again in each __iter__(), and has at least one batch.",
+                    )
                 tracker.iterator = None
                 stateful = _stateful_loader(loader)
                 previous = None if stateful is None else to_tree(stateful.state_dict(), "dataloader")
@@ -293,7 +342,8 @@ class BatchCursor:
             finally:
                 if self._position is position and position.index == index:  # a later call may have moved on
                     self._in_loop_body = False
-            self._check_rng_unused()
+            if epochs < inf:  # otherwise, the code before the next fetch belongs to the next step
+                self._check_rng_unused()
 
     def _check_rng_unused(self) -> None:
         """Warn if the rest of the loop body, which a resumed run skips, drew random numbers after a snapshot."""
@@ -365,8 +415,15 @@ class BatchCursor:
             position.current.loader = to_tree(loaded, "dataloader")
 
     def _rescale(self) -> None:
-        """Keep the completed fraction of the epoch if the number of batches has changed."""
+        """Adapt the position to another number of batches.
+
+        With more or less data, the same batch comes next. If it is divided differently, the same fraction is done.
+        """
         position, length = self._position, length_of(self.loader)
+        saved_batch_size, position.batch_size = position.batch_size, _batch_size_of(self.loader)
+        is_divided_alike = self._is_exact and saved_batch_size is not None and saved_batch_size == position.batch_size
+        if is_divided_alike and length is not None and position.index <= length:
+            position.length = length
         if position.index and position.length and length is not None and length != position.length:
             index = position.index * length // position.length
             effect = f"after batch {index} instead of {position.index}, so some samples may be repeated or skipped"
@@ -383,6 +440,11 @@ class BatchCursor:
             position.length = length
             position.previous_epoch = _if_elastic(position.previous_epoch)
             self._is_exact = False
+
+
+def _batch_size_of(loader: Any) -> int | None:
+    batch_size = getattr(getattr(inner_loader(loader), "batch_sampler", None), "batch_size", None)
+    return batch_size if type(batch_size) is int else None
 
 
 def _if_elastic(state: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The data position of a job: from `attach(dataloader=)`, from `ckpt.batches()`, or both."""
+"""The data position of a job: from `attach(dataloader=)`, `ckpt.batches()` and `ckpt.iterate()`."""
 
 from __future__ import annotations
 
@@ -29,14 +29,17 @@ from baftd.errors import UsageError
 if TYPE_CHECKING:
     from baft_torch._observe.waits import WaitTracker
 
-__all__ = ["RUN_SPECIFIC", "DataState", "parse_position"]
+__all__ = ["RUN_SPECIFIC", "DataState", "parse_position", "saved_positions"]
 
 RUN_SPECIFIC = (
     "batch_probes.*", "loader.probes.*", "extra.*.loaders*.probes.*", "extra.trainer*.data.probes*",
     "batch_seek*", "extra.*.loaders*.seek*", "extra.trainer*.data.seek*", "loader_workers*", "other_loaders*",
+    "named_loaders.*.batch_probes.*", "named_loaders.*.batch_seek*",
 )  # fmt: skip
 """Auxiliary state that differs after an exact resume, because it depends on the fetches that this process has seen."""
 _BESIDE_POSITION = ("batch_probes", "batch_seek")
+_NAMED = "named_loaders"
+"""The item of the auxiliary state that has a `BatchCursor.state()` for each name of `ckpt.iterate()`."""
 
 
 def parse_position(position: object) -> tuple[int, int] | None:
@@ -49,6 +52,12 @@ def parse_position(position: object) -> tuple[int, int] | None:
     return to_count(position[0], argument), to_count(position[1], argument)
 
 
+def saved_positions(aux_state: Mapping[str, Any]) -> dict[str | None, Mapping[str, Any]]:
+    """Return the results of `BatchCursor.state()` in a checkpoint, by the name that `ckpt.iterate()` was given."""
+    unnamed = {None: aux_state} if "batches" in aux_state else {}
+    return {**unnamed, **aux_state.get(_NAMED, {})}
+
+
 class DataState:
     """Saves and restores the data position. `batches()` takes over an attached loader that is passed to it."""
 
@@ -59,6 +68,8 @@ class DataState:
         self._needs_batches = isinstance(loader, DataLoader) and not hasattr(loader, "state_dict")
         self.attached = None if loader is None or self._needs_batches else LoaderState(loader, warn)
         self.cursor = BatchCursor(warn)
+        self._named: dict[str, BatchCursor] = {}
+        """A saved position stays here until the script asks for it, which may be in a later phase of training."""
         self.nearest_extra: Mapping[str, Any] = {}
         """From resharding until the first step, one saved rank's `extra`, where integrations keep their position."""
         self._runner = PipelineRunner(self.cursor, warn)
@@ -67,18 +78,33 @@ class DataState:
         self._checked = False
         self._loaded: Mapping[str, Any] = {}
         self._resumed_step = 0
-        self._unwatch: dict[bool, Callable[[], None]] = {}
+        self._unwatch: dict[object, Callable[[], None]] = {}
+        """By the cursor of the loader, or None for the attached one."""
 
-    def watch(self, waits: WaitTracker, loader: Any = None) -> None:
-        """Copy snapshots while training waits for `loader`, by default the attached one."""
+    def watch(self, waits: WaitTracker, loader: Any = None, cursor: BatchCursor | None = None) -> None:
+        """Copy snapshots while training waits for the `loader` of `cursor`, by default the attached one."""
         attached = loader is None or loader is self._loader
-        if attached in self._unwatch:
-            self._unwatch[attached]()
-        self._unwatch[attached] = watch_loader(self._loader if attached else loader, waits)
+        key = None if attached else cursor or self.cursor
+        if key in self._unwatch:
+            self._unwatch[key]()
+        self._unwatch[key] = watch_loader(self._loader if attached else loader, waits)
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether a loader whose position is saved is being read through baftd right now."""
+        return self.cursor.is_fetching or any(cursor.is_fetching for cursor in self._named.values())
+
+    @property
+    def has_fetched(self) -> bool:
+        """Whether such a loader, or the attached one, has yielded a batch since the last step."""
+        if self.attached is not None and self.attached.has_fetched:
+            return True
+        return any(cursor.has_fetched for cursor in (self.cursor, *self._named.values()))
 
     def close(self) -> None:
         """Remove all hooks from the loaders."""
-        self.cursor.close()
+        for cursor in (self.cursor, *self._named.values()):
+            cursor.close()
         if self.attached is not None:
             self.attached.close()
         self._others.close()
@@ -90,6 +116,43 @@ class DataState:
         """Validate the arguments of `ckpt.batches()` and return its iterator."""
         loader, self.cursor.move_batch = unwrap_fabric(loader)
         self.cursor.validate(loader, epochs)
+        self._adopt(loader, waits)
+        if pipeline is not None:
+            return self._runner.run(pipeline, self.cursor.iterate(loader, epochs), epochs)
+        self._runner = PipelineRunner(self.cursor, self._warn)  # forgets the queue of an abandoned pipeline
+        return self.cursor.iterate(loader, epochs)
+
+    def iterate(self, loader: Any, name: str | None, waits: WaitTracker) -> Iterator[Any]:
+        """Implement `ckpt.iterate()`. Without a name, the position is the one that `batches()` would use."""
+        if name is not None and not isinstance(name, str):
+            raise UsageError(f"invalid ckpt.iterate(name=): expected a string, got {name!r}.")
+        cursor = self.cursor if name is None else self._named_cursor(name)
+        loader, move_batch = unwrap_fabric(loader)
+        cursor.validate_loader(loader, "ckpt.iterate()")
+        others = [other.loader for other in (self.cursor, *self._named.values()) if other is not cursor]
+        if any(loader is other for other in others) or (name is not None and loader is self._loader):
+            raise UsageError(
+                f"ckpt.iterate(name={name!r}) got a loader whose position is already saved in another way.",
+                hint="Use one iterator for it, or create a second loader.",
+            )
+        cursor.move_batch = move_batch
+        if name is None:
+            self._adopt(loader, waits)
+        else:
+            if self._resumed_step and not cursor.has_position:
+                lack = f"the checkpoint has no position for the loader {name!r}"
+                self._warn("state_not_loaded", f"{lack}, so it begins at its first batch. It is saved from now on")
+            self.watch(waits, loader, cursor)
+        return cursor.iterate_endlessly(loader)
+
+    def _named_cursor(self, name: str) -> BatchCursor:
+        if name not in self._named:
+            self._named[name] = BatchCursor(self._warn)
+            self._named[name].extra_generators = self.cursor.extra_generators
+        return self._named[name]
+
+    def _adopt(self, loader: Any, waits: WaitTracker) -> None:
+        """Give `cursor` its loader, which may be the attached one, and a position if the checkpoint has none."""
         saved = None
         if loader is self._loader:
             if self.attached is not None:
@@ -99,10 +162,6 @@ class DataState:
         if self._resumed_step and not self.cursor.has_position:
             self.cursor.estimate(loader, self._resumed_step, saved, self._loaded.get("rng", {}))
         self.watch(waits, loader)
-        if pipeline is not None:
-            return self._runner.run(pipeline, self.cursor.iterate(loader, epochs), epochs)
-        self._runner = PipelineRunner(self.cursor, self._warn)  # forgets the queue of an abandoned pipeline
-        return self.cursor.iterate(loader, epochs)
 
     def step(self) -> None:
         """Record a step boundary. The first one reports loaders that would not resume."""
@@ -111,6 +170,8 @@ class DataState:
             self.nearest_extra = {}
             self._checked, self._resumed_step, self._loaded, self._runner.loaded = True, 0, {}, {}
         self.cursor.step()
+        for cursor in self._named.values():
+            cursor.step()
         self._runner.step()
         self._others.step()
         if self.attached is not None:
@@ -176,6 +237,8 @@ class DataState:
             found["other_loaders"] = others
         if self.cursor.has_position:
             found.update(self._runner.state())
+        if self._named:
+            found[_NAMED] = {name: cursor.state() for name, cursor in self._named.items() if cursor.has_position}
         return found
 
     def matches(self, aux_state: Mapping[str, Any]) -> bool:
@@ -197,22 +260,26 @@ class DataState:
         if "batches" in aux_state:
             self.cursor.load(aux_state["batches"], aux_state["rng"], *map(aux_state.get, _BESIDE_POSITION))
             self.cursor.entered_epoch = _entered_epoch(aux_state)
+        for name, saved in aux_state.get(_NAMED, {}).items():
+            self._named_cursor(name).load(saved["batches"], {}, *map(saved.get, _BESIDE_POSITION))
 
     def load_resharded_batches(self, aux_state: Mapping[str, Any], *, keep_state: bool, layout_change: str) -> None:
-        """Load another rank's position in `batches()`, without the global RNG state.
+        """Load another rank's positions in `batches()` and `iterate()`, without the global RNG state.
 
         Args:
             aux_state: That rank's auxiliary state.
-            keep_state: Whether the loader's own state is valid in the new layout.
+            keep_state: Whether the loaders' own states are valid in the new layout.
             layout_change: Why the ranks now get other batches, or "" if they do not.
         """
-        saved = aux_state["batches"]
-        generators = (saved.get("rng") or {}).get("generators", {})
-        rng = {"generators": {k: v for k, v in generators.items() if k not in self.cursor.extra_generators}}
-        self.cursor.load({**saved, "rng": rng}, {}, *map(aux_state.get, _BESIDE_POSITION))
-        self.cursor.entered_epoch = _entered_epoch(aux_state)
-        if not keep_state:
-            self.cursor.discard_loader_state(layout_change)
+        for name, entries in saved_positions(aux_state).items():
+            cursor = self.cursor if name is None else self._named_cursor(name)
+            saved = entries["batches"]
+            generators = (saved.get("rng") or {}).get("generators", {})
+            rng = {"generators": {k: v for k, v in generators.items() if k not in cursor.extra_generators}}
+            cursor.load({**saved, "rng": rng}, {}, *map(entries.get, _BESIDE_POSITION))
+            cursor.entered_epoch = _entered_epoch(entries)
+            if not keep_state:
+                cursor.discard_loader_state(layout_change)
 
     def resumed(self, step: int, position: tuple[int, int] | None = None) -> int:
         """Finish `resume()` and return its result, which is a `ResumeStep` at an epoch's last batch.
@@ -238,6 +305,8 @@ class DataState:
 
         def skip_empty_pass() -> bool:
             skip = not counters and result.advanced_epoch(attached.steps_per_epoch())
+            if not skip and attached.leftover():
+                return False
             if skip:
                 effect = (
                     "the data loader starts the next epoch, because the script divides the step by the epoch's length. "

@@ -303,8 +303,11 @@ class RecordingFetcher:
     def _saved_objects(self) -> list[object]:
         if not self._restores_objects:
             return self._saved_elsewhere
-        generators = (slot.get() for slot in self._generators.values())
-        return [*self._saved_elsewhere, *filter(is_generator, generators)]
+        return [*self._saved_elsewhere, *self.generators()]
+
+    def generators(self) -> list[object]:
+        """Return the generators that have been found in the dataset and the collator."""
+        return list(filter(is_generator, (slot.get() for slot in self._generators.values())))
 
     def _is_saved(self, path: str) -> bool:
         """Return True for a counter that is safe to restore by itself, as the size of a cache is not."""

@@ -35,7 +35,7 @@ from baft_torch._state import rng as _rng
 from baft_torch._util.patching import patch_attribute
 from baftd.telemetry import get_logger
 
-__all__ = ["MAX_READ_AHEAD", "Recorder", "local_paths", "recorder_of", "recording"]
+__all__ = ["MAX_READ_AHEAD", "Recorder", "local_paths", "recorder_of", "recording", "tracked_dataset_generators"]
 
 MAX_READ_AHEAD = 8
 """Number of batches by which a wrapper may be ahead of the loop. Each needs an RNG state in the checkpoint."""
@@ -381,6 +381,12 @@ def recorder_of(loader: Any) -> Recorder:
         _recorders[id(loader)] = Recorder(loader)
         weakref.finalize(loader, _recorders.pop, id(loader))
     return _recorders[id(loader)]
+
+
+def tracked_dataset_generators() -> list[object]:
+    """Return the generators of the datasets that this process reads for a tracked position."""
+    fetchers = [recorder.local for recorder in list(_recorders.values()) if recorder.is_claimed]
+    return [generator for fetcher in fetchers if fetcher is not None for generator in fetcher.generators()]
 
 
 def recording(listener: Callable[[Any], None] | None = None) -> ExitStack:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from baft_client.adapter._requires_grad import decode_changes
+from baft_client.adapter.extra import TRAINING_RECORD
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.source import Resumed
 from baft_torch._data.data import DataState
@@ -179,7 +180,8 @@ class CheckpointLoader:
         self.custom.load(aux_state.get("custom", {}))
         self.hyperparameters = aux_state.get("hyperparameters")
         self.data.load_other_loaders(aux_state)
-        self.extra.load(aux_state.get("extra", {}))
+        self._report_added_extra([aux_state])
+        self.extra.load(aux_state.get("extra", {}), allow_missing=True)
         self.data.load(aux_state, partial(self._restore_rng, aux_state["rng"]))
         image.verify_rest()
 
@@ -193,12 +195,13 @@ class CheckpointLoader:
             {name: parts for rank in ranks for name, parts in aux_states[rank].get("custom", {}).items()},
             [entry for _, entry in shards.distinct_entries() if entry.name not in settled] + own_entries,
         )
+        added = self._report_added_extra(list(aux_states.values()))
         plan = plan_reshard(
             shards,
             aux_states,
             self.state,
             rank=self.rank,
-            extra=self.extra.names | {name for name in self.extra.modules if name in aux_states[0].get("extra", {})},
+            extra=(self.extra.names - added) | (self.extra.modules.keys() & aux_states[0].get("extra", {})),
             extra_loaders=self.extra.names_with(is_data_source),
             loader=self.data.attached is not None,
             reducer=self.reducer,
@@ -211,14 +214,29 @@ class CheckpointLoader:
         if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self.state.optimizers]:
             self.hyperparameters = nearest.get("hyperparameters")
         self.data.nearest_extra = nearest.get("extra", {})
-        if "batches" in nearest:
-            self.data.load_resharded_batches(
-                nearest, keep_state=plan.common.keeps_batches_state, layout_change=plan.common.data_mismatch
-            )
+        self.data.load_resharded_batches(
+            nearest, keep_state=plan.common.keeps_batches_state, layout_change=plan.common.data_mismatch
+        )
         for message in plan.notes:
             self.warn("reshard", message)
         self._load_common(plan.common)
         self._log_not_carried(shards, plan.common)
+
+    def _report_added_extra(self, aux_states: Sequence[Mapping[str, Any]]) -> set[str]:
+        """Return the names that `extra` has gained. Raise ModelMismatch if an integration's own state is among them."""
+        added = self.extra.names.difference(*(aux_state.get("extra", {}) for aux_state in aux_states))
+        added.discard(TRAINING_RECORD)
+        if required := sorted(added & self.extra.own_names):
+            raise ModelMismatch(
+                f"the checkpoint was not saved by this integration: it has no extra[{required[0]!r}].",
+                hint="Use another job name.",
+            )
+        for name in sorted(added):
+            self.warn(
+                "state_not_loaded",
+                f"the checkpoint has no extra[{name!r}], so it keeps its current value. It is saved from now on",
+            )
+        return added
 
     def _prepare(self, custom: Mapping[str, Any], entries: Sequence[TensorEntry]) -> None:
         """Give the models the saved tensors that training creates or resizes."""
@@ -245,7 +263,7 @@ class CheckpointLoader:
         self.state.rebuild()
         return (
             self.data.matches(aux_state)
-            and set(aux_state.get("extra", {})) - {*self.extra.modules, DDP_STATE} == self.extra.names
+            and set(aux_state.get("extra", {})) - {*self.extra.modules, DDP_STATE} <= self.extra.names
             and not find_mismatches(image, self.state, aux_state)
         )
 

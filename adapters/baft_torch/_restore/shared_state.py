@@ -7,11 +7,13 @@ initial values and are reported by name.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from baft_client.restore.checkpoint_reader import split_aux_state
+from baft_torch._data.data import saved_positions
 from baft_torch._data.libraries import is_elastic
 from baftd.checkpoint.serialization.state_tree import all_equal
 
@@ -87,7 +89,10 @@ def select_shared_state(
         if data_mismatch and name in shared.extra and not is_elastic(shared.extra[name]):
             del shared.extra[name]
             shared.reasons[f"extra.{name}"] = data_mismatch
-    if positions := [each["batches"] for each in aux_states.values() if "batches" in each]:
-        own = ([each.get("loader"), each.get("previous_epoch")] for each in positions)
-        shared.keeps_batches_state = not data_mismatch and all_equal(own)
+    own_states = defaultdict(list)
+    for aux_state in aux_states.values():
+        for loader_name, entries in saved_positions(aux_state).items():
+            own_states[loader_name].append([entries["batches"].get(key) for key in ("loader", "previous_epoch")])
+    if own_states:
+        shared.keeps_batches_state = not data_mismatch and all(map(all_equal, own_states.values()))
     return shared

@@ -44,6 +44,11 @@ class ExtraState(PlainExtraState):
         """Return the attached values by name, without generators and modules."""
         return self._values
 
+    @property
+    def own_names(self) -> set[str]:
+        """Return the names of the values that an integration has added, such as a trainer's progress."""
+        return {name for name, value in self._values.items() if type(value).__module__.startswith("baft_torch.")}
+
     def borrow(self, walker: Walker | None = None, only: Iterable[str] | None = None) -> dict[str, object]:
         """See the base class. Given a snapshot's `walker`, it adds the state of DistributedDataParallel."""
         state = super().borrow(walker, only)

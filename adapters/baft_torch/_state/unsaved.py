@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from itertools import islice
 from math import prod
 from typing import Any, ClassVar
@@ -50,8 +51,17 @@ class TorchObjects(Framework):
 
     message_fields: ClassVar[Mapping[str, str]] = {"scheduler_not_saved": "reason"}
 
-    def __init__(self, state: TrainingState, others: Callable[[], SavedObjects]) -> None:
-        """Initialize the description. `others` returns what is saved besides the modules and optimizers of `state`."""
+    def __init__(
+        self, state: TrainingState, others: Callable[[], SavedObjects], dataset_generators: Callable[[], list[object]]
+    ) -> None:
+        """Initialize the description.
+
+        Args:
+            state: The attached modules and optimizers.
+            others: Returns what is saved besides those.
+            dataset_generators: Returns the generators that the data position has, except between two epochs.
+        """
+        self._dataset_generators = dataset_generators
         self._state = state
         self._others = others
         self._optimizers: set[int] = set()
@@ -117,6 +127,12 @@ class TorchObjects(Framework):
 
     def candidate(self, node: Node, default: Candidate | None) -> Candidate | None:
         """Return how to watch an object that is not saved."""
+        found = self._classify(node, default)
+        if found is not None and found.reseeded and any(node.value is other for other in self._dataset_generators()):
+            found.is_evidence = False
+        return found
+
+    def _classify(self, node: Node, default: Candidate | None) -> Candidate | None:
         value = node.value
         if any(is_instance(value, "megatron.core.rerun_state_machine", name) for name in _MEGATRON_RERUN_CLASSES):
             return None
@@ -132,13 +148,13 @@ class TorchObjects(Framework):
             return Candidate(node, remedy, is_certain=_has_accumulated, independent=True)
         if _is(value, LRScheduler | ReduceLROnPlateau) and self._drives_saved_optimizer(value):
             problem = "drives an attached optimizer but is not saved, so its schedule starts over after a restart"
-            return Candidate(node, event="scheduler_not_saved", problem=problem, changes_needed=0)
+            return Candidate(node, ADD_TO_EXTRA, event="scheduler_not_saved", problem=problem, changes_needed=0)
         if is_instance(value, "torch.distributed.algorithms.model_averaging.averagers", "ModelAverager"):
             return Candidate(node, "Let PostLocalSGDOptimizer call it, and pass that optimizer to attach()")
         if default is None and id(value) in self._hook_parts:
             remedy = "Keep its tensors and numbers directly in the state that you pass to register_comm_hook()"
             return Candidate(node, remedy, anchor=self._hook_parts[id(value)])
-        return default or self._weight_copies(node)
+        return self._weight_copies(node) if default is None else replace(default, remedy=ADD_TO_EXTRA)
 
     def _hook_references(self, module: nn.Module) -> Iterator[object]:
         """Yield the parts of a communication hook's state, and what the hook itself is bound to."""

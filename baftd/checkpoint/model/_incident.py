@@ -7,7 +7,10 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-KINDS = ("hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "not_resumed", "unknown")
+KINDS = (
+    "hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "not_resumed", "not_resumable",
+    "unknown",
+)  # fmt: skip
 MAX_SUSPECTS = 128
 ALL_RANKS = -1
 """Stands for the rank in an `Incident.place` if none is singled out."""
@@ -44,6 +47,8 @@ class Failure(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether it failed at a place where it had been blocked, as it does when a collective times out."""
     is_timed: bool = False
     """Whether a death's `at` is when it printed its abort. Otherwise that is when it was last seen alive."""
+    is_not_resumable: bool = False
+    """Whether baftd has stopped a new job whose script would not resume exactly."""
 
 
 class RankEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -311,6 +311,10 @@ def _print_job(job: JobStatus, reply: StatusReply, where: str, *, verbose: bool)
         lines.append(f"final save: {final_save_line(job.final_save)}")
     if job.adaptation:
         lines.append(job.adaptation)
+    if job.accepted:
+        lines.append(f"accepted risks: {', '.join(job.accepted)}")
+    if job.unrepaired:
+        lines.append(f"a resume may not be exact; the trainers' logs explain: {', '.join(job.unrepaired)}")
     lines += map(str, health.job_issues(reply, job.job))
     if verbose:
         lines += _job_details(job, where)

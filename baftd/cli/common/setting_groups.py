@@ -27,7 +27,7 @@ _TOPICS = {
     "durable checkpoints": ("durable_", "abandoned_retention", "divergence_check"),
     "snapshots": (
         "interval", "overhead_", "memory_", "slots", "deduplicate", "exit_wait", "on_demand", "save_signal", "strict",
-        "audit", "engine", "parallel",
+        "accept", "audit", "engine", "parallel",
     ),
     "accelerators": ("device_", "launch_callback"),
     "cluster and monitoring": ("redis", "node", "domain", "listen", "bulk_", "keys_dir", "http_", "log_"),

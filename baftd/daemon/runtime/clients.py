@@ -119,6 +119,9 @@ class Client:
     """From its latest heartbeat."""
     waiting: bool = False
     """From its latest heartbeat."""
+    accepted: tuple[str, ...] = ()
+    unrepaired: tuple[str, ...] = ()
+    """Its findings, from its latest heartbeat."""
 
     @property
     def key(self) -> tuple[str, str, int]:

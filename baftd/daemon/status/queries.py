@@ -69,6 +69,8 @@ class QueryHandler:
         if client is None or job is None or client.token is None or client.token != job.token:
             return pong
         client.stall, client.waiting = ping.stall, ping.waiting
+        client.accepted = ping.accepted
+        client.unrepaired = ping.unrepaired
         job.recorder.on_heartbeat(client, ping)
         warnings = job.replicas.placement.warnings
         pong.problems += [Problem(kind, text[:4000], fatal=False) for kind, text in warnings.items()]

@@ -430,6 +430,7 @@ class StatusReporter:
         replicator = self._replicators.get(job.name)
         parity = self._context.settings.redundancy == "parity"
         holders = _useful_holders(replicator, nodes, parity=parity)
+        trainers = [client for client in job.clients.of_job(job.name) if client.token == job.token]
         return JobStatus(
             job=job.name,
             epoch=job.machine.history.epoch,
@@ -452,6 +453,8 @@ class StatusReporter:
             copies_kept=sorted({copy.shard.rank for copy in job.replicas}),
             copies_bytes=job.replicas.nbytes,
             adaptation=recorded_adaptation(job),
+            accepted=sorted({name for trainer in trainers for name in trainer.accepted}),
+            unrepaired=sorted({name for trainer in trainers for name in trainer.unrepaired}),
             problems=[problem.message for problem in job_problems(job)],
             outcome=job.recorder.outcome or "",
             final_save=final_save_status(job, pacing),

@@ -9,6 +9,8 @@ from msgspec import Meta, Struct
 from baftd.checkpoint.model._overflows import OverflowReport
 from baftd.wire.messages.common import Count, Message, Name, Text
 
+_Findings = Annotated[tuple[Name, ...], Meta(max_length=64)]
+
 
 class Stall(Struct, frozen=True):
     """A trainer's report that snapshots were due and none was committed."""
@@ -55,6 +57,9 @@ class Ping(Message, tag="ping"):
     """None without a loss scaler."""
     needs_slot: bool = False
     """The trainer is waiting for a slot, to save a step on request."""
+    accepted: _Findings = ()
+    unrepaired: _Findings = ()
+    """See `baft_client.policy.ResumePolicy`."""
 
 
 class Pong(Message, tag="pong"):

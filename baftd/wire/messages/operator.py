@@ -246,6 +246,10 @@ class JobStatus(Struct):
     """Memory used by those replicas."""
     adaptation: Text = ""
     """How this node adapted the job's snapshots to its memory or the overhead budget, and why."""
+    accepted: list[Text] = []
+    """The findings of this node's trainers that the setting `accept` covers."""
+    unrepaired: list[Text] = []
+    """The names of their warnings that announce an inexact resume."""
     problems: list[Text] = []
     """Why the job is not protected. `baftd status` exits with 5 if there is any."""
     outcome: Text = ""

@@ -10,7 +10,7 @@ import re
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -22,6 +22,7 @@ from baft_client.connection.health import PERMANENT, ProblemReporter, StallDetec
 from baft_client.connection.io_thread import ConnectionHandler, IoThread
 from baft_client.connection.outbox import Outbox
 from baft_client.connection.shared_memory import SharedMemoryMount
+from baft_client.policy import ResumePolicy
 from baftd import __version__
 from baftd.checkpoint.model import cadence as model
 from baftd.checkpoint.model._overflows import OverflowTracker
@@ -100,6 +101,7 @@ class SessionState(ConnectionHandler):
         on_demand: Callable[[RankLost | SnapshotRequest], None],
         on_grant: Callable[[Grant], None] = lambda _: None,
         shm_dir: Path | None = None,
+        accept: Collection[str] = (),
     ) -> None:
         """Initialize the state. The callbacks run in the I/O thread.
 
@@ -135,6 +137,7 @@ class SessionState(ConnectionHandler):
         self.committed: dict[str, int] = {}
         self.data_seconds = 0.0
         self.overflows = OverflowTracker()
+        self.policy = ResumePolicy(identity.job, accept)
         self.needs_slot = False
         """See `Ping.needs_slot`."""
         self.pause_depth = 0
@@ -425,6 +428,8 @@ class SessionState(ConnectionHandler):
             data_seconds=self.data_seconds,
             overflows=self.overflows.report,
             needs_slot=self.needs_slot,
+            accepted=self.policy.accepted,
+            unrepaired=self.policy.unrepaired,
         )
 
     def on_pong(self, pong: Pong) -> None:

@@ -20,6 +20,7 @@ from baft_client.process._empty_loop import EmptyLoop
 from baft_client.process._progress import SAMPLE_INTERVAL, ProgressWatch
 from baft_client.process.exit_reason import current_error, describe_error
 from baftd.deadline import call_with_deadline
+from baftd.errors import NotResumable
 from baftd.supervision._errors import without_stacks
 from baftd.supervision.rank_file import (
     AUDITED_SUFFIX,
@@ -140,12 +141,25 @@ class RunReporter:
         """Report that the current exception, or else `reason`, ends the session. Call this before any slow cleanup."""
         now, error = time.monotonic(), current_error()
         note = self.empty_loop.explain(error)
-        file, self._error_file = self._error_file, None
-        if file is None or file.identity.pid != os.getpid():
+        if (file := self._take_error_file()) is None:
             return
         what = f"left: {reason or 'no reason given'}" if error is None else f"raised {describe_error(error)}"
-        trace = "" if error is None else "".join(traceback.format_exception(error))[-MAX_TRACEBACK:]
-        record = RankError(now, without_stacks(f"rank {file.identity.rank} {what}")[: 500 - len(note)] + note, trace)
+        summary = without_stacks(f"rank {file.identity.rank} {what}")[: 500 - len(note)] + note
+        self._write_error(file, RankError(now, summary, _format_traceback(error)))
+
+    def stopped(self, error: NotResumable) -> None:
+        """Report that `error` stops the job. A framework may wrap it in another before the session ends."""
+        if (file := self._take_error_file()) is not None:
+            summary = f"the script would not resume exactly. The error of rank {file.identity.rank} says what to change"
+            trace = _format_traceback(error)
+            self._write_error(file, RankError(time.monotonic(), summary, trace, is_not_resumable=True))
+
+    def _take_error_file(self) -> RankFile | None:
+        """Return the file for a failure, unless one has been reported, or this is a forked child."""
+        file, self._error_file = self._error_file, None
+        return file if file is not None and file.identity.pid == os.getpid() else None
+
+    def _write_error(self, file: RankFile, record: RankError) -> None:
         try:
             call_with_deadline("rank error", partial(file.set_error, record), FLAG_TIMEOUT)
         except OSError as problem:
@@ -231,6 +245,10 @@ class RunReporter:
         stack, lines = _stack.describe(frames), _stack.line_numbers(frames)
         probe = Probe(stack, counts, self._counts_at_boundary, lines=lines, lines_at_boundary=self._lines_at_boundary)
         return self.device.complete(self._progress.complete(probe), frames)
+
+
+def _format_traceback(error: BaseException | None) -> str:
+    return "" if error is None else "".join(traceback.format_exception(error))[-MAX_TRACEBACK:]
 
 
 def _estimate_import_time() -> float:

@@ -240,6 +240,7 @@ def run(args: argparse.Namespace, rank: int, world: int) -> None:
     random.seed(3)
     np.random.seed(3)
     loader = StatefulDataLoader(list(range(64)), batch_size=4) if args.loader else None  # type: ignore[arg-type]
+    os.environ["BAFTD_ACCEPT"] = "unsaved_state"  # the twin, which trains beside the job
     ckpt = baft_torch.attach(
         job.models, job.optimizers, job="layouts", schedule=job.schedule, dataloader=loader, extra=extra, audit=1
     )

@@ -310,6 +310,7 @@ class LazyAverage:
         self.value.copy_(state["value"])
 
 
+@pytest.mark.usefixtures("established_jobs")
 def test_first_run_reports_restart_problems(daemon: Daemon, job: str, caplog: pytest.LogCaptureFixture) -> None:
     model, average = make_model(), LazyAverage()
     model.register_buffer("late", None)

@@ -319,6 +319,7 @@ def save_as_release(daemon: Daemon, kind: type[Base]) -> tuple[str, nn.Module]:
         return (job := uuid4().hex), run(daemon, job, kind, 3)
 
 
+@pytest.mark.usefixtures("established_jobs")
 @pytest.mark.parametrize("kind", [Masters, FlatMaster])
 def test_older_checkpoint_does_not_return_to_the_initial_weights(daemon, caplog, kind):
     job, saved = save_as_release(daemon, kind)

@@ -5,15 +5,22 @@ The file holds auxiliary state after six batches of `make_loader()`, with seed 0
 
 from __future__ import annotations
 
+import argparse
+from datetime import timedelta
+from itertools import chain, repeat
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from baft_client.policy import ResumePolicy
 from baft_torch._data.batches import BatchCursor
+from baft_torch._data.data import DataState
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.hyperparameters import Hyperparameters
+from baft_torch._state import rng
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.unwrap import unwrap_optimizers
 from baftd.checkpoint.serialization.state_tree import decode
@@ -48,8 +55,8 @@ def test_data_position() -> None:
     cursor = BatchCursor(fail)
     cursor.load(saved["batches"], saved["rng"])
     assert [batch.tolist() for batch in cursor.iterate(make_loader(), 3)] == expected[6:]
-    with pytest.raises(FormatError, match="expected version 1, got 2"):
-        cursor.load({**saved["batches"], "version": 2}, saved["rng"])
+    with pytest.raises(FormatError, match="expected version 1 to 2, got 3"):
+        cursor.load({**saved["batches"], "version": 3}, saved["rng"])
 
 
 def test_optimizer_state() -> None:
@@ -63,3 +70,23 @@ def test_optimizer_state() -> None:
     wrapper.inner.param_groups[0]["lr"] = 0.01
     ((_, message),) = hyperparameters.reconcile(saved["hyperparameters"])
     assert "lr (script 0.5, checkpoint 0.1)" in message
+
+
+def test_the_additions_of_0_7() -> None:
+    """The file has the state after four batches of two such loaders, with seed 0, as a new job has saved it."""
+    saved = decode(GOLDEN.with_name("auxiliary-0.7.bin").read_bytes())
+    torch.manual_seed(0)
+    first, second = (chain.from_iterable(repeat(make_loader())) for _ in range(2))
+    expected = [(next(first).tolist(), next(second).tolist()) for _ in range(9)]
+
+    data = DataState(None, fail)
+    data.load(saved, lambda: rng.restore(saved["rng"], {}))
+    first, second = (data.iterate(make_loader(), name, Mock()) for name in (None, "second"))
+    assert [(next(first).tolist(), next(second).tolist()) for _ in range(5)] == expected[4:]
+    data.close()
+    policy = ResumePolicy("job", ())
+    policy.begin(saved)
+    assert policy.is_new
+    with torch.serialization.safe_globals([argparse.Namespace]):
+        values = from_tree(saved["extra"]["values"])
+    assert values == {"elapsed": timedelta(1, 2, 3), "helper": argparse.Namespace(rank=4)}

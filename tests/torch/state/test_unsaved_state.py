@@ -22,7 +22,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from baft_client.adapter._unsaved.graph import CallStack
 from baft_client.adapter._unsaved.search import SEARCH_STEPS
-from baftd.errors import UsageError
+from baftd.errors import NotResumable, UsageError
 from scripts.harness.daemon import Daemon
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
 
@@ -152,6 +152,7 @@ FORGOTTEN = {
 """The type and name in the warning, and whether strict mode raises."""
 
 
+@pytest.mark.usefixtures("established_jobs")
 @pytest.mark.parametrize("script", FORGOTTEN)
 @pytest.mark.sample(3)
 def test_forgotten_state_is_named_once_and_the_suggested_line_fixes_it(
@@ -172,11 +173,21 @@ def test_forgotten_state_is_named_once_and_the_suggested_line_fixes_it(
 
 
 @pytest.mark.parametrize("script", FORGOTTEN)
+def test_forgotten_state_stops_a_new_job_before_it_has_a_checkpoint(daemon: Daemon, script: Script) -> None:
+    job = uuid4().hex
+    with pytest.raises(NotResumable, match=f"the {FORGOTTEN[script][0]} `.* is not saved"):
+        train(daemon, script, 9, job=job)
+    assert train(daemon, script, 9, save=True, job=job) == train(daemon, script, 9, save=True)
+
+
+@pytest.mark.usefixtures("established_jobs")
+@pytest.mark.parametrize("script", FORGOTTEN)
 def test_strict_raises_only_for_state_that_cannot_be_recomputed(daemon: Daemon, script: Script) -> None:
     with pytest.raises(UsageError, match="is not saved") if FORGOTTEN[script][2] else nullcontext():
         assert len(train(daemon, script, 4, strict=True)) == 4
 
 
+@pytest.mark.usefixtures("established_jobs")
 def test_second_model_and_its_optimizer(daemon: Daemon, warnings: Any) -> None:
     def script(model, optimizer):
         critic = make_model(1)
@@ -197,6 +208,7 @@ def test_state_that_another_job_saves_is_not_reported(daemon: Daemon, warnings: 
     assert warnings() == []
 
 
+@pytest.mark.usefixtures("established_jobs")
 def test_a_hook_of_a_saved_object_does_not_save_what_it_refers_to(daemon: Daemon, warnings: Any) -> None:
     def script(model, optimizer):
         curriculum = Curriculum()
@@ -234,6 +246,7 @@ class SavedMomentum(Momentum):
         return {**super().state_dict(), "velocity": [each.clone() for each in self.velocity.values()]}
 
 
+@pytest.mark.usefixtures("established_jobs")
 @pytest.mark.parametrize(("kind", "names"), [(Momentum, ["optimizer.velocity"]), (SavedMomentum, [])])
 def test_tensors_in_optimizer_attributes(daemon: Daemon, kind: Any, names: list[str], warnings: Any) -> None:
     model = make_model()
@@ -246,6 +259,7 @@ def test_tensors_in_optimizer_attributes(daemon: Daemon, kind: Any, names: list[
     assert [each["name"] for each in warnings()[1:]] == names
 
 
+@pytest.mark.usefixtures("established_jobs")
 def test_shadow_weights_generator_functions_and_epoch_schedulers(daemon: Daemon, warnings: Any) -> None:
     def batches():
         sampler = random.Random(0)
@@ -263,6 +277,7 @@ def test_shadow_weights_generator_functions_and_epoch_schedulers(daemon: Daemon,
     assert "`sampler` in batches()" in warnings()[2]["note"]
 
 
+@pytest.mark.usefixtures("established_jobs")
 def test_object_without_a_variable_is_described_by_its_owner(daemon: Daemon, warnings: Any) -> None:
     models = [make_model()]
     models[0][1].rng = random.Random(0)
@@ -390,6 +405,7 @@ def test_correct_scripts_get_no_warning(daemon: Daemon, script: Script, warnings
 # ---------------------------------------------------------------- side effects and cost
 
 
+@pytest.mark.usefixtures("established_jobs")
 def test_no_code_of_the_inspected_objects_runs(daemon: Daemon, warnings: Any) -> None:
     calls = []
 
@@ -413,6 +429,7 @@ def test_no_code_of_the_inspected_objects_runs(daemon: Daemon, warnings: Any) ->
     assert [each["name"] for each in warnings()] == ["spy"]
 
 
+@pytest.mark.usefixtures("established_jobs")
 def test_nothing_is_kept_alive_and_later_steps_do_no_work(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     model = make_model()
     optimizer = SGD(model.parameters(), 0.1)

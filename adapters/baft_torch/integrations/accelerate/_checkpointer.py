@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from accelerate.data_loader import SkipBatchSampler
@@ -39,8 +39,7 @@ class _PreparedCheckpointer(Checkpointer):
     _prepared: Prepared
     _loop_checked = False
 
-    def batches(self, loader: Any, epochs: int) -> Iterator[Any]:
-        """Iterate over the micro-batches that the job has not trained yet. See `Checkpointer.batches`."""
+    def _accept_loader(self, loader: Any) -> Any:
         if (prepared := prepared_loader(loader)) is not None:
             if prepared.skip_batches or any(isinstance(part, SkipBatchSampler) for part in components(loader).values()):
                 raise UsageError(
@@ -51,7 +50,7 @@ class _PreparedCheckpointer(Checkpointer):
                 self._prepared.loaders.restore_pending()
             self._prepared.loaders.training.add(id(prepared))
         self._report_unsaved_loaders()
-        return super().batches(loader, epochs)
+        return super()._accept_loader(loader)
 
     def _report_additions(self) -> None:
         self._report((NOT_SAVED, message) for message in self._prepared.additions())

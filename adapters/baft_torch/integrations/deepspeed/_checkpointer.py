@@ -182,13 +182,13 @@ class DeepSpeedCheckpointer(Checkpointer):
         self._updated, self._boundary_state = False, None
         super().step(max(count, self._engine.global_steps - self.steps))
 
-    def batches(self, loader: Any, epochs: int) -> Iterator[Any]:
-        """Iterate over the remaining micro-batches. Also accepts the loader that `deepspeed.initialize()` returns."""
+    def _accept_loader(self, loader: Any) -> Any:
+        """Also accept the loader that `deepspeed.initialize()` returns."""
         if is_instance(loader, "DeepSpeedDataLoader"):
             if self._epoch_loader is None or self._epoch_loader.loader is not loader:
                 self._epoch_loader = _EpochLoader(loader)
             loader = self._epoch_loader
-        return super().batches(loader, epochs)
+        return super()._accept_loader(loader)
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
         """Save the last update now, without any micro-batches that followed it. See `Checkpointer.save`."""

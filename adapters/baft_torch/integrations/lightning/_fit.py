@@ -134,6 +134,7 @@ class FitHooks:
         hooks.push(self._detach)
         self._state.requires_grad = self.checkpointer._state.requires_grad
         self.checkpointer._session.run_specific += RUN_SPECIFIC
+        self.checkpointer._positions_data = True
         self.checkpointer._saved_elsewhere(self._state.saved_objects)
         self._data.use_generators(self.checkpointer._extra.generators())
         hooks.enter_context(self._data.watched(self.checkpointer.waits))

@@ -46,6 +46,7 @@ class MegatronCheckpointer(Checkpointer):
     point: `prepare_grads()` changes gradients and the loss scale, which is copied at the step boundary.
     """
 
+    _positions_data = True
     _watches_backward = False
     _reports_schedule_end = True
     _saves_megatron_tracker = True

@@ -36,6 +36,7 @@ class TitanCheckpointer(Checkpointer):
     """Saves a manager's states. Its `resume()` loads only if `should_load` agrees, and sets `outcome`."""
 
     outcome: Literal["not_loaded", "loaded", "saved_by_dcp", "other_layout"] = "not_loaded"
+    _positions_data = True
 
     def __init__(
         self,

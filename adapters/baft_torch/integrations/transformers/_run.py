@@ -211,6 +211,7 @@ class TrainingRun:
             "world_size": trainer.args.world_size,
         }
         self.checkpointer = self._session.enter_context(self._attach(trainer.model_wrapped))
+        self.checkpointer._positions_data = True
         self.checkpointer._saved_elsewhere(lambda: [self._data, *self._state.saved_objects()])
         additions = Additions(trainer, options.extra, lambda *_: None)  # reported after `on_train_begin`
         self._models = OtherModels(trainer, options.extra, additions)

@@ -38,6 +38,8 @@ class Candidate:
     """Tells from two fingerprints whether no script could recompute the state after a restart."""
     only_if_certain: bool = False
     """True if a change is reported only when `is_certain` holds."""
+    is_evidence: bool = True
+    """False if most resumes are exact without it, so that it is reported but stops no job."""
     reseeded: Callable[[Any, Any], bool] | None = None
     """For a generator, tells from two results of `Framework.generator_state` whether it was seeded in between."""
     anchor: object = None

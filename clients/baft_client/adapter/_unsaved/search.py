@@ -7,8 +7,10 @@ import re
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
+from math import inf
 from types import FunctionType, MethodType
+from typing import NamedTuple
 
 from baft_client._check import CheckedRunner
 from baft_client.adapter import rng
@@ -23,14 +25,20 @@ from baft_client.adapter._unsaved.framework import (
 )
 from baft_client.adapter._unsaved.graph import CallStack, Edge, Node, ObjectGraph, class_attribute, is_library_class
 from baft_client.adapter._unsaved.live import LiveObjects
+from baft_client.policy import FIRST_STEPS, Finding, ResumePolicy
 from baftd.bootstrap._baftd_hooks import JOB_VARIABLE
 from baftd.errors import UsageError
 from baftd.telemetry import Logger
 
 __all__ = ["SEARCH_STEPS", "SavedObjects", "UnsavedStateSearch", "has_state_dict"]
 
-SEARCH_STEPS = (1, 2, 3, 4, 8, 16, 32)
-"""The step boundaries of a run at which the search looks. What the first step initializes is not a change."""
+SEARCH_STEPS = (1, 2, 3, 4, 8, 16, FIRST_STEPS)
+"""The step boundaries of a run at which the search looks. What the first step initializes is not a change.
+
+A new job that has unsaved objects also looks at the steps between, so that no snapshot follows an unnoticed change.
+"""
+REGULAR_GAP = 2
+"""The most steps between two changes of a generator that training uses. Normal deviates are drawn in pairs."""
 
 
 @dataclass
@@ -42,18 +50,36 @@ class _Watch:
     independent: bool
     generator_state: object = None
     changes: int = 0
+    changed_at: float = -inf
+    """The boundary of the latest look that has seen a change."""
+    has_grown: bool = False
+    """Whether any look has seen other parts than the one before."""
     done: bool = False
+
+
+class _Result(NamedTuple):
+    """A candidate that is reported. See `Candidate.is_certain` and `Finding.is_evidence`."""
+
+    candidate: Candidate
+    is_certain: bool
+    is_evidence: bool
 
 
 class UnsavedStateSearch:
     """Reports each object that training changes and the checkpoint lacks, once."""
 
-    def __init__(self, framework: Framework, log: Logger, check: CheckedRunner | None) -> None:
+    def __init__(self, framework: Framework, log: Logger, check: CheckedRunner | None, policy: ResumePolicy) -> None:
+        self._policy = policy
         self._live = LiveObjects(framework, log, check)
         self._framework = framework
         self._log = log
         self._graph = ObjectGraph(framework.children)
         self._watches: dict[tuple[int, str], _Watch] = {}
+
+    def on_resume(self, step: int) -> None:
+        """Record the objects of a new job as they are before its first step."""
+        if self._policy.is_new:
+            self._look_safely(0, step)
 
     def on_step(self, steps_in_run: int, step: int) -> UsageError | None:
         """Look for changes if this is one of `SEARCH_STEPS`. Call it on the training thread, at the end of a step.
@@ -67,21 +93,19 @@ class UnsavedStateSearch:
         Returns:
             The error for strict mode, if a resume would certainly be wrong.
         """
+        is_watching = self._policy.is_new and not all(watch.done for watch in self._watches.values())
         if self._live.is_checked:
             self._live.report(step)
-        elif steps_in_run not in SEARCH_STEPS:
+        elif steps_in_run not in SEARCH_STEPS and not is_watching:
             return None
-        try:
-            findings = self._look()
-        except Exception as error:  # noqa: BLE001  arbitrary objects, which other threads may be changing
-            self._log.warning("state_not_checked", step=step, reason=f"the search for unsaved state raised {error!r}")
-            return None
-        finally:
-            if steps_in_run == SEARCH_STEPS[-1] and not self._live.is_checked:
-                self._watches.clear()
+        results = self._look_safely(steps_in_run, step)
+        if steps_in_run == SEARCH_STEPS[-1] and not self._live.is_checked:
+            self._watches.clear()
         problem = None
-        for candidate, is_certain in findings:
+        for candidate, is_certain, is_evidence in results:
             what, remedy = _describe(candidate)
+            if not self._policy.judge(Finding(candidate.event, what, remedy, is_evidence)):
+                continue
             note, node = f"{what}. {remedy}", candidate.node
             fields = {self._framework.message_fields.get(candidate.event, "note"): note}
             self._log.warning(candidate.event, step=step, type=type(node.value).__name__, name=node.name, **fields)
@@ -89,7 +113,23 @@ class UnsavedStateSearch:
                 problem = UsageError(f"{what}.", hint=f"{remedy}.")
         return problem
 
-    def _look(self) -> list[tuple[Candidate, bool]]:
+    def find(self, matches: Callable[[object], bool]) -> Node | None:
+        """Return the nearest object among the script's variables that `matches`."""
+        return next((node for node in self._graph.walk(CallStack.read().variables) if matches(node.value)), None)
+
+    def find_saved(self) -> set[int]:
+        """Return the `id()` of the objects that save themselves, and of what they hold."""
+        saved = self._framework.saved()
+        return self._reachable(saved.holders, CallStack.read().running | set(map(id, saved.direct)))
+
+    def _look_safely(self, steps_in_run: int, step: int) -> list[_Result]:
+        try:
+            return self._look(steps_in_run)
+        except Exception as error:  # noqa: BLE001  arbitrary objects, which other threads may be changing
+            self._log.warning("state_not_checked", step=step, reason=f"the search for unsaved state raised {error!r}")
+            return []
+
+    def _look(self, steps_in_run: int) -> list[_Result]:
         stack, saved = CallStack.read(), self._framework.saved()
         # A trainer refers to everything, so a reference back to it does not make everything saved.
         boundary = stack.running | set(map(id, saved.direct))
@@ -98,9 +138,10 @@ class UnsavedStateSearch:
         reader = Fingerprinter(self._graph, self._framework.contents, left_out)
         previous = self._watches
         self._watches = {key: watch for key, watch in previous.items() if watch.done and watch.anchor() is not None}
-        mirror: Fingerprint | None = None
-        findings: list[tuple[Candidate, bool]] = []
-        for candidate in self._candidates([*stack.variables, *((None, each) for each in saved.direct)], left_out):
+        read_mirror = cache(partial(Fingerprinter(self._graph, self._framework.contents).read, saved.data))
+        results = []
+        roots = [*stack.variables, *((None, each) for each in saved.direct)]
+        for candidate in self._candidates(roots, held, boundary, left_out):
             anchor = candidate.node.value if candidate.anchor is None else candidate.anchor
             key = (id(anchor), "" if candidate.anchor is None else str(candidate.node.key))
             if key in self._watches or (reference := _reference(anchor, is_small=bool(candidate.reseeded))) is None:
@@ -109,35 +150,71 @@ class UnsavedStateSearch:
             if candidate.reseeded is not None:
                 watch.generator_state = self._framework.generator_state(candidate.node.value)
             before = previous.get(key)
-            is_certain = False
-            if before is not None and before.anchor() is anchor:
-                changed = changed_values(before.fingerprint, watch.fingerprint)
-                if changed and mirror is None:
-                    mirror = Fingerprinter(self._graph, self._framework.contents).read(saved.data)
-                watch.changes = before.changes + bool(changed)
-                watch.done = _is_explained(candidate, before, watch, changed, mirror or {})
-                is_certain = bool(candidate.is_certain and candidate.is_certain(before.fingerprint, watch.fingerprint))
-            is_shown = watch.changes >= candidate.changes_needed and (is_certain or not candidate.only_if_certain)
-            if is_shown and not watch.done:
-                watch.done = True
-                findings.append((candidate, is_certain))
-        return self._outermost(findings, boundary)
+            if before is not None and before.anchor() is not anchor:
+                before = None
+            if steps_in_run and (result := self._compare(candidate, before, watch, steps_in_run, read_mirror)):
+                results.append(result)
+        return self._outermost(results, boundary)
+
+    def _compare(
+        self,
+        candidate: Candidate,
+        before: _Watch | None,
+        watch: _Watch,
+        steps_in_run: int,
+        read_mirror: Callable[[], Fingerprint],
+    ) -> _Result | None:
+        """Update `watch`, and return the result if the candidate is now to be reported."""
+        changed: Fingerprint = {}
+        is_certain = False
+        is_first_step = steps_in_run == 1
+        if before is not None:
+            changed = changed_values(before.fingerprint, watch.fingerprint)
+            is_certain = bool(candidate.is_certain and candidate.is_certain(before.fingerprint, watch.fingerprint))
+        if before is not None and (is_certain or not is_first_step):
+            watch.changes = before.changes + bool(changed)
+            watch.changed_at = steps_in_run if changed else before.changed_at
+            watch.done = _is_explained(candidate, before, watch, changed, read_mirror() if changed else {})
+        if watch.done:
+            return None
+        if watch.changes >= candidate.changes_needed and (is_certain or not candidate.only_if_certain):
+            watch.done = True
+            # A generator that few steps draw from may belong to an evaluation.
+            is_regular = before is not None and steps_in_run - before.changed_at <= REGULAR_GAP
+            is_evidence = candidate.is_evidence and (is_regular or candidate.changes_needed < 2)
+            return _Result(candidate, is_certain, is_evidence=is_evidence)
+        if before is None:
+            has_just_grown = is_first_step
+        else:  # An optimizer creates its state at its first update, and changes it at the second.
+            watch.has_grown = before.has_grown or before.fingerprint.keys() != watch.fingerprint.keys()
+            has_just_grown = watch.has_grown and not before.has_grown
+        may_be_regular = bool(changed) or steps_in_run - watch.changed_at < REGULAR_GAP
+        if candidate.is_evidence and (may_be_regular or has_just_grown):
+            self._policy.doubt(candidate.event)
+        return None
 
     def _reachable(self, holders: Iterable[object], boundary: set[int]) -> set[int]:
-        def enter(node: Node) -> bool:
-            return id(node.value) not in boundary and not _is_hook(node) and self._framework.is_saved_with_holder(node)
+        roots = [(None, holder) for holder in holders]
+        return {id(node.value) for node in self._graph.walk(roots, enter=partial(self._is_part, boundary), own=True)}
 
-        return {id(node.value) for node in self._graph.walk([(None, each) for each in holders], enter=enter, own=True)}
+    def _is_part(self, boundary: set[int], node: Node) -> bool:
+        """Return whether an object is taken to be saved with the one that refers to it."""
+        return id(node.value) not in boundary and not _is_hook(node) and self._framework.is_saved_with_holder(node)
 
-    def _candidates(self, roots: Iterable[Edge], left_out: set[int]) -> Iterator[Candidate]:
+    def _candidates(
+        self, roots: Iterable[Edge], held: set[int], boundary: set[int], left_out: set[int]
+    ) -> Iterator[Candidate]:
+        """Yield the candidates that are not `left_out`, and add to `held` what lay too deep for `_reachable`."""
         for node in self._graph.walk(roots):
-            if id(node.value) not in left_out and (found := self._framework.candidate(node, default_candidate(node))):
+            if node.parent is not None and id(node.parent.value) in held and self._is_part(boundary, node):
+                held.add(id(node.value))
+            elif id(node.value) not in left_out and (found := self._framework.candidate(node, default_candidate(node))):
                 yield found
 
-    def _outermost(self, findings: list[tuple[Candidate, bool]], boundary: set[int]) -> list[tuple[Candidate, bool]]:
+    def _outermost(self, findings: list[_Result], boundary: set[int]) -> list[_Result]:
         """Drop the objects that saving another finding would save too, such as the parts of a SequentialLR."""
-        reach = [self._reachable([each.node.value], boundary) for each, _ in findings]
-        ids = [{id(one) for one in (each.node.value, each.anchor) if one is not None} for each, _ in findings]
+        reach = [self._reachable([each.node.value], boundary) for each, _, _ in findings]
+        ids = [{id(one) for one in (each.node.value, each.anchor) if one is not None} for each, _, _ in findings]
 
         def covers(outer: int, inner: int) -> bool:
             if outer == inner or findings[outer][0].independent or findings[inner][0].independent:
@@ -148,11 +225,14 @@ class UnsavedStateSearch:
         parts = set().union(*(reach[i] for i in indices if not findings[i][0].independent))
         for (anchor, _), watch in self._watches.items():  # nor is a part reported by a later look
             watch.done |= anchor in parts and not watch.independent
-        return [
-            (findings[i][0], any(findings[j][1] for j in indices if j == i or covers(i, j)))
-            for i in indices
-            if not any(covers(j, i) for j in indices)
-        ]
+        outermost = []
+        for outer in indices:
+            if not any(covers(other, outer) for other in indices):
+                covered = [findings[inner] for inner in indices if inner == outer or covers(outer, inner)]
+                is_certain = any(result.is_certain for result in covered)
+                is_evidence = any(result.is_evidence for result in covered)
+                outermost.append(_Result(findings[outer].candidate, is_certain, is_evidence))
+        return outermost
 
 
 def _is_hook(node: Node) -> bool:

@@ -1,0 +1,143 @@
+"""Decide what becomes of a finding: something about a script that would make a resume wrong. This module has no I/O.
+
+1. An adapter repairs whatever it can repair without making a correct script wrong. That is no finding.
+2. Evidence in a new job's first steps stops the job, unless the setting `accept` names it. The user has then lost
+   nothing, and is probably still watching.
+3. Any other finding is logged, and `baftd status` shows it. Stopping a job that has made progress would cost more.
+
+A stopped job must not keep a checkpoint that lacks the state in question, or it would resume wrongly even after its
+script has been corrected. Instead of deleting checkpoints, the policy withholds them while an adapter has a *doubt*
+that the next steps will settle. Each checkpoint of the first steps is marked, so that a relaunch is judged again.
+Imports and launches without a checkpoint begin a new job. The checkpoints of earlier releases have no mark.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from baftd.check._warnings import RESUME_WARNINGS, Effect
+from baftd.errors import NotResumable, SettingsError
+
+__all__ = ["ACCEPTABLE", "FIRST_STEPS", "MARK", "Finding", "ResumePolicy"]
+
+FIRST_STEPS = 32
+"""The number of step boundaries of one launch after which a job is no longer new."""
+EARLIEST_STOP = 3
+"""The boundary by which the usual findings have all been made, so that one error names them."""
+ACCEPTABLE = ("loader_not_saved", "scheduler_not_saved", "unsaved_state")
+"""The findings that can stop a job."""
+MARK = "first_steps"
+"""The item of the auxiliary state that marks a checkpoint of a new job. Its value is `_MARK_VERSION`."""
+
+_MARK_VERSION = 1
+_INEXACT = (Effect.DIFFERS, Effect.DIFFERS_UNLESS_COMPARED)
+
+
+class Finding(NamedTuple):
+    """A flaw of the script, and its remedy. Both are sentences without the final period."""
+
+    name: str
+    problem: str
+    remedy: str
+    is_evidence: bool = True
+    """False if a correct script that leaves its resume to baftd could look the same."""
+
+
+class ResumePolicy:
+    """The findings of one rank in one launch.
+
+    Attributes:
+        is_new: Whether the job is in its first steps, and can be stopped.
+        accepted: The names of the findings whose risk the user has taken.
+        unrepaired: The names of the other warnings that announce an inexact resume.
+    """
+
+    def __init__(self, job: str, accept: Collection[str]) -> None:
+        """Raise SettingsError if `accept` has a name that is not `ACCEPTABLE`."""
+        if unknown := [name for name in accept if name not in ACCEPTABLE]:
+            raise SettingsError(
+                f"the setting accept has an unknown finding: {unknown[0]!r}.",
+                hint=f"Choose from: {', '.join(ACCEPTABLE)}.",
+            )
+        self.is_new = False
+        self.accepted: tuple[str, ...] = ()
+        self.unrepaired: tuple[str, ...] = ()
+        self._job = job
+        self._accept = accept
+        self._boundaries = 0
+        self._evidence: list[Finding] = []
+        self._has_doubt = False
+        self._doubtful_step = 0
+        """A step that the script has saved in spite of a doubt."""
+
+    def begin(self, aux_state: Mapping[str, object] | None) -> None:
+        """Begin a launch that can be stopped, given the auxiliary state of the job's checkpoint if it has one."""
+        self.is_new = aux_state is None or MARK in aux_state or bool(aux_state.get("imported"))
+
+    def aux_state(self) -> dict[str, object]:
+        """Return the items that a checkpoint gets."""
+        return {MARK: _MARK_VERSION} if self.is_new else {}
+
+    def can_stop(self, name: str) -> bool:
+        """Return whether evidence of this name would stop the job."""
+        return self.is_new and name in ACCEPTABLE and name not in self._accept
+
+    def judge(self, finding: Finding) -> bool:
+        """Record a finding, and return whether the caller should log it as a warning."""
+        if finding.name in self._accept:
+            self.accepted = _adding(self.accepted, finding.name)
+            return False
+        if finding.is_evidence and self.can_stop(finding.name):
+            self._evidence.append(finding)
+            return False
+        self.note_warning(finding.name)
+        return True
+
+    def note_warning(self, name: str) -> None:
+        """Record any warning that has been logged."""
+        if name in RESUME_WARNINGS and RESUME_WARNINGS[name].effect in _INEXACT:
+            self.unrepaired = _adding(self.unrepaired, name)
+
+    def doubt(self, name: str) -> None:
+        """Report, before `end_step`, that the next steps may show that this one's checkpoint would lack something."""
+        self._has_doubt |= self.can_stop(name)
+
+    def end_step(self) -> bool:
+        """Pass a step boundary, and return whether its snapshot must be withheld.
+
+        Raises:
+            NotResumable: The job is stopped.
+        """
+        self._boundaries += 1
+        if self._boundaries >= EARLIEST_STOP:
+            self.stop_if_wrong()
+        self.is_new &= self._boundaries < FIRST_STEPS
+        is_withheld = self.is_new and (self._has_doubt or bool(self._evidence))
+        self._has_doubt = False
+        return is_withheld
+
+    def note_doubtful_save(self, step: int) -> None:
+        """Record that the script has asked for a snapshot that was withheld. It may be correct, so it gets it."""
+        self._doubtful_step = step
+
+    def stop_if_wrong(self) -> None:
+        """Raise NotResumable if there is any evidence."""
+        if not self._evidence:
+            return
+        flaws = "".join(f"\n- {finding.problem}. {finding.remedy}." for finding in self._evidence)
+        names = ",".join(dict.fromkeys([*self._accept, *(finding.name for finding in self._evidence)]))
+        hint = (
+            "\nIf the script restores this by itself, or it does not matter, accept that with the variable "
+            f"BAFTD_ACCEPT={names}, or with the setting of that name."
+        )
+        if self._doubtful_step:
+            hint += (
+                f" Otherwise, the checkpoint of step {self._doubtful_step} lacks it too, so also start over with "
+                f"`baftd rm --job {self._job}`."
+            )
+        raise NotResumable(f"job {self._job} would not resume exactly, so baftd has stopped it:{flaws}", hint=hint)
+
+
+def _adding(names: tuple[str, ...], name: str) -> tuple[str, ...]:
+    return names if name in names else (*names, name)
