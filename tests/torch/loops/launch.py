@@ -1,0 +1,114 @@
+"""Run a script once, in a fork of this process, with or without baftd."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Collection
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import torch._dynamo  # noqa: F401  each optimizer would import it again
+
+import baft_torch
+from baftd.errors import BaftError
+from tests.torch.loops.cases import Failure
+
+TIMEOUT = 120
+STOPPED, CRASHED = 2, 3
+
+
+class Launch(NamedTuple):
+    """How a launch has ended, and what it has printed."""
+
+    status: int
+    output: str
+
+    @property
+    def was_interrupted(self) -> bool:
+        return self.status in (CRASHED, -signal.SIGKILL, -signal.SIGTERM)
+
+
+class Crash(Exception):
+    """A failure of the script's own."""
+
+
+class WithoutBaftd(nullcontext):
+    """Stands in for the checkpointer in the reference run."""
+
+    steps = epoch = batch_index = 0
+
+    def __enter__(self):
+        return self
+
+    def resume(self):
+        return 0
+
+    def step(self):
+        self.steps += 1
+
+    def batches(self, loader, epochs):
+        while self.epoch < epochs:
+            for index, batch in enumerate(loader):
+                self.batch_index = index
+                yield batch
+            self.epoch += 1
+
+    def iterate(self, loader, name=None):
+        return itertools.chain.from_iterable(itertools.repeat(loader))
+
+
+def read_records(path: Path) -> dict[str, list]:
+    """Return what the launches have last recorded under each key."""
+    return {str(key): values for key, *values in map(json.loads, path.read_text().splitlines())}
+
+
+def launch(
+    source: str, records: Path, *, job: str = "", failure: Failure | None = None, accept: Collection[str] = ()
+) -> Launch:
+    """Run the script to its end or its failure. Without `job`, it runs without baftd."""
+    log = records.with_suffix(".log")
+    sys.stdout.flush()
+    with log.open("w") as output:
+        if not (pid := os.fork()):
+            status = 1
+            try:
+                os.dup2(output.fileno(), 1)
+                os.dup2(output.fileno(), 2)
+                os.environ["BAFTD_ACCEPT"] = ",".join(accept)
+                signal.alarm(TIMEOUT)
+                status = _execute(source, records, job, failure)
+            finally:
+                os._exit(status)
+    return Launch(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), log.read_text())
+
+
+def _execute(source: str, records: Path, job: str, failure: Failure | None) -> int:
+    file = records.open("a", buffering=1)
+
+    def record(*values):
+        file.write(json.dumps(values) + "\n")
+
+    def reached(step, place):
+        if failure is None or (step, place) != (failure.step, failure.place):
+            return
+        if failure.how == "raise":
+            raise Crash
+        os.kill(os.getpid(), signal.SIGKILL if failure.how == "kill" else signal.SIGTERM)
+
+    attach = partial(baft_torch.attach, job=job) if job else lambda *_, **__: WithoutBaftd()
+    variables = {"__name__": "__main__", "attach": attach, "record": record, "reached": reached}
+    try:
+        exec(compile(source, "train.py", "exec"), variables)
+    except Crash:
+        return CRASHED
+    except BaseException as error:  # noqa: BLE001  the parent judges it
+        traceback.print_exc()
+        return STOPPED if isinstance(error, BaftError) and error.code == "not_resumable" else 1
+    return 0
