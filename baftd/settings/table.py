@@ -358,13 +358,13 @@ def _http_listen(value: object) -> str:
 
 
 def _finding_names(value: object) -> tuple[str, ...]:
-    """Parse ["unsaved_state", ...], "unsaved_state,loader_not_saved" or "none". Trainers know the valid names."""
+    """Parse ["unsaved_state", ...], "unsaved_state:ema,loader_not_saved" or "none". Trainers know the valid names."""
     if _keyword(value) in ("", "none"):
         return ()
     items = value.split(",") if isinstance(value, str) else value
     if not isinstance(items, list | tuple) or not all(isinstance(item, str) and item.strip() for item in items):
         raise ValueError(f'{value!r} is not a list of findings; expected one such as "loader_not_saved"')
-    return tuple(dict.fromkeys(item.strip().lower() for item in items))
+    return tuple(dict.fromkeys(item.strip() for item in items))
 
 
 def _host_names(value: object) -> tuple[str, ...]:

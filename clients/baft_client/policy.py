@@ -13,13 +13,14 @@ Imports and launches without a checkpoint begin a new job. The checkpoints of ea
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from baftd.check._warnings import RESUME_WARNINGS, Effect
 from baftd.errors import NotResumable, SettingsError
 
-__all__ = ["ACCEPTABLE", "FIRST_STEPS", "MARK", "Finding", "ResumePolicy"]
+__all__ = ["ACCEPTABLE", "FIRST_STEPS", "MARK", "Finding", "ResumePolicy", "subject_of"]
 
 FIRST_STEPS = 32
 """The number of step boundaries of one launch after which a job is no longer new."""
@@ -31,6 +32,9 @@ MARK = "first_steps"
 """The item of the auxiliary state that marks a checkpoint of a new job. Its value is `_MARK_VERSION`."""
 
 _MARK_VERSION = 1
+_MAX_SUBJECT_LENGTH = 64
+_MAX_NAMES = 64
+"""The most names of one kind that a heartbeat carries."""
 _INEXACT = (Effect.DIFFERS, Effect.DIFFERS_UNLESS_COMPARED)
 
 
@@ -38,10 +42,24 @@ class Finding(NamedTuple):
     """A flaw of the script, and its remedy. Both are sentences without the final period."""
 
     name: str
+    subject: str
+    """The result of `subject_of` for the object in question."""
     problem: str
     remedy: str
     is_evidence: bool = True
     """False if a correct script that leaves its resume to baftd could look the same."""
+
+    @property
+    def label(self) -> str:
+        """The entry of `accept` that covers only this finding. Its `name` alone covers all of that kind."""
+        return f"{self.name}:{self.subject}"
+
+
+def subject_of(expression: str) -> str:
+    """Return one word for an object, such as "schedulers_0" for `self.schedulers[0]`."""
+    words = re.findall(r"[^\W_]+(?:_+[^\W_]+)*", expression)
+    last_name = max((index for index, word in enumerate(words) if not word.isdigit()), default=0)
+    return "_".join(words[last_name:])[:_MAX_SUBJECT_LENGTH]
 
 
 class ResumePolicy:
@@ -49,16 +67,16 @@ class ResumePolicy:
 
     Attributes:
         is_new: Whether the job is in its first steps, and can be stopped.
-        accepted: The names of the findings whose risk the user has taken.
+        accepted: The labels of the findings whose risk the user has taken.
         unrepaired: The names of the other warnings that announce an inexact resume.
     """
 
     def __init__(self, job: str, accept: Collection[str]) -> None:
         """Raise SettingsError if `accept` has a name that is not `ACCEPTABLE`."""
-        if unknown := [name for name in accept if name not in ACCEPTABLE]:
+        if unknown := [entry for entry in accept if entry.partition(":")[0] not in ACCEPTABLE]:
             raise SettingsError(
                 f"the setting accept has an unknown finding: {unknown[0]!r}.",
-                hint=f"Choose from: {', '.join(ACCEPTABLE)}.",
+                hint=f"Choose from: {', '.join(ACCEPTABLE)}. Add a colon and an object's name to accept only that one.",
             )
         self.is_new = False
         self.accepted: tuple[str, ...] = ()
@@ -85,8 +103,8 @@ class ResumePolicy:
 
     def judge(self, finding: Finding) -> bool:
         """Record a finding, and return whether the caller should log it as a warning."""
-        if finding.name in self._accept:
-            self.accepted = _adding(self.accepted, finding.name)
+        if finding.name in self._accept or finding.label in self._accept:
+            self.accepted = _adding(self.accepted, finding.label)
             return False
         if finding.is_evidence and self.can_stop(finding.name):
             self._evidence.append(finding)
@@ -126,18 +144,18 @@ class ResumePolicy:
         if not self._evidence:
             return
         flaws = "".join(f"\n- {finding.problem}. {finding.remedy}." for finding in self._evidence)
-        names = ",".join(dict.fromkeys([*self._accept, *(finding.name for finding in self._evidence)]))
+        names = ",".join(dict.fromkeys([*self._accept, *(finding.label for finding in self._evidence)]))
         hint = (
-            "\nIf the script restores this by itself, or it does not matter, accept that with the variable "
-            f"BAFTD_ACCEPT={names}, or with the setting of that name."
+            "\nIf the script restores one of these by itself, or it does not matter, name it in the setting accept. "
+            f"To accept all of them, set BAFTD_ACCEPT={names}"
         )
         if self._doubtful_step:
             hint += (
-                f" Otherwise, the checkpoint of step {self._doubtful_step} lacks it too, so also start over with "
+                f"\nThe checkpoint of step {self._doubtful_step} lacks it too, so after a change also start over with "
                 f"`baftd rm --job {self._job}`."
             )
         raise NotResumable(f"job {self._job} would not resume exactly, so baftd has stopped it:{flaws}", hint=hint)
 
 
 def _adding(names: tuple[str, ...], name: str) -> tuple[str, ...]:
-    return names if name in names else (*names, name)
+    return names if name in names or len(names) == _MAX_NAMES else (*names, name)

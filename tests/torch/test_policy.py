@@ -54,7 +54,7 @@ def test_one_error_names_every_flaw_and_a_relaunch_gets_it_again(daemon, caplog)
         assert script.ckpt.steps == EARLIEST_STOP - 1
         for advice in ("ckpt.iterate(loader)", "extra={'schedule': schedule}", "extra={'noise': noise}"):
             assert advice in str(stopped.value)
-        assert "BAFTD_ACCEPT=scheduler_not_saved,loader_not_saved,unsaved_state," in stopped.value.hint
+        assert stopped.value.hint.endswith("=scheduler_not_saved:schedule,loader_not_saved:loader,unsaved_state:noise")
         del schedule, stopped
     assert Script(daemon).train(1) == 0
     assert {record.msg.name for record in caplog.records} == {"starting_over"}
@@ -94,7 +94,7 @@ def test_a_job_past_its_first_steps_trains_on_and_status_shows_the_finding(daemo
 
     def is_shown():
         job = daemon.status().jobs[0]
-        return (job.accepted, job.unrepaired) == (["scheduler_not_saved"], ["loader_not_saved"])
+        return (job.accepted, job.unrepaired) == (["scheduler_not_saved:schedule"], ["loader_not_saved"])
 
     def before(step):
         next(batches)
@@ -109,6 +109,18 @@ def test_a_job_that_begins_at_its_own_checkpoint_is_new(daemon):
     batches = forever(DataLoader(range(9)))
     with pytest.raises(NotResumable):
         Script(daemon).train(1009, lambda _: next(batches), initial_step=1000)
+
+
+def test_accepting_one_object_does_not_hide_another(daemon):
+    noises = [torch.Generator(), torch.Generator()]
+
+    def train(accept):
+        return Script(daemon, accept).train(5, lambda _: [torch.rand(1, generator=noise) for noise in noises])
+
+    with pytest.raises(NotResumable, match=r"extra=\{'noises_1': noises\[1\]\}") as stopped:
+        train("unsaved_state:noises_0")
+    assert "noises[0]" not in str(stopped.value)
+    assert train(stopped.value.hint.rpartition("=")[2]) == 0
 
 
 def test_an_unknown_name_in_accept_is_refused(daemon):

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial, wraps
+from types import GeneratorType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,7 +21,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.adapter._unsaved.graph import Node
 from baft_client.adapter._unsaved.search import UnsavedStateSearch
-from baft_client.policy import FIRST_STEPS, Finding, ResumePolicy
+from baft_client.policy import FIRST_STEPS, Finding, ResumePolicy, subject_of
 from baft_torch._util.patching import patch_attribute
 
 __all__ = ["LOADER_NOT_SAVED", "UnpositionedLoaders"]
@@ -148,11 +149,16 @@ def _is_loader_of(iterator: Any, value: object) -> bool:
 
 
 def _describe(loader: Node | None) -> Finding:
-    what = "a DataLoader" if loader is None else loader.description
-    name = (loader.name if loader is not None else "") or "loader"
+    what, name = "a DataLoader", "loader"
+    if loader is not None:
+        what = loader.description
+        is_in_generator = any(type(node.value) is GeneratorType for node in loader.ancestors())
+        name = loader.name if loader.name and not is_in_generator else name
     return Finding(
         LOADER_NOT_SAVED,
+        subject_of(name),
         f"{what} feeds training, but its position is not saved, so a restart begins its data again",
-        f"After resume(), call `batches = ckpt.iterate({name})` and take each batch with `next(batches)`, or loop over "
-        f'`ckpt.batches({name}, epochs)`. A further loader needs a name, as in `ckpt.iterate({name}, name="second")`',
+        f"In a loop over steps, call `batches = ckpt.iterate({name})` after resume(), and then `next(batches)`. In a "
+        f"loop over epochs, write `for epoch in range(ckpt.epoch, epochs)` around `for batch in ckpt.batches({name}, "
+        f'epoch + 1)`. A further loader needs a name, as in `ckpt.iterate({name}, name="second")`',
     )

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 from math import prod
 from typing import Any, ClassVar
+from weakref import WeakValueDictionary
 
 import torch
 from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import Dataset, IterableDataset
@@ -69,6 +72,8 @@ class TorchObjects(Framework):
         """The `id()` of each tensor of the saved modules."""
         self._storages: set[int] = set()
         self._trained_shapes: list[torch.Size] = []
+        self._first_tensors: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
+        """The first tensor of each copy of the weights that a look has seen, by `id()`."""
         self._sizes: set[int] = set()
         """Numbers of elements that make a tensor parameter-sized."""
         self._hook_parts: dict[int, nn.Module] = {}
@@ -118,7 +123,7 @@ class TorchObjects(Framework):
         if _is(value, torch.Generator):
             return _sample(torch.Generator.get_state(value))
         if _is(value, nn.Module):
-            named = [(path + name, each) for path, module in _submodules(value) for name, each in _own_tensors(module)]
+            named = [(path + name, each) for path, module in _submodules(value) for name, each in _used_tensors(module)]
             return dict(spread([(name, each) for name, each in named if id(each) not in self._tensors]))
         if _is(value, Optimizer):
             state = _attributes(value).get("state", {})
@@ -193,13 +198,27 @@ class TorchObjects(Framework):
             if any(prod(_shape(each)) in self._sizes and not self._is_saved(each) for each in tensors):
                 remedy = "Keep these tensors in the optimizer's `state`"
                 return Candidate(node, remedy, anchor=owner)
-        elif type(node.value) in (list, dict) and len(node.value) == len(self._trained_shapes) > 1:
-            tensors = list(node.value.values() if type(node.value) is dict else node.value)
-            if sorted(_shape(each) for each in tensors if _is(each, torch.Tensor)) == self._trained_shapes:
-                remedy = "Keep these tensors in a module, such as a copy of the model, and add that to extra"
-                anchor = tensors[0] if owner is None else owner
-                return Candidate(node, remedy, is_certain=self._is_running_average, anchor=anchor)
+        elif type(node.value) in (list, dict, OrderedDict) and (tensors := self._as_copy_of_weights(node.value)):
+            # A script that assigns new tensors may only be taking a copy, unless they are an average.
+            is_in_place = self._first_tensors.get(id(tensors[0])) is tensors[0]
+            self._first_tensors[id(tensors[0])] = tensors[0]
+            return Candidate(
+                node,
+                "Keep these tensors in a module, such as a copy of the model, and add that to extra",
+                is_certain=self._is_running_average,
+                only_if_certain=owner is None and not is_in_place,
+                anchor=self if owner is None else owner,
+            )
         return None
+
+    def _as_copy_of_weights(self, container: list[Any] | dict[Any, Any]) -> list[torch.Tensor]:
+        """Return the items if they have the shapes of all trained weights, and perhaps of buffers. Otherwise none."""
+        if not 1 < len(self._trained_shapes) <= len(container) <= len(self._tensors):
+            return []
+        items = list(container.values() if isinstance(container, dict) else container)
+        if not all(_is(item, torch.Tensor) for item in items):
+            return []
+        return items if Counter(self._trained_shapes) <= Counter(map(_shape, items)) else []
 
     def _is_running_average(self, before: Fingerprint, after: Fingerprint) -> bool:
         """Return True if a tensor moved part of the way to a trained weight, so that it depends on all earlier ones."""
@@ -244,6 +263,12 @@ def _own_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     for holder in (_attribute(module, "_parameters"), _attribute(module, "_buffers")):
         if isinstance(holder, dict):
             yield from ((name, each) for name, each in holder.items() if each is not None and name not in transient)
+
+
+def _used_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Like `_own_tensors`, without the running statistics that a batch norm in training mode updates and ignores."""
+    ignores_buffers = _is(module, _BatchNorm) and _attribute(module, "training")
+    return ((name, tensor) for name, tensor in _own_tensors(module) if _is(tensor, nn.Parameter) or not ignores_buffers)
 
 
 def _flatten(value: Any, depth: int = 3) -> Iterator[Any]:

@@ -55,7 +55,7 @@ class Case:
     @property
     def acceptable(self) -> set[str]:
         """The findings that the script deals with by itself."""
-        findings = {"loader": "loader_not_saved", "scheduler": "scheduler_not_saved"}
+        findings = {"loader": "loader_not_saved:loader", "scheduler": "scheduler_not_saved:scheduler"}
         return {finding for name, finding in findings.items() if getattr(self, name) == "own"}
 
 

@@ -62,10 +62,7 @@ def run_trial(case: Case, directory: Path) -> str:
 def _follow_advice(script: Case, accepted: set[str], output: str) -> tuple[Case, set[str]]:
     error = output.rpartition("NotResumable: ")[2]
     edits = {name: _ADVICE[name][1] for name in script.flaws if re.search(_ADVICE[name][0], error)}
-    findings = {name for name in script.acceptable - accepted if re.search(f"accept.*{name}", error)}
+    findings = {name for name in script.acceptable - accepted if re.search(f"ACCEPT=.*{name}", error)}
     if not edits and not findings:
         raise Wrong("stopped without useful advice" if script.flaws else "a correct script was stopped", error)
-    # The finding has the same name for a loader that the script positions and one that it does not.
-    if "loader_not_saved" in findings and "second_loader" in script.flaws - edits.keys():
-        raise Wrong("accepting one loader would hide another that was not named", error)
     return replace(script, **edits), accepted | findings

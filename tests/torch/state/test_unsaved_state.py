@@ -292,6 +292,26 @@ def test_object_without_a_variable_is_described_by_its_owner(daemon: Daemon, war
     assert warning["note"].startswith("the Random in the attribute `rng` of Dropout changes")
 
 
+@pytest.mark.parametrize("is_new_dict", [False, True])
+def test_an_average_whose_tensors_are_replaced_stops_the_job(daemon: Daemon, is_new_dict: bool) -> None:
+    model = nn.Sequential(make_model(), nn.BatchNorm1d(1))
+    optimizer = SGD(model.parameters(), 0.1)
+    ema = copy.deepcopy(model.state_dict())
+
+    def train_with_average() -> None:
+        nonlocal ema
+        for _ in range(ckpt.resume(), 9):
+            update(model, optimizer)
+            averages = {name: 0.9 * ema[name] + 0.1 * value for name, value in model.state_dict().items()}
+            ema = averages if is_new_dict else ema
+            ema.update(averages)
+            del averages
+            ckpt.step()
+
+    with attach(daemon, uuid4().hex, model, optimizer) as ckpt, pytest.raises(NotResumable, match="`ema`"):
+        train_with_average()
+
+
 class Augmented(Dataset):
     def __init__(self) -> None:
         self.rng = np.random.default_rng(0)
@@ -332,6 +352,11 @@ def frozen_teacher(model, optimizer):
     teacher.register_buffer("cache", torch.zeros(4), persistent=False)
     teacher[0].bias.data[0] = torch.nan
     return lambda step: (teacher(torch.ones(3)), teacher.cache.add_(1), view(torch.ones(3))), {}
+
+
+def teacher_in_training_mode(model, optimizer):
+    teacher = nn.BatchNorm1d(3)
+    return lambda step: teacher(torch.randn(4, 3)), {}
 
 
 def reseeded_generators(model, optimizer):
@@ -394,7 +419,7 @@ def evaluation(model, optimizer):
     "script",
     [
         frozen_teacher, reseeded_generators, new_objects_in_every_step, global_generators, state_copied_into_a_dict,
-        empty_hooks, evaluation,
+        empty_hooks, evaluation, teacher_in_training_mode,
     ],
 )  # fmt: skip
 def test_correct_scripts_get_no_warning(daemon: Daemon, script: Script, warnings: Any) -> None:

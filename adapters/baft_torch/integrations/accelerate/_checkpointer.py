@@ -70,8 +70,8 @@ class _PreparedCheckpointer(Checkpointer):
         if any(id(loader) not in self._prepared.loaders.training for loader in self._prepared.active_loaders()):
             problem = "the loop iterates over a prepared data loader directly, so its position is not saved"
             if self._data.cursor.loader is None:
-                raise UsageError(f"{problem}.", hint=f"{USE_BATCHES}.")
-            self._warn_once("dataloader_not_resumable", f"{problem}. Only the loader of ckpt.batches() is resumed")
+                raise UsageError(f"{problem}.", hint=f"{USE_BATCHES}, or call next() on `ckpt.iterate(loader)`.")
+            self._warn_once("dataloader_not_resumable", f"{problem}. Pass it to ckpt.iterate() with a name")
         self._report_additions()  # hooks may also be registered after attach()
         self._report_unsaved_loaders()
         self._loop_checked = True

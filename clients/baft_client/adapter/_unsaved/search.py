@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -25,7 +24,7 @@ from baft_client.adapter._unsaved.framework import (
 )
 from baft_client.adapter._unsaved.graph import CallStack, Edge, Node, ObjectGraph, class_attribute, is_library_class
 from baft_client.adapter._unsaved.live import LiveObjects
-from baft_client.policy import FIRST_STEPS, Finding, ResumePolicy
+from baft_client.policy import FIRST_STEPS, Finding, ResumePolicy, subject_of
 from baftd.bootstrap._baftd_hooks import JOB_VARIABLE
 from baftd.errors import UsageError
 from baftd.telemetry import Logger
@@ -104,7 +103,7 @@ class UnsavedStateSearch:
         problem = None
         for candidate, is_certain, is_evidence in results:
             what, remedy = _describe(candidate)
-            if not self._policy.judge(Finding(candidate.event, what, remedy, is_evidence)):
+            if not self._policy.judge(Finding(candidate.event, _subject(candidate.node), what, remedy, is_evidence)):
                 continue
             note, node = f"{what}. {remedy}", candidate.node
             fields = {self._framework.message_fields.get(candidate.event, "note"): note}
@@ -189,7 +188,7 @@ class UnsavedStateSearch:
             watch.has_grown = before.has_grown or before.fingerprint.keys() != watch.fingerprint.keys()
             has_just_grown = watch.has_grown and not before.has_grown
         may_be_regular = bool(changed) or steps_in_run - watch.changed_at < REGULAR_GAP
-        if candidate.is_evidence and (may_be_regular or has_just_grown):
+        if candidate.is_evidence and (has_just_grown or (may_be_regular and not candidate.only_if_certain)):
             self._policy.doubt(candidate.event)
         return None
 
@@ -265,14 +264,15 @@ def _reference(value: object, *, is_small: bool) -> Callable[[], object] | None:
         return (lambda: value) if is_small else None
 
 
+def _subject(node: Node) -> str:
+    path = node.name or (node.key if type(node.key) is str else "")
+    return subject_of(path) or type(node.value).__name__.lower()
+
+
 def _describe(candidate: Candidate) -> tuple[str, str]:
     """Return the problem and the remedy."""
     node = candidate.node
-    kind, name = type(node.value).__name__, node.name
-    path = name or (node.key if type(node.key) is str else "")
-    last = re.search(r"([^\W\d]\w*)(?:'])?$", path)
-    key = last[1].strip("_") if last else kind.lower()
-    remedy = candidate.remedy.format(key=key, name=name or "...")
+    remedy = candidate.remedy.format(key=_subject(node), name=node.name or "...")
     if JOB_VARIABLE in os.environ and candidate.remedy.startswith(ADD_TO_EXTRA):
         remedy += ". With --auto-attach, save it in a callback that has state_dict() and load_state_dict() instead"
     return f"{node.description} {candidate.problem}", remedy
