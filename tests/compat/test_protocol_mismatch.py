@@ -97,6 +97,8 @@ def test_an_upgrade_under_a_running_job_is_refused(
         old.daemon.start()
         assert old.baftd("status", "--wait-protected", f"{TIMEOUT} s").code == 0
         committed = old.daemon.status().jobs[0].committed["memory"]
+    if containers:  # The daemon polls the lock of a trainer whose PID it cannot see.
+        wait_until(lambda: all(each.state != "training" for each in old.daemon.status().jobs[0].clients), "the exit")
     stopped = new.baftd("stop")
     assert stopped.code == 0, stopped.output
     assert old.daemon.process.wait(TIMEOUT) == 0

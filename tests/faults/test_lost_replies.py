@@ -20,7 +20,7 @@ READ_ONLY = {
     "CapacityRequest", "DigestRequest", "IdleProbe", "IdleQuery", "LeaseExpired", "ParticipationRequest", "RunProbe",
     "ShardSourcesRequest",
 }  # fmt: skip
-UNUSED = {"peer": {"EncodeParityRequest", "RebuildRequest", "Relay"}, "parity": {"Relay"}}
+UNUSED = {"peer": {"EncodeParityRequest", "Relay"}, "parity": {"Relay"}}
 """All other request types must occur here or in the simulated site, so a new one has to be added to a scenario.
 A command sends `Relay`, not a daemon.
 """

@@ -1,12 +1,12 @@
 """Scenarios run again, while each request between daemons is repeated as if its first reply had been lost.
 
-`tests/faults/test_lost_replies.py` does that with real daemons. These have the requests that its job never causes.
+`tests/faults/test_lost_replies.py` does that with real daemons. These have the requests that its job may not cause.
 """
 
 from functools import partial
 
 from tests.site.registry import SCENARIOS
-from tests.site.scenarios import delegates, equality, restores
+from tests.site.scenarios import delegates, equality, racks, restores
 from tests.site.system import replace
 
 REPEATED = {
@@ -15,6 +15,7 @@ REPEATED = {
         "DelegatedParentWrite", "ReportParent", "SlotNeedsRequest", "TwinQuery",
     },
     equality.samples_of_deduplicated_weights_differ: {"EvidenceRequest", "GatherRequest"},
+    racks.rack_with_parity_is_lost: {"RebuildRequest"},
     restores.save_begins_before_the_loss_is_known: {"DelegatedFlush", "PersistAfterLoss"},
 }  # fmt: skip
 """The requests that must occur in each."""
