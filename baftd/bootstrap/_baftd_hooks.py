@@ -29,6 +29,8 @@ ABANDONED = "abandoned"
 """The kind of record for a job that may have attached, but whose training then ran without it."""
 UNSAVED = "unsaved"
 """The kind of record for a job that has finished without any checkpoint."""
+STOPPED = "stopped"
+"""The kind of record for a job that was stopped because it would not resume exactly."""
 
 ENTRY_POINTS = {
     "transformers.trainer": ("Trainer", ("train",), "baft_torch.integrations.transformers._auto"),

@@ -37,6 +37,7 @@ class AttachReport:
         imported: The frameworks and entry points that the command imported.
         python_started: Whether any Python process loaded the hooks.
         unsaved: Names of the attached jobs that have finished without any checkpoint.
+        stopped: Names of the attached jobs that were stopped because they would not resume exactly.
     """
 
     attached: list[str] = field(default_factory=list)
@@ -45,6 +46,7 @@ class AttachReport:
     imported: list[str] = field(default_factory=list)
     python_started: bool = False
     unsaved: list[str] = field(default_factory=list)
+    stopped: list[str] = field(default_factory=list)
 
     def summary(self, *, resumed: bool = True) -> str:
         """Return the outcome as one or more lines. If nothing attached, include the likely reason.
@@ -54,9 +56,11 @@ class AttachReport:
         if self.attached and not resumed:
             first = f"attached to {', '.join(self.attached)}, but no step was trained."
         elif self.attached:
-            saved = [job for job in self.attached if job not in self.unsaved]
+            saved = [job for job in self.attached if job not in (*self.unsaved, *self.stopped)]
             parts = [f"checkpointed {'jobs' if len(saved) > 1 else 'job'} {', '.join(saved)}."] if saved else []
-            first = " ".join([*parts, *(f"job {job} ended WITHOUT a checkpoint." for job in self.unsaved)])
+            parts += [f"job {job} ended WITHOUT a checkpoint." for job in self.unsaved]
+            parts += [f"job {job} was stopped, because it would not resume exactly." for job in self.stopped]
+            first = " ".join(parts)
         else:
             first = f"nothing attached, so no checkpoints were saved. {self._likely_reason()}".rstrip()
         return "\n".join([f"auto-attach: {first}", *(f"  {line}" for line in (*self.refused, *self.notes))])
@@ -132,6 +136,7 @@ class AutoAttach:
             imported=texts(hooks.IMPORTED),
             python_started=hooks.STARTED in self._records,
             unsaved=texts(hooks.UNSAVED),
+            stopped=texts(hooks.STOPPED),
         )
 
     def _read_new_records(self) -> dict[str, str]:

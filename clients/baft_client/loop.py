@@ -25,7 +25,7 @@ from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter._unsaved.live import ArrayObjects, LiveObjects
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.adapter.extra import ExtraState
-from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
+from baft_client.connection.auto_attach_report import is_auto_attached, record_problem, record_stop
 from baft_client.device import script_errors
 from baft_client.policy import MARK
 from baft_client.process.exit_reason import describe_error
@@ -431,6 +431,7 @@ class LoopCheckpointer(ABC):
             yield
         except NotResumable as error:
             self._session.run_reporter.stopped(error)
+            record_stop(self.job)
             raise
 
     def fence(self, *, blocking: bool = True) -> None:

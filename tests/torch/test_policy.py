@@ -217,10 +217,11 @@ def test_baftd_run_does_not_retry(daemon):
         command = [sys.executable, "-m", "baftd.cli.main", *arguments]
         return subprocess.run(command, env=daemon.environ(), capture_output=True, text=True, timeout=120, check=False)
 
-    run = baftd("run", "--unattended", "--", sys.executable, "-c", WRAPPED_ERROR)
+    run = baftd("run", "--unattended", "--auto-attach", "--job", "job", "--", sys.executable, "-c", WRAPPED_ERROR)
     assert (run.returncode, run.stdout) == (2, "launched\n"), run.stderr
     assert "Not restarting: the script would not resume exactly" in " ".join(run.stderr.split())
     assert "extra={'schedule': schedule}" in run.stderr
+    assert "auto-attach: job job was stopped, because it would not resume exactly." in " ".join(run.stderr.split())
     assert json.loads(baftd("list", "--json").stdout)["rows"] == []
 
 

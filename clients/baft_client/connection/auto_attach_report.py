@@ -6,7 +6,7 @@ import os
 
 from baftd.bootstrap import _baftd_hooks as hooks
 
-__all__ = ["is_auto_attached", "record_no_checkpoint", "record_problem"]
+__all__ = ["is_auto_attached", "record_no_checkpoint", "record_problem", "record_stop"]
 
 _reported: set[str] = set()
 
@@ -27,3 +27,9 @@ def record_no_checkpoint(job: str) -> None:
     """Record that `job` has finished without any checkpoint."""
     if is_auto_attached():
         hooks.record(hooks.UNSAVED, job)
+
+
+def record_stop(job: str) -> None:
+    """Record that `job` has been stopped because it would not resume exactly."""
+    if is_auto_attached():
+        hooks.record(hooks.STOPPED, job)
