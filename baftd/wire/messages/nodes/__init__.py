@@ -49,11 +49,7 @@ from baftd.wire.messages.nodes.management import (
     ShardCopied,
     UpdateTags,
 )
-from baftd.wire.messages.nodes.rendezvous import (
-    RankDied,
-    RendezvousReply,
-    RendezvousRequest,
-)
+from baftd.wire.messages.nodes.rendezvous import RankDied, RendezvousReply, RendezvousRequest
 from baftd.wire.messages.nodes.replication import (
     EncodeParityRequest,
     ParticipationReply,
@@ -84,11 +80,7 @@ from baftd.wire.messages.nodes.runs import (
     RunProbe,
     RunProbeReply,
 )
-from baftd.wire.messages.nodes.snapshots import (
-    NodeSnapshotRequest,
-    RankStatesReply,
-    RankStatesRequest,
-)
+from baftd.wire.messages.nodes.snapshots import NodeSnapshotRequest, RankStatesReply, RankStatesRequest
 from baftd.wire.messages.nodes.status import (
     CapacityReply,
     CapacityRequest,
@@ -97,12 +89,7 @@ from baftd.wire.messages.nodes.status import (
     NodeStatusReply,
     NodeStatusRequest,
 )
-from baftd.wire.messages.nodes.transfer import (
-    FetchOffer,
-    FetchRequest,
-    RebuildOffer,
-    RebuildRequest,
-)
+from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest, RebuildOffer, RebuildRequest
 from baftd.wire.messages.saving import SaveReply
 
 NodeRequest: TypeAlias = (

@@ -2,17 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.wire.messages.common import (
-    Count,
-    Digest,
-    Epoch,
-    Job,
-    Message,
-    Rank,
-    Text,
-    WireToken,
-    World,
-)
+from baftd.wire.messages.common import Count, Digest, Epoch, Job, Message, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage, WireCheckpoint
 
 

@@ -6,15 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from baftd.wire.messages.common import (
-    Count,
-    Job,
-    Message,
-    Name,
-    Rank,
-    Text,
-    WireToken,
-)
+from baftd.wire.messages.common import Count, Job, Message, Name, Rank, Text, WireToken
 from baftd.wire.messages.nodes.base import NodeMessage
 
 InterimItem = Annotated[bytes, Meta(max_length=4 << 20)]

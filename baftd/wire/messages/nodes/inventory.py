@@ -5,15 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from baftd.wire.messages._equality import DigestQuery, DigestReport
-from baftd.wire.messages.common import (
-    Count,
-    Digest,
-    Epoch,
-    Job,
-    Message,
-    Rank,
-    Text,
-)
+from baftd.wire.messages.common import Count, Digest, Epoch, Job, Message, Rank, Text
 from baftd.wire.messages.nodes.base import NodeMessage
 from baftd.wire.messages.progress import JobReport
 

@@ -4,21 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from baftd.wire.messages.common import (
-    Count,
-    Epoch,
-    Job,
-    Message,
-    Name,
-    Rank,
-    Text,
-    Tier,
-    WireToken,
-)
+from baftd.wire.messages.common import Count, Epoch, Job, Message, Name, Rank, Text, Tier, WireToken
 from baftd.wire.messages.nodes.base import NodeMessage, WireCheckpoint
-from baftd.wire.messages.nodes.durable import (
-    FinalizeRequest,
-)
+from baftd.wire.messages.nodes.durable import FinalizeRequest
 
 
 class WireTag(Struct, frozen=True):

@@ -8,16 +8,7 @@ from msgspec import Struct
 
 from baftd.checkpoint.model._rollback import Choice
 from baftd.wire.messages.answers import ErrorReply
-from baftd.wire.messages.common import (
-    Count,
-    Incarnation,
-    Job,
-    Message,
-    Rank,
-    Text,
-    WireToken,
-    World,
-)
+from baftd.wire.messages.common import Count, Incarnation, Job, Message, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage
 
 

@@ -6,15 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from baftd.wire.messages.common import (
-    Count,
-    Epoch,
-    Job,
-    Message,
-    Name,
-    Text,
-    WireToken,
-)
+from baftd.wire.messages.common import Count, Epoch, Job, Message, Name, Text, WireToken
 from baftd.wire.messages.nodes.base import NodeMessage
 
 

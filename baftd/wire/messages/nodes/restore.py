@@ -6,16 +6,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from baftd.wire.messages.common import (
-    Count,
-    Job,
-    Message,
-    Name,
-    Rank,
-    Text,
-    Tier,
-    WireToken,
-)
+from baftd.wire.messages.common import Count, Job, Message, Name, Rank, Text, Tier, WireToken
 from baftd.wire.messages.nodes.base import NodeMessage
 
 

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from baftd.wire.messages.common import (
-    Count,
-    Job,
-    Message,
-    Rank,
-    Text,
-    WireToken,
-)
+from baftd.wire.messages.common import Count, Job, Message, Rank, Text, WireToken
 from baftd.wire.messages.nodes.base import NodeMessage
 
 

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.wire.messages.common import (
-    Count,
-    Message,
-)
+from baftd.wire.messages.common import Count, Message
 from baftd.wire.messages.nodes.base import NodeMessage
 from baftd.wire.messages.operator import HostFault
 from baftd.wire.messages.progress import JobReport

@@ -7,17 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from baftd.checkpoint.serialization.shard import CHUNK
-from baftd.wire.messages.common import (
-    Count,
-    Digest,
-    Epoch,
-    Job,
-    Message,
-    Name,
-    Rank,
-    Text,
-    Tier,
-)
+from baftd.wire.messages.common import Count, Digest, Epoch, Job, Message, Name, Rank, Text, Tier
 from baftd.wire.messages.nodes.base import NodeMessage
 
 ChunkLength = Annotated[int, Meta(ge=1, le=CHUNK)]
