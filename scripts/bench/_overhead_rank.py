@@ -97,6 +97,8 @@ class Rank:
         if self.turns is not None:
             self.turns.wait()
         if spec["baftd"]:
+            if self.unattached is not None:  # That pipeline is unsaved on purpose.
+                os.environ["BAFTD_ACCEPT"] = "unsaved_state"
             self.ckpt = baft_torch.attach(self.modules, self.optimizer, job=spec["job"], schedule=self.schedule)
             self.ckpt.resume()
         self.warm_up()
