@@ -35,6 +35,7 @@ from baft_client.adapter._unsaved.framework import (
     has_state_dict,
 )
 from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph, class_attribute
+from baft_torch._device.paged import device_alias, is_paged
 from baft_torch._device.tensors import is_freed
 from baft_torch._state.state import TrainingState
 from baft_torch._util.classes import is_instance
@@ -315,6 +316,8 @@ def _default_generators() -> list[torch.Generator]:
 
 def _sample(tensor: torch.Tensor) -> Sample | complex | None:
     """Read a few elements as float64, or the value of a scalar. This waits for the device."""
+    if type(tensor) is torch.Tensor and is_paged(tensor):
+        tensor = device_alias(tensor)
     plain = _plain(tensor)
     if plain is None or not plain.numel() or is_freed(plain):
         return None
