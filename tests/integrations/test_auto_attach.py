@@ -297,9 +297,9 @@ def test_script_can_switch_to_the_integration(script: Any, name: str) -> None:
 @full
 def test_callback_that_attaches_is_left_alone(script: Any) -> None:
     job = script("lightning", own_attach=True)
-    output = job.run().check(forgets_state=True).output
-    assert "`trainer.fit_loop.epoch_progress`" in output, "this callback saves only the model and the optimizer"
-    assert job.report.attached == ["own"]
+    output = job.run().output
+    assert "`trainer.fit_loop.epoch_loop.batch_progress`" in output, "this callback saves only the model and optimizer"
+    assert job.report.attached == job.report.stopped == ["own"]
 
 
 @pytest.mark.full

@@ -174,7 +174,12 @@ def test_hook_state_that_does_not_fit_is_reported(jobs: Jobs, before: str, after
     ],
 )
 def test_unsaved_state_is_reported(jobs: Jobs, kind: str, remedy: str) -> None:
-    assert remedy in jobs.run(kind=kind, stop=4).check(forgets_state=True).output
+    run = jobs.run(kind=kind, stop=4)
+    assert remedy in run.output
+    if kind in ("closure", "averager"):
+        assert "NotResumable" in run.output
+    else:
+        run.check(forgets_state=True)
 
 
 @pytest.mark.full
