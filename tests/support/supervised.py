@@ -86,10 +86,21 @@ class SupervisedRun:
         return [*filter(None, [find_process(self.process.pid)]), *descendants([self.process.pid])]
 
     def close(self) -> None:
-        if self.process.poll() is None:
-            for process in self.processes():
-                process.send(signal.SIGKILL)
+        """Kill a run that is still going, with all its descendants, and wait until they are gone."""
+        stopped: dict[int, Process] = {}
+        # A process that is not stopped yet may fork after the listing.
+        while self.process.poll() is None and (new := [each for each in self.processes() if each.pid not in stopped]):
+            for process in new:
+                process.send(signal.SIGSTOP)
+                stopped[process.pid] = process
+        for process in stopped.values():
+            process.send(signal.SIGKILL)
         self.process.wait(TIMEOUT)
+        wait_until(
+            lambda: all(find_process(pid) != process for pid, process in stopped.items()),
+            "the exit of the run's processes",
+            timeout=TIMEOUT,
+        )
 
 
 def daemon_pid(dirs: RunDirs) -> int:
