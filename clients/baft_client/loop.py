@@ -144,6 +144,7 @@ class LoopCheckpointer(ABC):
         """An adapter that sees a loss scaler tells it the outcome of each attempted update."""
         session.run_specific.append(f"{_OVERFLOWS}*")  # a device reports outcomes with a varying delay
         self._policy = session._state.policy
+        self._policy.on_stop = self._report_stop
         self._is_withheld = False
         """Whether the policy allows the last step a snapshot only if the script asks for one."""
         session.run_specific.append(MARK)
@@ -408,9 +409,7 @@ class LoopCheckpointer(ABC):
 
     def _end_step(self, step: int) -> None:
         """Process the boundary of `step`, deferring errors to `_raise_pending`. Raises NotResumable instead."""
-        if self._policy.is_new:
-            with self._reporting_stop():
-                self._is_withheld = self._policy.end_step()
+        self._is_withheld = self._policy.end_step()
         self._step = step
         self._since_resume += 1
         if self._live_objects is not None:
@@ -425,14 +424,9 @@ class LoopCheckpointer(ABC):
         self._large_tensors.sources = ()  # they may be temporary results of a state_dict()
         self._fingerprint = self._state_fingerprint()
 
-    @contextmanager
-    def _reporting_stop(self) -> Iterator[None]:
-        try:
-            yield
-        except NotResumable as error:
-            self._session.run_reporter.stopped(error)
-            record_stop(self.job)
-            raise
+    def _report_stop(self, error: NotResumable) -> None:
+        self._session.run_reporter.stopped(error)
+        record_stop(self.job)
 
     def fence(self, *, blocking: bool = True) -> None:
         """Wait for the snapshot in progress, so that the next statement may change parameters or optimizer state.
@@ -849,8 +843,7 @@ class LoopCheckpointer(ABC):
     def _force_snapshot(self, timeout: float | None) -> None:
         """Seal a snapshot of the last step, even if none was scheduled, provided that the state is unchanged."""
         script_errors.raise_deferred()
-        with self._reporting_stop():
-            self._policy.stop_if_wrong()
+        self._policy.stop_if_wrong()
         session, step = self._session, self.steps
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)

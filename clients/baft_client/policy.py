@@ -3,7 +3,9 @@
 1. An adapter repairs whatever it can repair without making a correct script wrong. That is no finding.
 2. Evidence in a new job's first steps stops the job, unless the setting `accept` names it. The user has then lost
    nothing, and is probably still watching.
-3. Any other finding is logged, and `baftd status` shows it. Stopping a job that has made progress would cost more.
+3. Later, only a resume is stopped: for other samples, another experiment, or a schedule that provably starts over.
+   Its checkpoint stays as it is.
+4. Any other finding is logged, and `baftd status` shows it. Stopping a job that has made progress would cost more.
 
 A stopped job must not keep a checkpoint that lacks the state in question, or it would resume wrongly even after its
 script has been corrected. Instead of deleting checkpoints, the policy withholds them while an adapter has a *doubt*
@@ -14,7 +16,7 @@ Imports and launches without a checkpoint begin a new job. The checkpoints of ea
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from baftd.check._warnings import RESUME_WARNINGS, Effect
@@ -26,7 +28,9 @@ FIRST_STEPS = 32
 """The number of step boundaries of one launch after which a job is no longer new."""
 EARLIEST_STOP = 3
 """The boundary by which the usual findings have all been made, so that one error names them."""
-ACCEPTABLE = ("loader_not_saved", "scheduler_not_saved", "unsaved_state")
+STOP_A_NEW_JOB = ("loader_not_saved", "scheduler_not_saved", "unsaved_state", "unseeded_split")
+STOP_A_RESUME = ("other_samples", "other_experiment", "schedule_starts_over")
+ACCEPTABLE = (*STOP_A_NEW_JOB, *STOP_A_RESUME)
 """The findings that can stop a job."""
 MARK = "first_steps"
 """The item of the auxiliary state that marks a checkpoint of a new job. Its value is `_MARK_VERSION`."""
@@ -69,6 +73,7 @@ class ResumePolicy:
         is_new: Whether the job is in its first steps, and can be stopped.
         accepted: The labels of the findings whose risk the user has taken.
         unrepaired: The names of the other warnings that announce an inexact resume.
+        on_stop: Called with the error that is about to stop the job.
     """
 
     def __init__(self, job: str, accept: Collection[str]) -> None:
@@ -81,16 +86,19 @@ class ResumePolicy:
         self.is_new = False
         self.accepted: tuple[str, ...] = ()
         self.unrepaired: tuple[str, ...] = ()
+        self.on_stop: Callable[[NotResumable], None] = lambda _error: None
+        self._is_enforced = False
         self._job = job
         self._accept = accept
         self._boundaries = 0
         self._evidence: list[Finding] = []
-        self._has_doubt = False
+        self._doubts: set[str] = set()
         self._doubtful_step = 0
         """A step that the script has saved in spite of a doubt."""
 
     def begin(self, aux_state: Mapping[str, object] | None) -> None:
         """Begin a launch that can be stopped, given the auxiliary state of the job's checkpoint if it has one."""
+        self._is_enforced = True
         self.is_new = aux_state is None or MARK in aux_state or bool(aux_state.get("imported"))
 
     def aux_state(self) -> dict[str, object]:
@@ -99,15 +107,22 @@ class ResumePolicy:
 
     def can_stop(self, name: str) -> bool:
         """Return whether evidence of this name would stop the job."""
-        return self.is_new and name in ACCEPTABLE and name not in self._accept
+        is_in_time = self._is_enforced if name in STOP_A_RESUME else self.is_new and name in STOP_A_NEW_JOB
+        return is_in_time and name not in self._accept
 
     def judge(self, finding: Finding) -> bool:
-        """Record a finding, and return whether the caller should log it as a warning."""
+        """Record a finding, and return whether the caller should log it as a warning.
+
+        Raises:
+            NotResumable: The finding stops a resume. Others wait for `end_step`, so that one error names them all.
+        """
         if finding.name in self._accept or finding.label in self._accept:
             self.accepted = _adding(self.accepted, finding.label)
             return False
         if finding.is_evidence and self.can_stop(finding.name):
             self._evidence.append(finding)
+            if finding.name in STOP_A_RESUME:
+                self.stop_if_wrong()
             return False
         self.note_warning(finding.name)
         return True
@@ -119,7 +134,7 @@ class ResumePolicy:
 
     def doubt(self, name: str) -> None:
         """Report, before `end_step`, that the next steps may show that this one's checkpoint would lack something."""
-        self._has_doubt |= self.can_stop(name)
+        self._doubts.add(name)
 
     def end_step(self) -> bool:
         """Pass a step boundary, and return whether its snapshot must be withheld.
@@ -131,8 +146,8 @@ class ResumePolicy:
         if self._boundaries >= EARLIEST_STOP:
             self.stop_if_wrong()
         self.is_new &= self._boundaries < FIRST_STEPS
-        is_withheld = self.is_new and (self._has_doubt or bool(self._evidence))
-        self._has_doubt = False
+        is_withheld = bool(self._evidence) or any(map(self.can_stop, self._doubts))
+        self._doubts.clear()
         return is_withheld
 
     def note_doubtful_save(self, step: int) -> None:
@@ -154,7 +169,9 @@ class ResumePolicy:
                 f"\nThe checkpoint of step {self._doubtful_step} lacks it too, so after a change also start over with "
                 f"`baftd rm --job {self._job}`."
             )
-        raise NotResumable(f"job {self._job} would not resume exactly, so baftd has stopped it:{flaws}", hint=hint)
+        error = NotResumable(f"job {self._job} would not resume exactly, so baftd has stopped it:{flaws}", hint=hint)
+        self.on_stop(error)
+        raise error
 
 
 def _adding(names: tuple[str, ...], name: str) -> tuple[str, ...]:

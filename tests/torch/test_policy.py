@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 import baft_torch
-from baft_client.policy import EARLIEST_STOP, FIRST_STEPS
+from baft_client.policy import EARLIEST_STOP, FIRST_STEPS, Finding, ResumePolicy
 from baftd.errors import NotResumable, SettingsError
 from scripts.harness.daemon import wait_until
 from tests.support.torch_jobs import make_model, update, weights
@@ -247,3 +247,21 @@ def test_a_named_loader_that_the_checkpoint_lacks_is_reported(daemon, caplog):
         ckpt.resume(initial_step=5)
         assert next(ckpt.iterate(DataLoader(range(9)), name="code")).item() == 0
     assert "no position for the loader 'code'" in caplog.text
+
+
+def test_a_finding_at_a_resume_stops_an_old_job_at_once_unless_it_is_accepted():
+    finding = Finding("other_samples", "loader", "the split has changed", "Seed it")
+    policy = ResumePolicy("job", ())
+    assert policy.judge(finding), "`baftd check` does not begin a launch, and gets a warning"
+    policy.begin({})
+    policy.doubt("unsaved_state")
+    assert not policy.end_step()
+    policy.doubt("other_samples")
+    assert policy.end_step()
+    with pytest.raises(NotResumable, match="the split has changed"):
+        policy.judge(finding)
+
+    accepting = ResumePolicy("job", ("other_samples",))
+    accepting.begin({})
+    assert not accepting.judge(finding)
+    assert accepting.accepted == ("other_samples:loader",)
