@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import glob
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from threading import RLock
 from time import monotonic_ns
+from types import TracebackType
 from typing import Any
 from weakref import WeakSet
 
@@ -16,11 +19,16 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
+from baft_client.adapter.epoch_work import EPOCH_WORK, EpochWork, Part, changed_parts
+from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason, LoopCheckpointer
+from baft_client.policy import Finding, subject_of
 from baft_client.process._progress import count_batches
+from baft_client.process.exit_reason import is_deliberate_exit
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
+from baft_torch._data.batches import check_epochs
 from baft_torch._data.data import RUN_SPECIFIC, DataState, parse_position
 from baft_torch._data.loader import is_data_source
 from baft_torch._data.recorder import tracked_dataset_generators
@@ -39,6 +47,7 @@ from baft_torch._dist.collective_counts import collective_counts
 from baft_torch._dist.collective_errors import CollectiveMonitor
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._dist.flight_recorder import read_queue
+from baft_torch._epoch_calls import EpochCalls
 from baft_torch._observe.backward_updates import BackwardUpdates, find_unsavable_optimizer
 from baft_torch._observe.hooks import UpdateHooks
 from baft_torch._observe.observe import PipelineObserver
@@ -51,6 +60,7 @@ from baft_torch._restore.restart_checks import RestartChecks
 from baft_torch._restore.shape_inference import isolate_shape_inference
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import TorchWalker
+from baft_torch._state.epoch_parts import read_options, read_parts
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.megatron_rng import tracked_generators
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
@@ -59,7 +69,7 @@ from baft_torch._state.state import TrainingState
 from baft_torch._state.unsaved import TorchObjects
 from baft_torch._state.unwrap import OptimizerSet
 from baft_torch._state.watch import PLAIN_READS
-from baft_torch._state.weight_samples import WeightSampler
+from baft_torch._state.weight_samples import WeightSampler, WeightSamples
 from baft_torch._util.patching import MethodHooks
 from baft_torch._util.resume_step import ResumeStep
 from baftd.errors import Degraded, UsageError
@@ -134,7 +144,7 @@ class Checkpointer(LoopCheckpointer):
         self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
         self._data = DataState(loader, self._warn_once)
         self._unpositioned: UnpositionedLoaders | None = None
-        session.run_specific += RUN_SPECIFIC
+        session.run_specific += (*RUN_SPECIFIC, EPOCH_WORK)
         session.fences_updates = True
         self._custom = CustomState(state, optimizers, self._warn_once)
         self._backward_updates = BackwardUpdates(state, self._before_update)
@@ -170,8 +180,23 @@ class Checkpointer(LoopCheckpointer):
             lambda: self.steps,
             self._end_of_epoch_state,
             start_hint="Write the loop as `for epoch in range(ckpt.epoch, epochs)`",
-            limit_hint="shorten the loader, for example with RandomSampler(dataset, num_samples=n)",
+            limit_hint="call ckpt.end_epoch()",
+            undoes_work=True,
         )
+        self._epoch_work = EpochWork(self._read_parts, partial(read_options, self._optimizers))
+        self._saved_epoch_work: bytes | None = None
+        self._epoch_calls = EpochCalls(
+            self._data.cursor,
+            self._epoch_work,
+            self._epoch_checks,
+            has_snapshot=lambda: self._session.taken(self.steps),
+            report=self._report_incomplete_save,
+            warn=self._warn_once,
+        )
+        self._body = LoopBody(self._end_body, self._epoch_calls.end_cut_epoch, self._defer_error)
+        self._boundary_ends_body = False
+        """Whether the latest boundary came at the end of a loop body, so that later changes belong to the next step."""
+        self._weights_at_step: WeightSamples | None = None
         self._reducer = FlagReducer(
             group, world=session.world, timeout=session.settings.rendezvous_timeout, device=state.accelerator
         )
@@ -285,7 +310,9 @@ class Checkpointer(LoopCheckpointer):
         return self._resume_step
 
     def step(self, count: int = 1) -> None:
-        """Mark the end of a training step and start its snapshot if one is due.
+        """Count a training step, and start its snapshot if one is due.
+
+        In the body of a `for` loop over `batches()`, the step lasts until the end of that body. Elsewhere it ends here.
 
         Args:
             count: Number of steps to add, the same on all ranks. Pass more than 1 after running several steps at once.
@@ -297,8 +324,14 @@ class Checkpointer(LoopCheckpointer):
             BaftError: In strict mode, a snapshot failed.
         """
         self._check_step(count)
-        self._count = count
-        super().step()
+        self._raise_pending()
+        self._epoch_work.forget()
+        if self._body.defer(count):
+            # Only the first weight is sure to be the model's. The rest of the body may update an average.
+            self._weights_at_step = None if self._body.sees_exit else WeightSamples(self._state.sampled_weights[:1])
+        else:
+            self._body.end_now()
+            self._run_boundary(count, ends_body=False)
 
     def _check_step(self, count: int) -> None:
         """Raise UsageError if `count` is invalid or `resume()` was not called."""
@@ -310,7 +343,8 @@ class Checkpointer(LoopCheckpointer):
         """Iterate over the batches that the job has not trained yet. Call it after `resume()`.
 
         Each `step()` marks all batches yielded so far as trained, so a step may consume several. Samplers and datasets
-        with `set_epoch()` receive the current epoch. `break` does not end an epoch: the next call continues it.
+        with `set_epoch()` receive the current epoch. After `break`, the next call continues the epoch, unless the first
+        call was for that epoch alone and the next one asks for a later epoch.
 
         Args:
             loader: A DataLoader, a StatefulDataLoader, one prepared by Accelerate, or another re-iterable object.
@@ -368,10 +402,64 @@ class Checkpointer(LoopCheckpointer):
     def _iterate(self, loader: Any, epochs: int, pipeline: Any = None) -> Iterator[Any]:
         if self._step is None:
             raise UsageError("batches() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
+        check_epochs(epochs)
+        self._body.end_now()
+        self._epoch_calls.end_epoch_before(epochs)
         batches = self._data.batches(self._accept_loader(loader), epochs, self.waits, pipeline)
-        finished = not self._since_resume and 0 < epochs <= self._data.cursor.epoch
-        batches = self._epoch_checks.watch(batches, epochs, already_trained=finished)
-        return self._watch_pass(batches, epochs, epoch_was_read=self._epoch_checks.epoch_was_read)
+        batches = self._epoch_calls.watch(batches, epochs)
+        batches = self._watch_pass(batches, epochs, epoch_was_read=self._epoch_checks.epoch_was_read)
+        return Batches(batches, self._body)
+
+    def end_epoch(self) -> None:
+        """Make the current batch of `batches()` the last of its epoch. Call it in the loop body, on all ranks.
+
+        Raises:
+            UsageError: No batch of `batches()` is being trained.
+        """
+        self._epoch_calls.cut_epoch()
+        if self._body.was_left():
+            self._body.end_now()
+            self._epoch_calls.end_cut_epoch()
+
+    def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
+        """End the current step, and save it. See `LoopCheckpointer.save`."""
+        is_in_body = self._body.is_inside()
+        self._body.end_now()
+        self._epoch_work.prepare_save()
+        path = super().save(durable=durable, timeout=timeout, pin=pin)
+        if is_in_body and not self._data.has_fetched:
+            self._body.on_next_fetch(partial(self._check_rest_of_body, self._read_parts(), "ckpt.save()"))
+        return path
+
+    def fence(self, *, blocking: bool = True) -> None:
+        """End the current step, and wait for its snapshot. See `LoopCheckpointer.fence`."""
+        if self._body.count and self._body.is_inside() and self._policy.is_new:
+            self._body.on_next_fetch(partial(self._check_rest_of_body, self._read_parts(), "ckpt.fence()"))
+        self._body.end_now()
+        super().fence(blocking=blocking)
+
+    def finish(self, timeout: float | None = None) -> None:
+        """End the current step, and finish the job. See `LoopCheckpointer.finish`."""
+        self._body.end_now()
+        self._epoch_work.prepare_save()
+        self._withholds_step = False
+        super().finish(timeout)
+
+    def close(self) -> None:
+        """Detach. See `LoopCheckpointer.close`."""
+        try:
+            self._end_body_before_exit(sys.exc_info()[1])
+        finally:
+            super().close()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            if value is not None:
+                self._end_body_before_exit(value)
+        finally:
+            super().__exit__(kind, value, trace)
 
     @contextmanager
     def window(self, kind: EventKind = EventKind.WAIT_RECV) -> Iterator[None]:
@@ -412,8 +500,7 @@ class Checkpointer(LoopCheckpointer):
     @property
     def epoch(self) -> int:
         """Return the current epoch of `batches()`, counted from 0. After the loop, this is the number of epochs."""
-        self._epoch_checks.epoch_was_read = True
-        return self._data.cursor.epoch
+        return self._epoch_calls.read_epoch(was_left=self._body.was_left())
 
     @property
     def epoch_started(self) -> bool:
@@ -422,8 +509,7 @@ class Checkpointer(LoopCheckpointer):
         At the top of an epoch loop, it is True only when a resumed run re-enters the interrupted epoch. Put work that
         changes saved state once per epoch under `if not ckpt.epoch_started:`.
         """
-        self._epoch_checks.record_epoch_start()
-        return self._data.cursor.epoch_started
+        return self._epoch_calls.read_epoch_started(was_left=self._body.was_left())
 
     @property
     def batch_index(self) -> int:
@@ -436,7 +522,9 @@ class Checkpointer(LoopCheckpointer):
     @property
     def steps(self) -> int:
         """Return the number of steps completed since the job began, or 0 before `resume()`."""
-        return super().steps if self._since_resume else self._resume_step or super().steps
+        if self._since_resume or self._body.count:
+            return super().steps + self._body.count
+        return self._resume_step or super().steps
 
     def _add_module(self, name: str, module: nn.Module) -> None:
         """Save `module` from the next step boundary on, as if it were in `extra`. Call this between steps.
@@ -489,6 +577,9 @@ class Checkpointer(LoopCheckpointer):
         with _rng.preserved(self._generators):
             return {f"extra.{name}": value for name, value in self._extra.summary(only).items()}
 
+    def _read_parts(self) -> dict[str, Part]:
+        return read_parts(self._optimizers, self._extra, self._generators)
+
     def _end_of_epoch_state(self) -> dict[str, object]:
         """Return the state that code between two `batches()` calls may change, by name."""
         state = self._summarize_extra()
@@ -500,6 +591,8 @@ class Checkpointer(LoopCheckpointer):
     def _watch_epoch_start(self) -> None:
         """After a resume inside an epoch, record the state. An integration that loads more calls this again."""
         cursor = self._data.cursor
+        if cursor.has_position or not (self._positions_data or self.steps):
+            self._epoch_work.begin(self._saved_epoch_work, is_new_job=not self.steps)
         if not cursor.epoch_started:
             return
         weights_differ = self._sample_weights()
@@ -529,6 +622,51 @@ class Checkpointer(LoopCheckpointer):
         self._data.close()
 
     # ------------------------------------------------------------ step boundary and staging barrier
+
+    def _run_boundary(self, count: int, *, ends_body: bool, is_withheld: bool = False) -> None:
+        self._count, self._boundary_ends_body, self._withholds_step = count, ends_body, is_withheld
+        super().step()
+
+    def _end_body(self, count: int, reason: BodyEnd) -> None:
+        """Run the boundary of the steps that were counted in a loop body."""
+        weights, self._weights_at_step = self._weights_at_step, None
+        is_late = reason is BodyEnd.LEFT_EARLIER
+        is_ambiguous = (is_late or reason is BodyEnd.LEFT) and not self._epoch_calls.note_break()
+        if is_late:
+            self._epoch_calls.end_cut_epoch()
+        self._run_boundary(count, ends_body=reason is not BodyEnd.EARLY, is_withheld=is_late or is_ambiguous)
+        if is_late and weights is not None:  # the code after the loop may have loaded other weights
+            self._newest_step.weights_differ, self._newest_step.was_paused = weights.differ, True
+
+    def _end_body_before_exit(self, error: BaseException | None) -> None:
+        """End the current step, unless `error` has interrupted its loop body. A resumed run must then repeat it."""
+        if error is not None and not is_deliberate_exit(error):
+            self._body.count = 0
+            return
+        self._body.end_now()
+        if self._withholds_step and not (self._is_doubtful or self._closed):  # it has no standby snapshot
+            self._withholds_step = False
+            self._force_snapshot(None)
+
+    def _defer_error(self, error: Exception) -> None:
+        self._pending = error
+
+    def _check_rest_of_body(self, before: dict[str, Part], call: str) -> None:
+        """Report the changes that a loop body has made after `call` had ended its step."""
+        now = self._read_parts()
+        for name in changed_parts(before, now):
+            if now[name].kind != "generator":  # the cursor reports that
+                problem = f"{name} changes after {call} in the loop body, which a resumed run would omit"
+                finding = Finding("changed_after_save", subject_of(name), problem, f"Move that code before {call}")
+                # A dict may only hold what the script logs, such as the time of its last save.
+                self._report_incomplete_save(finding._replace(is_evidence=now[name].kind != "entry"))
+                return
+
+    def _report_incomplete_save(self, finding: Finding) -> None:
+        if self._policy.judge(finding):
+            self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
+        elif self._session.taken(self.steps):
+            self._policy.note_doubtful_save(self.steps)
 
     def _end_step(self, step: int) -> None:
         raise_launch_error(self._state.accelerator)
@@ -630,6 +768,7 @@ class Checkpointer(LoopCheckpointer):
             found = super()._collect_state(scheduled=scheduled)
         except FreedStorage as error:
             self._offloaded += 1
+            self._body.is_enabled = False  # the script may offload between `step()` and the end of its loop body
             if self._offloaded == MAX_OFFLOADED:
                 self._warn_once(
                     "always_offloaded",
@@ -742,6 +881,8 @@ class Checkpointer(LoopCheckpointer):
         finally:
             _rng.restore(rng, self._generators)
         aux_state["hyperparameters"] = self._hyperparameters.record
+        if self._epoch_work.record:
+            aux_state[EPOCH_WORK] = self._epoch_work.record
         with PLAIN_READS():
             aux_state["requires_grad"] = self._state.requires_grad.record(is_final=self._save_request == "finish")
         aux_state["rng"] = self._data.cursor.saved_rng = rng
@@ -779,6 +920,7 @@ class Checkpointer(LoopCheckpointer):
             warn=self._warn_once,
         )
         loader.load(resumed)
+        self._saved_epoch_work = self._saved_aux_state(resumed).get(EPOCH_WORK)
         self._saved_hyperparameters, self._not_carried = loader.hyperparameters, loader.not_carried
 
     def _load_superseded(self, resumed: Resumed) -> None:

@@ -118,8 +118,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Update the metric first, and then call `ckpt.save(pin=...)` before any other save of that step.",
         ),
         "changed_after_save": Entry(
-            "State changed between `ckpt.save()` and the next training epoch.",
-            "Call `ckpt.save()` after all other end-of-epoch work.",
+            "State changed between `ckpt.save()` and the next batch.",
+            "Call `ckpt.save()` after all other work of the step or the training epoch.",
         ),
         "epoch_work_repeated": Entry(
             "The resumed loop has repeated the end-of-epoch work of a finished training epoch.",
@@ -187,8 +187,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Start the loop at the saved training epoch, and call `ckpt.save()` only at the end of one.",
         ),
         "epoch_not_finished": Entry(
-            "The loop left `ckpt.batches()` early, which does not end the training epoch.",
-            "Limit the number of batches as the message shows, instead of using `break`.",
+            "The loop left `ckpt.batches()` early, and a resumed run would train the rest of that training epoch.",
+            "In PyTorch, call `ckpt.end_epoch()`. In MindSpore, limit the number of batches as the message shows.",
         ),
         "resumed_at_epoch_end": Entry(
             "The checkpoint is at the last batch of a training epoch, which a plain loop resumes incorrectly.",
@@ -250,8 +250,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Set dropout to 0 when you compare runs bit for bit.",
         ),
         "rng_used_after_step": Entry(
-            "Code after `ckpt.step()` drew random numbers, which a resumed run does not repeat.",
-            "Move that code before `ckpt.step()`, or run it inside `torch.random.fork_rng()`.",
+            "Code between a snapshot and the next batch drew random numbers, which a resumed run does not repeat.",
+            "Move that code before `ckpt.step()`, or use `ckpt.iterate()` if it belongs to the next step.",
         ),
     },
     "Starting and resuming": {
@@ -308,7 +308,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "put_back": Entry(
             "The script changed restored state before the first step, and baftd restored it again.",
-            "Nothing, if that code only initializes a new run.",
+            "Nothing, if that code only initializes a new run, or belongs to a training epoch that had begun.",
             lead="{names} had to be restored again",
         ),
         "state_not_loaded": Entry(

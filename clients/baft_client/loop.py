@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic_ns, perf_counter
 from types import TracebackType
@@ -145,8 +145,10 @@ class LoopCheckpointer(ABC):
         session.run_specific.append(f"{_OVERFLOWS}*")  # a device reports outcomes with a varying delay
         self._policy = session._state.policy
         self._policy.on_stop = self._report_stop
-        self._is_withheld = False
+        self._is_doubtful = False
         """Whether the policy allows the last step a snapshot only if the script asks for one."""
+        self._withholds_step = False
+        """Whether the adapter does the same."""
         session.run_specific.append(MARK)
         self._step: int | None = None
         self._since_resume = 0
@@ -167,7 +169,7 @@ class LoopCheckpointer(ABC):
         """The items of the auxiliary state's "extra" that hold a data position."""
         self._fenced_manually = False
         self._versions_at_fence: Sequence[tuple[int, ...]] | None = None
-        self._pending: BaftError | None = None
+        self._pending: Exception | None = None
         self._state_was_read = False
         self._is_unsavable = False
         self._warned: set[str] = set()
@@ -398,7 +400,7 @@ class LoopCheckpointer(ABC):
         """
         self._live_objects = LiveObjects(ArrayObjects(shapes, array_type, sample), self._log, self._session._check)
 
-    def _watch_pass(self, batches: Iterator[Any], epochs: int, *, epoch_was_read: bool) -> Iterator[Any]:
+    def _watch_pass(self, batches: Iterator[Any], epochs: int, *, epoch_was_read: bool) -> Generator[Any]:
         """Yield the batches of one call of `batches()`, and note when they end. `baftd check` may withhold them."""
         loop, check = self._session.run_reporter.empty_loop, self._session._check
         loop.has_ended = False
@@ -409,7 +411,7 @@ class LoopCheckpointer(ABC):
 
     def _end_step(self, step: int) -> None:
         """Process the boundary of `step`, deferring errors to `_raise_pending`. Raises NotResumable instead."""
-        self._is_withheld = self._policy.end_step()
+        self._is_doubtful = self._policy.end_step()
         self._step = step
         self._since_resume += 1
         if self._live_objects is not None:
@@ -727,11 +729,11 @@ class LoopCheckpointer(ABC):
         all_sources = self._large_tensors.append_to(sources)
         described = self._large_tensors.describe_in(small)
         # The state has been collected anyway, because other ranks may need this one in a collective for that.
-        if self._is_withheld and not force:
+        if (self._is_doubtful or self._withholds_step) and not force:
             session._withhold(self._step, all_sources, described)
             self._newest_step.record(lambda: (sources, small))
             return
-        if self._is_withheld:
+        if self._is_doubtful:
             self._policy.note_doubtful_save(self._step)
 
         outcome = session.boundary(

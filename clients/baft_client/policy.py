@@ -28,7 +28,14 @@ FIRST_STEPS = 32
 """The number of step boundaries of one launch after which a job is no longer new."""
 EARLIEST_STOP = 3
 """The boundary by which the usual findings have all been made, so that one error names them."""
-STOP_A_NEW_JOB = ("loader_not_saved", "scheduler_not_saved", "unsaved_state", "unseeded_split")
+STOP_A_NEW_JOB = (
+    "loader_not_saved",
+    "scheduler_not_saved",
+    "unsaved_state",
+    "unseeded_split",
+    "changed_after_save",
+    "epoch_not_finished",
+)
 STOP_A_RESUME = ("other_samples", "other_experiment", "schedule_starts_over")
 ACCEPTABLE = (*STOP_A_NEW_JOB, *STOP_A_RESUME)
 """The findings that can stop a job."""

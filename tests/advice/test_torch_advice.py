@@ -54,7 +54,8 @@ def train(
     """Train three epochs of four batches. `before` and `after` get the checkpointer around each `step()`."""
     with baft_torch.attach(model, optimizer, job=job, **options) as ckpt:
         ckpt.resume()
-        for batch in ckpt.batches(DataLoader(DATA, 2, shuffle=True) if loader is None else loader, 3):
+        batches = ckpt.batches(DataLoader(DATA, 2, shuffle=True) if loader is None else loader, 3)
+        while (batch := next(batches, None)) is not None:  # unlike `for`, this ends each step at `step()`
             update(model, optimizer[0] if isinstance(optimizer, list) else optimizer, batch)
             before(ckpt)
             ckpt.step()
@@ -330,13 +331,9 @@ def reading_ahead(job: str, edit: str) -> object:
     return weights(model)
 
 
-@CASES.add("rng_used_after_step", "Move that code before ckpt.step()", "torch.random.fork_rng()")
+@CASES.add("rng_used_after_step", "Move that code before ckpt.step()")
 def validation(job: str, edit: str) -> object:
-    def validate(_: object) -> None:
-        with torch.random.fork_rng() if "fork_rng" in edit else nullcontext():
-            list(DataLoader(DATA))
-
-    return train(job, *build(), **{"before" if "Move" in edit else "after": validate})
+    return train(job, *build(), **{"before" if edit else "after": lambda _: list(DataLoader(DATA))})
 
 
 def clipping(job: str, edit: str, *, fence: bool = False, untracked: bool = False) -> object:
@@ -461,19 +458,24 @@ def best_checkpoint(job: str, edit: str) -> object:
 # ---------------------------------------------------------------- epochs and data
 
 
-def epoch_loop(job: str, mistake: str, samples: int = 8) -> object:
+def epoch_loop(job: str, mistake: str) -> object:
     """Train with work at both ends of each epoch."""
     model, optimizer = build()
-    decay, loader = {"rate": 1.0}, DataLoader(DATA, 2, sampler=RandomSampler(DATA, num_samples=samples))
+    decay, loader = {"rate": 1.0}, DataLoader(DATA, 2, shuffle=True)
     with baft_torch.attach(model, optimizer, job=job, extra={"decay": decay}) as ckpt:
         ckpt.resume()
         for epoch in range(0 if mistake == "from zero" else ckpt.epoch, 3):
             if mistake == "unguarded" or not ckpt.epoch_started:
                 decay["rate"] *= 0.9
+            if mistake == "shrinks" or (mistake == "guarded" and not ckpt.epoch_started):
+                ckpt.fence()
+                model[0].weight.data.mul_(0.9)
             for batch in ckpt.batches(loader, 1 if mistake == "one epoch" else epoch + 1):
                 update(model, optimizer, batch * decay["rate"])
+                if mistake == "end_epoch" and ckpt.batch_index == 2:
+                    ckpt.end_epoch()
                 ckpt.step()
-                if mistake == "break" and ckpt.steps % 3 == 0:
+                if mistake == "break" and ckpt.batch_index == 2:
                     break
             if mistake == "save first":
                 ckpt.save(durable=False)
@@ -482,13 +484,16 @@ def epoch_loop(job: str, mistake: str, samples: int = 8) -> object:
     return weights(model)
 
 
-@CASES.add("epoch_loop_not_resumable", "range(ckpt.epoch, epochs)")
-@CASES.add("epoch_work_repeated", "for epoch in range(ckpt.epoch", at_resume=True)
+@CASES.add("put_back", "start the loop at ckpt.epoch", at_resume=True)
 def from_zero(job: str, edit: str) -> object:
     return epoch_loop(job, "" if edit else "from zero")
 
 
 @CASES.add("epoch_start_repeated", "if not ckpt.epoch_started:", at_resume=True)
+def unguarded_write(job: str, edit: str) -> object:
+    return epoch_loop(job, "guarded" if edit else "shrinks")
+
+
 @CASES.add("changed_after_save", "Put start-of-epoch work under")
 def unguarded(job: str, edit: str) -> object:
     return epoch_loop(job, "" if edit else "unguarded")
@@ -499,9 +504,9 @@ def save_first(job: str, edit: str) -> object:
     return epoch_loop(job, "" if edit else "save first")
 
 
-@CASES.add("epoch_not_finished", "RandomSampler(dataset, num_samples=n)")
+@CASES.add("epoch_not_finished", "Call ckpt.end_epoch()")
 def capped_epoch(job: str, edit: str) -> object:
-    return epoch_loop(job, "", samples=6) if edit else epoch_loop(job, "break")
+    return epoch_loop(job, "end_epoch" if edit else "break")
 
 
 @CASES.add("no_batches", "epochs is the job's total", saves=False)

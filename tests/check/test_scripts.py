@@ -169,11 +169,15 @@ def test_an_unseeded_loop_with_workers_is_exact_in_all_epochs() -> None:
 
 
 @full
+@pytest.mark.parametrize("quirk", ["starts_over", "evaluates"])
+def test_work_after_a_step_or_between_epochs_is_exact(quirk: str) -> None:
+    assert_exact([*EPOCHS, quirk], options=())
+
+
+@full
 @pytest.mark.parametrize(
     ("quirks", "options", "result", "words"),
     [
-        ("starts_over", (), "mismatch", "epoch_loop_not_resumable"),
-        ("evaluates", ("--kill-after", "3"), "incomplete", "rng_used_after_step"),
         ("omits_average", ONE_KILL, "incomplete", "contents of the Average `holder.average`."),
         ("unseeded random_data", (*ONE_KILL, "--seed"), "mismatch", "set a seed in the script"),
     ],

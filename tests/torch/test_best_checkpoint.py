@@ -2,14 +2,13 @@
 
 from contextlib import nullcontext
 
-import pytest
 import torch
 
 from baftd.wire.messages import ListRequest
 from tests.support.torch_jobs import attach, make_model, update, weights
 
 
-def train(daemon, job, losses, *, stop=None, pause=False, **resume):
+def train(daemon, job, losses, *, stop=None, pause=False, saves_first=False, **resume):
     """Train one step per validation loss. Return the metrics at resume and the final weights."""
     model, metrics = make_model(), {"best": 9.0, "history": []}
     optimizer = torch.optim.Adam(model.parameters())
@@ -19,6 +18,8 @@ def train(daemon, job, losses, *, stop=None, pause=False, **resume):
         for loss in ckpt.batches(losses, 1):
             update(model, optimizer)
             ckpt.step()
+            if saves_first:
+                ckpt.save(durable=False)
             with ckpt.paused() if pause else nullcontext():
                 metrics["history"].append(torch.rand(1).item())
             if loss < metrics["best"]:
@@ -42,10 +43,15 @@ def test_pinned_save_includes_the_evaluation(daemon, caplog):
     assert "stale_state" not in caplog.text
 
 
-@pytest.mark.parametrize(("loss", "pause", "event"), [(10.0, False, "rng_used_after_step"), (0.1, True, "stale_state")])
-def test_evaluation_that_the_checkpoint_misses_is_reported(daemon, caplog, loss, pause, event):
-    train(daemon, "job", [loss], pause=pause)
-    assert f"[{event}]" in caplog.text
+def test_a_pause_before_the_pin_does_not_complete_the_snapshot(daemon, caplog):
+    train(daemon, "job", [0.1], pause=True)
+    assert train(daemon, "job", [0.1])[0] == 0.1
+    assert "stale_state" not in caplog.text
+
+
+def test_a_pin_after_another_save_is_reported(daemon, caplog):
+    train(daemon, "job", [0.1], saves_first=True)
+    assert "[stale_state]" in caplog.text
 
 
 def test_fresh_run_leaves_the_previous_best_pinned(daemon):

@@ -236,7 +236,7 @@ def test_a_doubt_that_proves_nothing_does_not_last(daemon, kind):
             list(held[0])
         else:
             setattr(cache, f"entry{step}", step)
-        withheld.append(script.ckpt._is_withheld)
+        withheld.append(script.ckpt._is_doubtful)
 
     script.train(9, before)
     assert sum(withheld) == 1

@@ -36,10 +36,10 @@ from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baftd.errors import FormatError, UsageError
 
-__all__ = ["BatchCursor"]
+__all__ = ["BatchCursor", "check_epochs"]
 
 VERSION = 2
-"""Version of the saved position. Version 1, up to release 0.6.0, has no batch size."""
+"""Version of the saved position. Version 1, up to release 0.6.0, has no batch size and no cut epochs."""
 WATCHED_STEPS = 4
 """Number of steps whose batches are counted, to recognize a loop that reads ahead."""
 
@@ -62,6 +62,10 @@ class _Position:
     epoch: int = 0
     length: int | None = None
     batch_size: int | None = None
+    is_cut: bool = False
+    """The script has ended this epoch at its latest batch."""
+    previous_cut: int | None = None
+    """The number of batches after which it has ended the previous epoch, if it has."""
     initial_iterator: bool = False
     """This epoch uses the iterator that `accelerator.prepare()` created for a stateful loader."""
     previous_epoch: Any = None
@@ -132,7 +136,12 @@ class BatchCursor:
     @property
     def at_last_batch(self) -> bool:
         """Return True if the current epoch is known to have no further batch."""
-        return self._position.index == self._position.length
+        return self._position.is_cut or self._position.index == self._position.length
+
+    @property
+    def at_previous_cut(self) -> bool:
+        """Return True if the script has ended the previous epoch after as many batches as this one has yielded."""
+        return self._position.index == self._position.previous_cut
 
     @property
     def has_fetched(self) -> bool:
@@ -146,6 +155,26 @@ class BatchCursor:
         if len(self._yielded_by_step) <= WATCHED_STEPS:
             self._yielded_by_step.append(self._yielded)
             self._check_read_ahead()
+
+    def cut_epoch(self) -> None:
+        """Make the latest batch the last of its epoch."""
+        self._position.is_cut = True
+
+    def end_cut_epoch(self) -> bool:
+        """Go on to the next epoch without a fetch if this one was cut, and return whether it was."""
+        if not self._position.is_cut or self._restoring:
+            return False
+        self._end_epoch()
+        return True
+
+    def _end_epoch(self) -> None:
+        assert self._pass is not None
+        self._pass.iterator = None
+        self._in_loop_body = False
+        cut = self._position.index if self._position.is_cut else None
+        stateful = _stateful_loader(self._pass.loader)
+        previous = None if stateful is None else to_tree(stateful.state_dict(), "dataloader")
+        self._position = _Position(self.epoch + 1, previous_cut=cut, previous_epoch=previous)
 
     def _check_read_ahead(self) -> None:
         """Warn if the first step took more batches than the following ones, as when it fills a queue."""
@@ -238,8 +267,6 @@ class BatchCursor:
 
     def validate(self, loader: Any, epochs: int) -> None:
         """Raise UsageError if `iterate(loader, epochs)` could not be resumed."""
-        if isinstance(epochs, bool) or not isinstance(epochs, int | np.integer) or epochs < 0:
-            raise UsageError(f"invalid epochs for ckpt.batches(): expected an integer >= 0, got {epochs!r}.")
         self.validate_loader(loader, "ckpt.batches()")
         if self._yielded and epochs <= self.epoch:
             self._warn(
@@ -302,6 +329,8 @@ class BatchCursor:
     def _fetch_until(self, tracker: LoaderPass, epochs: float) -> Iterator[Any]:
         loader = tracker.loader
         while self.epoch < epochs:
+            if self.end_cut_epoch():
+                continue
             position, trained, self._in_loop_body = self._position, self._rewind is None, False
             if tracker.iterator is None:
                 position.current.seek = tracker.between_passes()
@@ -326,10 +355,7 @@ class BatchCursor:
                         f"the loader of ckpt.iterate() has no batch in epoch {position.epoch}.",
                         hint="Pass one that starts again in each __iter__(), and has at least one batch.",
                     )
-                tracker.iterator = None
-                stateful = _stateful_loader(loader)
-                previous = None if stateful is None else to_tree(stateful.state_dict(), "dataloader")
-                self._position = _Position(position.epoch + 1, previous_epoch=previous)
+                self._end_epoch()
                 if trained:
                     self._rewind = None
                 continue
@@ -346,13 +372,13 @@ class BatchCursor:
                 self._check_rng_unused()
 
     def _check_rng_unused(self) -> None:
-        """Warn if the rest of the loop body, which a resumed run skips, drew random numbers after a snapshot."""
+        """Warn if a step has ended before its loop body, and the rest drew random numbers, which a resume undoes."""
         if self.saved_rng is not None and self.saved_rng["torch"] != _rng.capture_cpu():
             self._warn(
                 "rng_used_after_step",
-                "code after ckpt.step() drew random numbers (iterating over a validation DataLoader does), so a run "
-                "that resumes from this step gets different dropout and shuffling. Move that code before ckpt.step(), "
-                "or run it inside torch.random.fork_rng()",
+                "code between this step's snapshot and the next batch drew random numbers (iterating over a validation "
+                "DataLoader does), so a run that resumes from it gets different dropout and shuffling. Move that "
+                "code before ckpt.step(). If it belongs to the next step, take the batches from ckpt.iterate()",
             )
 
     def _restore(self, tracker: LoaderPass) -> None:
@@ -440,6 +466,12 @@ class BatchCursor:
             position.length = length
             position.previous_epoch = _if_elastic(position.previous_epoch)
             self._is_exact = False
+
+
+def check_epochs(epochs: object) -> None:
+    """Raise UsageError unless `epochs` is valid for `ckpt.batches()`."""
+    if isinstance(epochs, bool) or not isinstance(epochs, int | np.integer) or epochs < 0:
+        raise UsageError(f"invalid epochs for ckpt.batches(): expected an integer >= 0, got {epochs!r}.")
 
 
 def _batch_size_of(loader: Any) -> int | None:

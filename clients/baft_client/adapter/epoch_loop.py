@@ -44,6 +44,7 @@ class EpochLoopChecks:
         start_hint: str,
         limit_hint: str,
         saves_epoch: bool = True,
+        undoes_work: bool = False,
     ) -> None:
         """Initialize the checks.
 
@@ -54,6 +55,7 @@ class EpochLoopChecks:
             start_hint: How to start the epoch loop at the saved epoch.
             limit_hint: How to shorten an epoch without `break`.
             saves_epoch: False if a checkpoint counts only batches, which leaves the epoch open at a boundary.
+            undoes_work: True if `EpochWork` makes a loop that starts at 0 exact.
         """
         self.epoch_was_read = False
         """Whether the script asked for the current epoch, presumably to start its loop there."""
@@ -63,6 +65,7 @@ class EpochLoopChecks:
         self._start_hint = start_hint
         self._limit_hint = limit_hint
         self._saves_epoch = saves_epoch
+        self._undoes_work = undoes_work
         self._epochs: int | None = None
         """The `epochs` argument of the latest call."""
         self._exhausted = False
@@ -83,7 +86,7 @@ class EpochLoopChecks:
             epochs: The `epochs` argument of this call.
             already_trained: The job is past these epochs, including their end-of-epoch work.
         """
-        check_start = self._epochs is None and not self.epoch_was_read
+        check_start = self._epochs is None and not (self.epoch_was_read or self._undoes_work)
         if self._epochs is not None and not self._exhausted and epochs > self._epochs:
             self._warn(
                 "epoch_not_finished",
@@ -97,7 +100,7 @@ class EpochLoopChecks:
         self._epochs, self._exhausted, self._start_read_at = epochs, False, None
         yield from batches
         self._exhausted = True
-        if already_trained:
+        if already_trained and not self._undoes_work:
             self._record_baseline(
                 "epoch_work_repeated",
                 "changed after a ckpt.batches() call for an epoch that was already finished, so this run has repeated "
@@ -114,6 +117,10 @@ class EpochLoopChecks:
     def is_between_epochs(self) -> bool:
         """Whether a loop that starts at the saved epoch has exhausted its latest call."""
         return self._exhausted and self.epoch_was_read
+
+    def record_end(self) -> None:
+        """Note that the latest call has ended its epoch, even if its iterator was not exhausted."""
+        self._exhausted = True
 
     def record_save(self) -> None:
         """Remember the state at a `save()` between two calls, to detect end-of-epoch work that follows it."""

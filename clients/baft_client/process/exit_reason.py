@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 import traceback
 
-__all__ = ["UNFINISHED_EXIT", "current_error", "describe_error", "is_interrupted"]
+from baft_client.process import sigterm
+
+__all__ = ["UNFINISHED_EXIT", "current_error", "describe_error", "is_deliberate_exit", "is_interrupted"]
 
 UNFINISHED_EXIT = "the process exited without calling finish() or close()"
 
@@ -27,3 +30,11 @@ def is_interrupted() -> bool:
     """Return True if the current exception is a request to stop."""
     error = current_error()
     return isinstance(error, KeyboardInterrupt) or (isinstance(error, SystemExit) and not error.code)
+
+
+def is_deliberate_exit(error: BaseException) -> bool:
+    """Return True if the script has called `sys.exit()` at a line of its choice, and not to report a failure."""
+    if not isinstance(error, SystemExit) or (error.code and not sigterm._was_received()):
+        return False
+    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    return not any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))

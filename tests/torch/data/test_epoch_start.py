@@ -91,8 +91,8 @@ def test_repeatable_work_needs_no_guard(daemon: Daemon, work: Any, caplog: pytes
     assert "epoch_start_repeated" not in caplog.text
 
 
-@pytest.mark.parametrize("name", CUMULATIVE)
-def test_second_change_warns(daemon: Daemon, name: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("name", ["requires_grad", "the weights"])
+def test_second_change_that_cannot_be_undone_warns(daemon: Daemon, name: str, caplog: pytest.LogCaptureFixture) -> None:
     job = uuid4().hex
     Script(CUMULATIVE[name]).run(daemon, job, ("step", 6))
     assert "epoch_start_repeated" not in caplog.text

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 STEPS_PER_EPOCH = 6
@@ -11,12 +11,12 @@ EPOCHS = 7
 STEPS = STEPS_PER_EPOCH * EPOCHS
 """More than the first steps, in which a job can be stopped."""
 
-PLACES = ("top", "backward", "update")
-"""Where in a step a failure can happen: after the fetch, after the backward pass, and after the update."""
+PLACES = ("top", "backward", "update", "after_step", "epoch_end")
+"""Where a failure can happen: after a step's fetch, backward pass, update or `step()`, or at the end of its epoch."""
 
 
 class Failure(NamedTuple):
-    """The end of one launch. `how` is "kill", "raise" or "terminate"."""
+    """The end of one launch. `how` is "kill", "raise", "terminate", or "finish" if it has a lower limit."""
 
     step: int
     place: str
@@ -45,6 +45,23 @@ class Case:
     has_teacher: bool = False
     validation: str = "absent"
     """Or a "pass" in each fifth step, or one batch of a loader that is cycled "before" or "after" each update."""
+    is_late: bool = False
+    """Whether the scheduler, the average and the validation follow `step()`, in a loop over `batches()`."""
+    wrapper: str = "absent"
+    """Or the batches pass through "enumerate", which may be "held" in a variable."""
+    first_epoch: str = "ckpt.epoch"
+    epoch_work: str = "absent"
+    """Or a "decay" or an "assignment" at the top of each epoch, or a "scheduler" or a "plateau" one at its end."""
+    short_epochs: str = "absent"
+    """Or how each epoch is ended before the loader is: by "break" or by "end_epoch"."""
+    saves: str = "absent"
+    """Or where the script calls `save()`: in some "steps", or after its "epochs"."""
+    inner_state: str = "absent"
+    """Or the model keeps a "counter", or a "tensor" that is no buffer, in an attribute."""
+    forward_write: str = "absent"
+    """Or the forward pass writes to weights: by "max_norm" in each step, or through "data" in a few late ones."""
+    edited_launch: int = 0
+    """The number of failures after which the script's rate is halved, or 0."""
     failures: tuple[Failure, ...] = ()
 
     @property
@@ -69,9 +86,9 @@ def draw_case(seed: int) -> Case:
     steps = sorted(rng.sample(range(1, STEPS + 1), rng.randint(1, 3)))
     if rng.random() < 0.25:  # before baftd can have found anything
         steps[0] = min(steps[0], rng.randint(1, 3))
-    return Case(
+    case = Case(
         seed,
-        loader=pick("batches", "epochs", "iterate", "iterate", "own", "redrawn", flaw="cycled"),
+        loader=pick("batches", "epochs", "epochs", "iterate", "iterate", "own", "redrawn", flaw="cycled"),
         second_loader=pick("absent", "absent", "iterate", flaw="cycled"),
         shuffles=rng.random() < 0.7,
         accumulation=rng.choice((1, 1, 2)),
@@ -83,5 +100,38 @@ def draw_case(seed: int) -> Case:
         second_optimizer=pick("absent", "absent", "saved"),
         has_teacher=rng.random() < 0.2,
         validation=rng.choice(("absent", "pass", "before", "after")),
-        failures=tuple(Failure(step, rng.choice(PLACES), rng.choice(("kill", "raise", "terminate"))) for step in steps),
+        saves=rng.choice(("absent", "absent", "steps")),
     )
+    if case.loader in ("batches", "epochs"):
+        case = replace(case, is_late=rng.random() < 0.6, wrapper=rng.choice(("absent", "enumerate", "held")))
+    if case.loader == "epochs":
+        case = _draw_epochs(case, rng)
+    failures = sorted((_draw_failure(case, step, rng) for step in steps), key=lambda failure: failure.step)
+    # A launch with a lower limit must have a step left, or it would rightly be taken for another experiment.
+    for index, failure in enumerate(failures):
+        if failure.how == "finish" and index and failures[index - 1].step > failure.step - 3:
+            failures[index] = failure._replace(how="kill")
+    return replace(case, failures=tuple(failures))
+
+
+def _draw_epochs(case: Case, rng: random.Random) -> Case:
+    work = rng.choice(("decay", "assignment", "scheduler", "plateau")) if case.scheduler == "absent" else "absent"
+    short_epochs = rng.choice(("absent", "absent", "break", "end_epoch"))
+    saves = rng.choice((case.saves, "epochs"))
+    return replace(
+        case,
+        first_epoch=rng.choice(("ckpt.epoch", "ckpt.epoch", "0")),
+        epoch_work=work,
+        short_epochs=short_epochs,
+        saves="absent" if short_epochs == "break" else saves,
+    )
+
+
+def _draw_failure(case: Case, step: int, rng: random.Random) -> Failure:
+    place = rng.choice(PLACES if case.loader == "epochs" else PLACES[:-1])
+    how = rng.choice(("kill", "raise", "terminate", "finish"))
+    if place == "epoch_end" or how == "finish":
+        step = -(-step // STEPS_PER_EPOCH) * STEPS_PER_EPOCH
+    # A first `break` that ends the job could also be a step limit, after which a longer run continues the epoch.
+    can_be_extended = step < STEPS and (case.short_epochs != "break" or step > STEPS_PER_EPOCH)
+    return Failure(step, place, "kill" if how == "finish" and not can_be_extended else how)

@@ -22,6 +22,7 @@ from tests.torch.loops.cases import Failure
 
 TIMEOUT = 120
 STOPPED, CRASHED = 2, 3
+_STARTED = "started after step "
 
 
 class Launch(NamedTuple):
@@ -34,6 +35,11 @@ class Launch(NamedTuple):
     def was_interrupted(self) -> bool:
         return self.status in (CRASHED, -signal.SIGKILL, -signal.SIGTERM)
 
+    @property
+    def start(self) -> int:
+        """The result of `resume()`."""
+        return int(self.output.partition(_STARTED)[2].split()[0])
+
 
 class Crash(Exception):
     """A failure of the script's own."""
@@ -43,6 +49,7 @@ class WithoutBaftd(nullcontext):
     """Stands in for the checkpointer in the reference run."""
 
     steps = epoch = batch_index = 0
+    is_open = is_cut = False
 
     def __enter__(self):
         return self
@@ -53,11 +60,21 @@ class WithoutBaftd(nullcontext):
     def step(self):
         self.steps += 1
 
+    def save(self, durable):
+        pass
+
+    def end_epoch(self):
+        self.is_cut = True
+
     def batches(self, loader, epochs):
+        self.epoch += self.is_open  # the script has left the last call with `break`
         while self.epoch < epochs:
-            for index, batch in enumerate(loader):
-                self.batch_index = index
+            self.is_open, self.is_cut = True, False
+            for self.batch_index, batch in enumerate(loader):
                 yield batch
+                if self.is_cut:
+                    break
+            self.is_open = False
             self.epoch += 1
 
     def iterate(self, loader, name=None):
@@ -96,7 +113,7 @@ def _execute(source: str, records: Path, job: str, failure: Failure | None) -> i
         file.write(json.dumps(values) + "\n")
 
     def reached(step, place):
-        if failure is None or (step, place) != (failure.step, failure.place):
+        if failure is None or failure.how == "finish" or (step, place) != (failure.step, failure.place):
             return
         if failure.how == "raise":
             raise Crash
@@ -104,6 +121,7 @@ def _execute(source: str, records: Path, job: str, failure: Failure | None) -> i
 
     attach = partial(baft_torch.attach, job=job) if job else lambda *_, **__: WithoutBaftd()
     variables = {"__name__": "__main__", "attach": attach, "record": record, "reached": reached}
+    variables["started"] = lambda step: os.write(1, f"\n{_STARTED}{step}\n".encode())
     try:
         exec(compile(source, "train.py", "exec"), variables)
     except Crash:

@@ -6,9 +6,9 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
-from tests.torch.loops.cases import Case
+from tests.torch.loops.cases import STEPS, Case
 from tests.torch.loops.launch import STOPPED, launch, read_records
-from tests.torch.loops.source import write_script
+from tests.torch.loops.source import RATE, Version, write_script
 
 EQUAL, EQUAL_AFTER_ADVICE = "equal", "equal after advice"
 _ADVICE = {
@@ -29,27 +29,33 @@ def run_trial(case: Case, directory: Path) -> str:
     job, reference, records = f"seed-{case.seed}", directory / "reference", directory / "records"
     reference.write_text("")
     records.write_text("")
-    if (plain := launch(write_script(case), reference)).status:
-        raise Wrong("the script fails without baftd", plain.output)
 
     outcome, script, accepted = EQUAL, case, set[str]()
-    failures = list(case.failures)
+    failures, original = list(case.failures), Version()
     while True:
-        source = write_script(script)
-        ended = launch(source, records, job=job, failure=next(iter(failures), None), accept=accepted)
+        failure = next(iter(failures), None)
+        is_edited = 0 < case.edited_launch <= len(case.failures) - len(failures)
+        has_lower_limit = failure is not None and failure.how == "finish"
+        version = Version(failure.step if has_lower_limit else STEPS, RATE / 2 if is_edited else RATE)
+        source = write_script(script, version)
+        ended = launch(source, records, job=job, failure=failure, accept=accepted)
         if ended.status == STOPPED:
             again = launch(source, records, job=job, accept=accepted)
             if again.status != STOPPED:
                 raise Wrong("an unchanged relaunch was not stopped", again.output)
             script, accepted = _follow_advice(script, accepted, ended.output)
             outcome = EQUAL_AFTER_ADVICE
-        elif ended.was_interrupted and failures:
-            del failures[0]
-        elif ended.status:
+            continue
+        if ended.status and not (ended.was_interrupted and failures):
             raise Wrong("a launch has failed", f"status {ended.status}: {ended.output}")
-        else:
+        if is_edited:
+            original = Version(halved_after=min(original.halved_after, ended.start))
+        if not failures:
             break
+        del failures[0]
 
+    if (plain := launch(write_script(case, original), reference)).status:
+        raise Wrong("the script fails without baftd", plain.output)
     expected, actual = read_records(reference), read_records(records)
     if differing := [key for key in expected | actual if expected.get(key) != actual.get(key)]:
         key = differing[0]

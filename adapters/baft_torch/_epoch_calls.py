@@ -1,0 +1,136 @@
+"""Follow a script from one call of `ckpt.batches()` to the next: its work between epochs, and epochs that end early."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from baft_client.adapter.epoch_loop import EpochLoopChecks
+from baft_client.adapter.epoch_work import Call, EpochWork
+from baft_client.policy import Finding
+from baft_torch._data.batches import BatchCursor
+from baftd.errors import UsageError
+
+__all__ = ["EpochCalls"]
+
+
+class EpochCalls:
+    """The calls of one checkpointer.
+
+    A loop that requests one epoch at a time ends an epoch with `break`, as it would without baftd. That shows only at
+    its next call, because a step limit leaves the loop in the same way. A checkpoint of the step at the `break` would
+    be ambiguous, so that step gets no scheduled snapshot, and a resumed run reaches the `break` again. In the next
+    epoch, a `break` at the same batch is known to end it.
+    """
+
+    def __init__(
+        self,
+        cursor: BatchCursor,
+        work: EpochWork,
+        checks: EpochLoopChecks,
+        *,
+        has_snapshot: Callable[[], bool],
+        report: Callable[[Finding], None],
+        warn: Callable[[str, str], None],
+    ) -> None:
+        """Initialize the calls. `has_snapshot` returns whether the latest step has one."""
+        self._cursor = cursor
+        self._work = work
+        self._checks = checks
+        self._has_snapshot = has_snapshot
+        self._report = report
+        self._warn = warn
+        self._open_epochs: int | None = None
+        """The argument `epochs` of the latest call, until that has no further batch."""
+        self._call = Call(is_finished=False, reenters=False, is_one_epoch=False)
+        self._knows_epoch = False
+        """Whether the script has read the epoch after leaving the latest call, and so knows that it goes on."""
+        self._has_caught_up = False
+        """Whether a call has reached the epoch at which the job was resumed."""
+
+    @property
+    def _could_end_epoch(self) -> bool:
+        """Whether the next call would end the current epoch by asking for a later one."""
+        return self._open_epochs == self._cursor.epoch + 1 and not self._cursor.at_epoch_start
+
+    def note_break(self) -> bool:
+        """Note that the script has left its loop at a step that has no snapshot yet. Return whether it may get one."""
+        if not (self._could_end_epoch and self._call.is_one_epoch):
+            return True
+        if self._cursor.at_previous_cut:
+            self._cursor.cut_epoch()
+        return self._cursor.at_last_batch
+
+    def read_epoch(self, *, was_left: bool) -> int:
+        """Implement `ckpt.epoch`. `was_left` is whether the script has left its latest call early."""
+        self._checks.epoch_was_read = True
+        self._work.begin_loop()
+        self._knows_epoch |= was_left
+        return self._cursor.epoch
+
+    def read_epoch_started(self, *, was_left: bool) -> bool:
+        """Implement `ckpt.epoch_started`. After `break`, a loop with its own counter asks about the next epoch."""
+        self._checks.record_epoch_start()
+        means_next_epoch = was_left and self._could_end_epoch and not self._knows_epoch
+        return self._cursor.epoch_started and not means_next_epoch
+
+    def cut_epoch(self) -> None:
+        """Make the latest batch the last of its epoch, and report a checkpoint of this step that does not say so."""
+        cursor = self._cursor
+        if cursor.at_epoch_start:
+            raise UsageError("end_epoch() was called outside an epoch.", hint="Call it in a loop over ckpt.batches().")
+        if self._has_snapshot() and not (cursor.at_last_batch or cursor.has_fetched):
+            problem = (
+                f"the loop ends epoch {cursor.epoch} early, after that step was saved, so a run that resumes from it "
+                "would train the rest of the epoch"
+            )
+            remedy = "Call ckpt.end_epoch() inside the loop body, before ckpt.step()"
+            self._report(Finding("epoch_not_finished", "break", problem, remedy))
+        cursor.cut_epoch()
+
+    def end_cut_epoch(self) -> None:
+        """Close the epoch if the script has left the loop after `ckpt.end_epoch()`."""
+        if self._cursor.end_cut_epoch():
+            self._close_call()
+
+    def end_epoch_before(self, epochs: int) -> None:
+        """End the epoch that the script has left, if it now asks for a later one."""
+        if not (self._could_end_epoch and epochs > self._cursor.epoch + 1):
+            return
+        self.cut_epoch()
+        self._cursor.end_cut_epoch()
+        self._open_epochs = None
+        self._checks.record_end()
+
+    def watch(self, batches: Iterator[Any], epochs: int) -> Iterator[Any]:
+        """Undo the work that the script has repeated ahead of a call, and return the batches of that call."""
+        cursor = self._cursor
+        if self._open_epochs is not None and cursor.epoch_started:
+            self._work.disable()
+        goes_past_epoch = cursor.at_last_batch and epochs > cursor.epoch + 1
+        call = Call(
+            is_finished=not self._has_caught_up and 0 < epochs <= cursor.epoch,
+            reenters=not self._has_caught_up and cursor.epoch_started and not goes_past_epoch,
+            is_one_epoch=epochs == cursor.epoch + 1,
+        )
+        if undone := self._work.enter(call):
+            self._warn(
+                "put_back",
+                f"the resumed run has repeated work between epochs, so baftd has undone its changes to "
+                f"{', '.join(undone[:8])}. Other effects, such as written files, are repeated. To avoid that, start "
+                "the loop at ckpt.epoch, and put work at its top under `if not ckpt.epoch_started:`",
+            )
+        self._has_caught_up |= not call.is_finished
+        return self._follow(batches, epochs, call)
+
+    def _follow(self, batches: Iterator[Any], epochs: int, call: Call) -> Iterator[Any]:
+        self._call = call
+        self._open_epochs = epochs
+        self._knows_epoch = False
+        yield from self._checks.watch(batches, epochs, already_trained=call.is_finished)
+        self._close_call()
+
+    def _close_call(self) -> None:
+        self._open_epochs = None
+        self._checks.record_end()
+        self._work.leave(self._call)

@@ -1,0 +1,221 @@
+"""Work between epochs happens once, an edit after `resume()` stays, and a loop can end an epoch early."""
+
+import re
+from uuid import uuid4
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from baftd.errors import NotResumable, UsageError
+from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
+from tests.torch.loops.launch import WithoutBaftd
+
+DATA = torch.arange(24.0).view(8, 3) / 24
+EPOCHS = 4
+
+
+@pytest.fixture(scope="module")
+def daemon():
+    with shared_daemon() as running:
+        yield running
+
+
+def nothing(_script):
+    pass
+
+
+class Script:
+    """Epochs of four batches, with code after `resume()`, at the top of an epoch and at its end."""
+
+    def __init__(self, top=nothing, end=nothing, setup=nothing, from_zero=False):
+        self.top, self.end, self.setup, self.from_zero = top, end, setup, from_zero
+        self.model = make_model()
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.1)
+        self.group = self.optimizer.param_groups[0]
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
+        self.state = {"sum": 0.0, "epoch": 0, "means": []}
+        self.loader = DataLoader(DATA, 2, shuffle=True)
+        self.rates = []
+
+    def attach(self, daemon, job):
+        extra = {"scheduler": self.scheduler, "state": self.state}
+        return WithoutBaftd() if daemon is None else attach(daemon, job, self.model, self.optimizer, extra=extra)
+
+    def run(self, daemon=None, job="", stop=None):
+        """Train, or save and return at the place and step in `stop`."""
+        with self.attach(daemon, job) as ckpt:
+            ckpt.resume()
+            self.setup(self)
+            for epoch in range(0 if self.from_zero else ckpt.epoch, EPOCHS):
+                self.epoch = epoch
+                self.top(self)
+                for batch in ckpt.batches(self.loader, self.epoch + 1):
+                    self.rates.append(self.group["lr"])
+                    update(self.model, self.optimizer, batch)
+                    self.state["sum"] += batch.sum().item() ** 2
+                    ckpt.step()
+                    if stop == ("step", ckpt.steps):
+                        return ckpt.save(durable=False)
+                self.end(self)
+                if stop == ("end", ckpt.steps) and self.rates:
+                    return ckpt.save(durable=False)
+        return weights(self.model), self.state
+
+
+def decay(script):
+    script.group["lr"] *= 0.9
+
+
+def decay_once(script):
+    if script.epoch == 2:
+        script.group["lr"] *= 0.1
+
+
+def assign(script):
+    script.group["lr"] = 0.1 * 0.9**script.epoch
+    script.state["epoch"] = script.epoch
+
+
+def reset_sum(script):
+    script.state["sum"] = 0.0
+
+
+def step_scheduler(script):
+    script.scheduler.step()
+
+
+def validate(script):
+    script.state["means"].append(script.state["sum"] + len(list(DataLoader(DATA))))
+
+
+WORK = {
+    "decay": (decay, nothing),
+    "decay in one epoch": (decay_once, validate),
+    "assignment": (assign, validate),
+    "mean": (reset_sum, validate),
+    "scheduler": (nothing, step_scheduler),
+    "scheduler at the top": (step_scheduler, nothing),
+    "decay at the end": (nothing, decay),
+}
+STOPS = [("step", 2), ("step", 4), ("step", 6), ("end", 8), ("step", 10), ("step", 13)]
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("from_zero", [False, True])
+@pytest.mark.parametrize("work", WORK)
+def test_work_between_epochs_happens_once(daemon, work, from_zero, caplog):
+    job = uuid4().hex
+    for stop in STOPS:
+        Script(*WORK[work], from_zero=from_zero).run(daemon, job, stop)
+    assert Script(*WORK[work], from_zero=from_zero).run(daemon, job) == Script(*WORK[work]).run()
+    assert not re.search(r"\[epoch_\w+\]", caplog.text)
+
+
+@pytest.mark.parametrize("from_zero", [False, True])
+@pytest.mark.parametrize("rate", [0.0125, 0.007], ids=["the scheduler's factor", "another"])
+def test_a_rate_that_is_set_after_resume_stays(daemon, rate, from_zero):
+    job = uuid4().hex
+    Script(end=step_scheduler).run(daemon, job, ("step", 10))
+    edited = Script(end=step_scheduler, setup=lambda script: script.group.update(lr=rate), from_zero=from_zero)
+    edited.run(daemon, job)
+    assert edited.rates == [rate] * 2 + [rate / 2] * 4
+
+
+def test_the_same_cut_of_the_rate_can_be_made_at_two_launches(daemon):
+    job = uuid4().hex
+    Script().run(daemon, job, ("step", 2))
+    for rate, step in ((0.01, 5), (0.001, 6)):
+        edited = Script(setup=lambda script, rate=rate: script.group.update(lr=rate))
+        edited.run(daemon, job, ("step", step))
+        assert set(edited.rates) == {rate}
+
+
+def test_saving_before_the_work_at_the_end_warns(daemon, caplog):
+    script = Script()
+    with script.attach(daemon, uuid4().hex) as ckpt:
+        ckpt.resume()
+        for epoch in range(ckpt.epoch, 2):
+            for batch in ckpt.batches(script.loader, epoch + 1):
+                update(script.model, script.optimizer, batch)
+                ckpt.step()
+            ckpt.save(durable=False)
+            script.scheduler.step()
+    assert "[changed_after_save]" in caplog.text
+
+
+class Crash(Exception):
+    pass
+
+
+def train_short_epochs(daemon, job, style, kind=DataLoader, crash_at=None):
+    """Train three batches of each epoch. A crash comes in the forward pass that follows step `crash_at`."""
+    script = Script()
+    loader = kind(DATA, 2, shuffle=True)
+    with script.attach(daemon, job) as ckpt:
+        ckpt.resume()
+        for epoch in range(ckpt.epoch, EPOCHS):
+            if daemon is None or not ckpt.epoch_started:
+                decay(script)
+            for batch in loader if daemon is None else ckpt.batches(loader, epoch + 1):
+                index = ckpt.steps % 3 if daemon is None else ckpt.batch_index
+                if style == "break at the top" and (index == 3 or ckpt.steps == 3 * (epoch + 1)):
+                    break
+                if ckpt.steps == crash_at:
+                    raise Crash
+                update(script.model, script.optimizer, batch)
+                ckpt.step()
+                if index == 2 and style != "break at the top":
+                    if daemon is not None and "end_epoch" in style:
+                        ckpt.end_epoch()
+                    if daemon is None or "break" in style:
+                        break
+                elif daemon is not None and ckpt.steps % 3 == 1:
+                    ckpt.save(durable=False)
+            script.scheduler.step()
+            if daemon is not None and "save" in style:
+                ckpt.save(durable=False)
+    return weights(script.model)
+
+
+@pytest.mark.parametrize(
+    ("style", "kind"),
+    [
+        ("break", DataLoader),
+        ("break at the top", DataLoader),
+        ("end_epoch", DataLoader),
+        ("end_epoch", StatefulDataLoader),
+        ("end_epoch, break and save", DataLoader),
+        ("end_epoch, break and save", StatefulDataLoader),
+    ],
+)
+def test_an_epoch_can_end_early(daemon, style, kind, caplog):
+    job = uuid4().hex
+    for step in (3, 4, 6, 8):
+        with pytest.raises(Crash):
+            train_short_epochs(daemon, job, style, kind, step)
+    assert train_short_epochs(daemon, job, style, kind) == train_short_epochs(None, "", style, kind)
+    assert not re.search(r"\[(epoch|dataloader)_\w+\]", caplog.text)
+
+
+def test_a_save_after_a_bare_break_stops_a_new_job(daemon):
+    with pytest.raises(NotResumable, match=r"ckpt\.end_epoch\(\)"):
+        train_short_epochs(daemon, uuid4().hex, "break and save")
+
+
+def test_a_call_for_the_same_epoch_continues_after_break(daemon):
+    script, seen = Script(), []
+    with script.attach(daemon, uuid4().hex) as ckpt:
+        ckpt.resume()
+        with pytest.raises(UsageError, match="outside an epoch"):
+            ckpt.end_epoch()
+        while ckpt.epoch < 2:
+            seen.append(ckpt.epoch_started)
+            for batch in ckpt.batches(script.loader, ckpt.epoch + 1):
+                update(script.model, script.optimizer, batch)
+                ckpt.step()
+                if ckpt.batch_index == 1:
+                    break
+        assert ckpt.steps == 8
+    assert seen == [False, True, False, True]
