@@ -47,7 +47,8 @@ from baft_torch._dist.collective_counts import collective_counts
 from baft_torch._dist.collective_errors import CollectiveMonitor
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._dist.flight_recorder import read_queue
-from baft_torch._epoch_calls import EpochCalls
+from baft_torch._loop.epoch_calls import EpochCalls
+from baft_torch._loop.epoch_parts import read_options, read_parts
 from baft_torch._observe.backward_updates import BackwardUpdates, find_unsavable_optimizer
 from baft_torch._observe.hooks import UpdateHooks
 from baft_torch._observe.observe import PipelineObserver
@@ -60,7 +61,6 @@ from baft_torch._restore.restart_checks import RestartChecks
 from baft_torch._restore.shape_inference import isolate_shape_inference
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import TorchWalker
-from baft_torch._state.epoch_parts import read_options, read_parts
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.megatron_rng import tracked_generators
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load

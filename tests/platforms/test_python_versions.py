@@ -78,6 +78,7 @@ SUITES = {
         "integrations/test_transformers_additions.py",
         "torch/state/test_unsaved_state.py",
         "torch/test_hot_path.py",
+        "torch/test_loop_body.py",
         f"torch/{RESUME}[plain-1]",
     ],
     "mindspore": [

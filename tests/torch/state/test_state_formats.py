@@ -15,9 +15,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from baft_client.adapter.epoch_work import EPOCH_WORK, Call, EpochWork
 from baft_client.policy import ResumePolicy
 from baft_torch._data.batches import BatchCursor
 from baft_torch._data.data import DataState
+from baft_torch._loop.epoch_parts import read_options
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.hyperparameters import Hyperparameters
 from baft_torch._state import rng
@@ -57,6 +59,24 @@ def test_data_position() -> None:
     assert [batch.tolist() for batch in cursor.iterate(make_loader(), 3)] == expected[6:]
     with pytest.raises(FormatError, match="expected version 1 to 2, got 3"):
         cursor.load({**saved["batches"], "version": 3}, saved["rng"])
+
+
+def test_a_short_epoch_and_the_work_before_it() -> None:
+    """The job has halved its rate before each epoch, and has just ended the second one after three batches too."""
+    saved = decode(GOLDEN.with_name("epochs-v1.bin").read_bytes())
+    torch.manual_seed(0)
+    expected = [[batch.tolist() for batch in make_loader()] for _ in range(3)]
+    cursor = BatchCursor(fail)
+    cursor.load(saved["batches"], saved["rng"])
+    assert cursor.at_previous_cut
+    assert [batch.tolist() for batch in cursor.iterate(make_loader(), 3)] == expected[2]
+
+    optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), 0.025)
+    work = EpochWork(*[lambda: read_options([optimizer])] * 2)
+    work.begin(saved[EPOCH_WORK], is_new_job=False)
+    optimizer.param_groups[0]["lr"] *= 0.5
+    work.enter(Call(is_finished=False, reenters=True, is_one_epoch=True))
+    assert optimizer.param_groups[0]["lr"] == 0.025
 
 
 def test_optimizer_state() -> None:
