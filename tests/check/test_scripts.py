@@ -125,8 +125,8 @@ def test_the_script_is_exact_if_it_forgets_nothing() -> None:
         pytest.param("scheduler", "mismatch", "unsaved_state", "LambdaLR `scheduler`", marks=full),
         pytest.param("noise", "mismatch", "unsaved_state", "Generator `noise`", marks=full),
         pytest.param("average", "incomplete", "unsaved_state", "Sequential `average`", marks=full),
-        pytest.param("loader", "mismatch", "rng", "ckpt.batches(loader, epochs)", marks=full),
-        pytest.param("progress", "mismatch", "outside_checkpoint", "a variable or attribute", marks=full),
+        pytest.param("loader", "mismatch", "data_position", "ckpt.iterate(loader)", marks=full),
+        pytest.param("progress", "mismatch", "unsaved_state", "`progress['tokens']`", marks=full),
     ],
 )
 def test_forgotten_state_is_named(forgotten: str, result: str, kind: str, words: str) -> None:
@@ -138,6 +138,43 @@ def test_forgotten_state_is_named(forgotten: str, result: str, kind: str, words:
     if result == "mismatch":
         assert document["difference"]["step"] == 4
         assert "model.0.weight" in document["tensor_difference"]["tensors"]
+
+
+LOOP = """
+import itertools, torch, baft_torch
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+cycled = itertools.cycle(torch.utils.data.DataLoader(torch.arange(3.0), generator=torch.Generator()))
+best, count = 9.0, 0
+with baft_torch.attach(model, optimizer, job="loop") as ckpt:
+    for step in range(ckpt.resume(), 20):
+        inputs = torch.ones(1)
+        {}
+        model(inputs).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        ckpt.step()
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "result", "words"),
+    [
+        pytest.param("best = min(best, 1.0) if step > 10 else best", "incomplete", "`best`", marks=slow),
+        pytest.param(
+            "count += 1; optimizer.param_groups[0]['lr'] = 0.1 / count", "mismatch", "+= ckpt.steps", marks=full
+        ),
+        pytest.param("inputs = next(cycled)", "incomplete", "feeds training", marks=full),
+    ],
+    ids=["best loss", "counter", "cycled loader"],
+)
+def test_a_loop_that_starts_over_is_not_exact(line: str, result: str, words: str, tmp_path: Path) -> None:
+    """The best loss changes only after the checked steps, and the kill falls on the end of the loader's cycle."""
+    (tmp_path / "train.py").write_text(LOOP.format(line))
+    checked = run_check([sys.executable, tmp_path / "train.py"], options=("--json", *ONE_KILL))
+    assert checked.document.get("result") == result, checked.out + checked.err
+    assert any(words in cause["text"] for cause in checked.document["causes"]), checked.out
 
 
 @pytest.mark.parametrize("fenced", [pytest.param(False, marks=slow), pytest.param(True, marks=full)])

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 from math import prod
+from numbers import Real
 from typing import Any, ClassVar
 from weakref import WeakValueDictionary
 
@@ -40,7 +41,7 @@ from baft_torch._device.tensors import is_freed
 from baft_torch._state.state import TrainingState
 from baft_torch._util.classes import is_instance
 
-__all__ = ["TorchObjects"]
+__all__ = ["TorchObjects", "host_rates"]
 
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 _OPTIMIZER_INTERNALS = frozenset({"state", "param_groups", "defaults"})
@@ -231,6 +232,16 @@ class TorchObjects(Framework):
                 if any(isinstance(each, Sample) and is_interpolation(old, new, each) for each in targets):
                     return True
         return False
+
+
+def host_rates(optimizers: Iterable[Any]) -> list[float]:
+    """Return the learning rates of all parameter groups, except those on a device."""
+    rates = (group.get("lr") for optimizer in optimizers for group in optimizer.param_groups)
+    return [float(rate) for rate in rates if isinstance(rate, Real) or _is_host_scalar(rate)]
+
+
+def _is_host_scalar(value: Any) -> bool:
+    return _is(value, torch.Tensor) and value.is_cpu and value.numel() == 1 and not value.requires_grad
 
 
 _NO_EXTRA_STATE = class_attribute(nn.Module, "get_extra_state")

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 
 __all__ = [
     "ATOMS", "MAX_ITEMS", "CallStack", "Edge", "Item", "Member", "Node", "ObjectGraph", "class_attribute",
-    "closure_variables", "is_installed", "is_library_class", "is_user_class",
+    "closure_variables", "is_installed", "is_library_class", "is_user_class", "user_frames", "visible_variables",
 ]  # fmt: skip
 
 MAX_DEPTH = 6
@@ -142,6 +142,20 @@ class CallStack:
             frame = frame.f_back
         found = [edge for namespace in namespaces.values() for edge in _global_variables(namespace)]
         return cls([*found, *user, *library], running)
+
+
+def user_frames() -> Iterator[FrameType]:
+    """Yield the calling thread's frames that run the user's code, innermost first."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if _is_user_code(frame.f_globals):
+            yield frame
+        frame = frame.f_back
+
+
+def visible_variables(frame: FrameType) -> dict[str, Any]:
+    """Return a frame's global and local variables by name."""
+    return {**frame.f_globals, **{key.name: value for key, value in _local_variables(frame)}}
 
 
 class ObjectGraph:
