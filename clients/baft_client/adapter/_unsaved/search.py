@@ -22,7 +22,15 @@ from baft_client.adapter._unsaved.framework import (
     default_candidate,
     has_state_dict,
 )
-from baft_client.adapter._unsaved.graph import CallStack, Edge, Node, ObjectGraph, class_attribute, is_library_class
+from baft_client.adapter._unsaved.graph import (
+    CallStack,
+    Edge,
+    Node,
+    ObjectGraph,
+    class_attribute,
+    is_library_class,
+    is_user_class,
+)
 from baft_client.adapter._unsaved.live import LiveObjects
 from baft_client.policy import FIRST_STEPS, Finding, ResumePolicy, subject_of
 from baftd.bootstrap._baftd_hooks import JOB_VARIABLE
@@ -117,9 +125,10 @@ class UnsavedStateSearch:
         return next((node for node in self._graph.walk(CallStack.read().variables) if matches(node.value)), None)
 
     def find_saved(self) -> set[int]:
-        """Return the `id()` of the objects that save themselves, and of what they hold."""
+        """Return the `id()` of the objects that are saved, and of what those that save themselves hold."""
         saved = self._framework.saved()
-        return self._reachable(saved.holders, CallStack.read().running | set(map(id, saved.direct)))
+        direct = set(map(id, saved.direct))
+        return direct | self._reachable(saved.holders, _running(CallStack.read(), saved) | direct)
 
     def _look_safely(self, steps_in_run: int, step: int) -> list[_Result]:
         try:
@@ -130,8 +139,7 @@ class UnsavedStateSearch:
 
     def _look(self, steps_in_run: int) -> list[_Result]:
         stack, saved = CallStack.read(), self._framework.saved()
-        # A trainer refers to everything, so a reference back to it does not make everything saved.
-        boundary = stack.running | set(map(id, saved.direct))
+        boundary = _running(stack, saved) | set(map(id, saved.direct))
         held = self._reachable(saved.holders, boundary)
         left_out = boundary | held | set(map(id, rng.global_generators()))
         reader = Fingerprinter(self._graph, self._framework.contents, left_out)
@@ -232,6 +240,29 @@ class UnsavedStateSearch:
                 is_evidence = any(result.is_evidence for result in covered)
                 outermost.append(_Result(findings[outer].candidate, is_certain, is_evidence))
         return outermost
+
+
+def _running(stack: CallStack, saved: SavedObjects) -> set[int]:
+    """Return the `id()` of the running objects that are not saved with an object that refers to them.
+
+    A trainer refers to everything, so a reference back to it does not make everything saved. The exception is an
+    object of the script whose `state_dict()` calls the trainer's.
+    """
+    running = set(stack.running)
+    for holder in saved.holders:
+        if "state_dict" in (names := set(_names_in_state_dict(type(holder)))):
+            used = (ObjectGraph.attribute(holder, name) for name in names)
+            running -= {id(value) for value in used if has_state_dict(value)}
+    return running
+
+
+def _names_in_state_dict(kind: type) -> Iterator[str]:
+    """Yield the names that the script's code for a class's `state_dict()` uses."""
+    for base in kind.__mro__:
+        if type(save := vars(base).get("state_dict")) is FunctionType and is_user_class(base):
+            yield from save.__code__.co_names
+            if "super" not in save.__code__.co_names:
+                return
 
 
 def _is_hook(node: Node) -> bool:
