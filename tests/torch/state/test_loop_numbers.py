@@ -47,6 +47,7 @@ main()
 BATCHES = "for batch in ckpt.batches(loader, 3)"
 BY_STEP = "for step in range(start, 18)"
 COUNTER = {"before": "count = 0", "body": "count += 1; group['lr'] = warm(count)"}
+SET_LATE = {"before": "count = 0", "after": COUNTER["body"]}
 
 
 class Killed(Exception):
@@ -208,6 +209,7 @@ def test_a_counter_in_an_attribute(launch, caplog):
 
 STARTS_OVER = {
     "a warm-up": COUNTER,
+    "after step()": SET_LATE,
     "in a function": {"before": "count = 0", "body": "count += 1\napply(optimizer, count)"},
     "in stages": {
         "before": "count = 0",
@@ -242,15 +244,15 @@ def test_an_index_of_enumerate_that_sets_the_rate(launch):
 
 @pytest.mark.parametrize(
     ("kill", "script"),
-    [(1, COUNTER), (8, {"loop": BY_STEP, "before": "count = 0", "after": COUNTER["body"]})],
-    ids=["resumed from step 1", "set after step()"],
+    [(1, COUNTER), (8, {"loop": BY_STEP, **SET_LATE}), (8, SET_LATE)],
+    ids=["resumed from step 1", "set after step()", "set in the rest of the body"],
 )
 def test_a_start_over_that_shows_only_in_the_second_step(launch, kill, script):
     launch(kill=kill, **script)
     for _ in range(2):
         with pytest.raises(NotResumable, match=f"step {kill} is intact"):
             launch(**script)
-        assert launch.ckpt._is_withheld
+        assert launch.ckpt._is_doubtful
 
 
 @pytest.mark.parametrize("call", ["ckpt.finish()", "ckpt.save()"])
