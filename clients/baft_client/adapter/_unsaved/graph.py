@@ -27,7 +27,7 @@ from types import (
 from typing import Any, NamedTuple
 
 __all__ = [
-    "ATOMS", "MAX_ITEMS", "CallStack", "Edge", "Item", "Member", "Node", "ObjectGraph", "class_attribute",
+    "ATOMS", "MAX_ITEMS", "CallStack", "Callers", "Edge", "Item", "Member", "Node", "ObjectGraph", "class_attribute",
     "closure_variables", "is_installed", "is_library_class", "is_user_class", "user_frames", "visible_variables",
 ]  # fmt: skip
 
@@ -111,6 +111,15 @@ class Node:
             node = node.parent
 
 
+class Callers(NamedTuple):
+    """What outlives the frames of a call stack. Keeping their other variables would keep a step's outputs alive."""
+
+    objects: list[object]
+    """The objects that have a method on the stack."""
+    namespaces: list[dict[str, Any]]
+    """The globals of the user's frames."""
+
+
 @dataclass
 class CallStack:
     """What the calling thread's frames refer to."""
@@ -119,19 +128,20 @@ class CallStack:
     """The variables of the user's frames, followed by those of the library whose loop calls baftd."""
     running: set[int]
     """The `id()` of each object that has a method on the stack, such as a trainer."""
+    callers: Callers
 
     @classmethod
     def read(cls) -> CallStack:
         """Read the current stack."""
         user: list[Edge] = []
         library: list[Edge] = []
-        running: set[int] = set()
+        objects: list[object] = []
         namespaces: dict[int, dict[str, Any]] = {}
         caller = ""
         frame: FrameType | None = sys._getframe(1)
         while frame is not None:
             package, variables = _package(frame.f_globals), _local_variables(frame)
-            running.update(id(value) for key, value in variables if key.name == "self")
+            objects += (value for key, value in variables if key.name == "self")
             if package not in _OWN_PACKAGES:
                 caller = caller or package
                 if _is_user_code(frame.f_globals):
@@ -141,7 +151,14 @@ class CallStack:
                     library += variables
             frame = frame.f_back
         found = [edge for namespace in namespaces.values() for edge in _global_variables(namespace)]
-        return cls([*found, *user, *library], running)
+        return cls([*found, *user, *library], set(map(id, objects)), Callers(objects, list(namespaces.values())))
+
+    def add(self, callers: Callers) -> None:
+        """Include the frames of an earlier stack, which may have returned since."""
+        self.running.update(map(id, callers.objects))
+        for namespace in callers.namespaces:
+            if not any(namespace is known for known in self.callers.namespaces):
+                self.variables += _global_variables(namespace)
 
 
 def user_frames() -> Iterator[FrameType]:

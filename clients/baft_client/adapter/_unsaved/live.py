@@ -25,7 +25,14 @@ __all__ = ["ArrayObjects", "LiveObjects"]
 class LiveObjects:
     """Reads the objects that may hold training state. Outside a check, it does nothing."""
 
-    def __init__(self, framework: Framework, log: Logger, check: CheckedRunner | None) -> None:
+    def __init__(
+        self,
+        framework: Framework,
+        log: Logger,
+        check: CheckedRunner | None,
+        read_stack: Callable[[], CallStack] = CallStack.read,
+    ) -> None:
+        self._read_stack = read_stack
         self._framework = framework
         self._probe = None if check is None else check.probe
         self._log = log
@@ -48,7 +55,7 @@ class LiveObjects:
             self._probe.observed(step, objects)
 
     def _read(self) -> Iterator[tuple[str, LiveObject]]:
-        stack, saved = CallStack.read(), self._framework.saved()
+        stack, saved = self._read_stack(), self._framework.saved()
         left_out, holders = stack.running | set(map(id, saved.direct)), set(map(id, saved.holders))
         nodes: dict[int, Node] = {}
         for node in self._graph.walk([*stack.variables, *((None, each) for each in saved.direct)]):

@@ -23,6 +23,7 @@ from baft_client.adapter._unsaved.framework import (
     has_state_dict,
 )
 from baft_client.adapter._unsaved.graph import (
+    Callers,
     CallStack,
     Edge,
     Node,
@@ -77,16 +78,22 @@ class UnsavedStateSearch:
 
     def __init__(self, framework: Framework, log: Logger, check: CheckedRunner | None, policy: ResumePolicy) -> None:
         self._policy = policy
-        self._live = LiveObjects(framework, log, check)
+        self._live = LiveObjects(framework, log, check, self._read_stack)
         self._framework = framework
         self._log = log
         self._graph = ObjectGraph(framework.children)
         self._watches: dict[tuple[int, str], _Watch] = {}
+        self._callers: Callers | None = None
 
     def on_resume(self, step: int) -> None:
         """Record the objects of a new job as they are before its first step."""
         if self._policy.is_new:
             self._look_safely(0, step)
+
+    def on_deferred_step(self, steps_in_run: int) -> None:
+        """Remember the callers of a `step()` whose boundary comes later, when a trainer's method may have returned."""
+        if steps_in_run <= FIRST_STEPS or self._live.is_checked:
+            self._callers = CallStack.read().callers
 
     def on_step(self, steps_in_run: int, step: int) -> UsageError | None:
         """Look for changes if this is one of `SEARCH_STEPS`. Call it on the training thread, at the end of a step.
@@ -104,8 +111,10 @@ class UnsavedStateSearch:
         if self._live.is_checked:
             self._live.report(step)
         elif steps_in_run not in SEARCH_STEPS and not is_watching:
+            self._callers = None
             return None
         results = self._look_safely(steps_in_run, step)
+        self._callers = None
         if steps_in_run == SEARCH_STEPS[-1] and not self._live.is_checked:
             self._watches.clear()
         problem = None
@@ -122,13 +131,19 @@ class UnsavedStateSearch:
 
     def find(self, matches: Callable[[object], bool]) -> Node | None:
         """Return the nearest object among the script's variables that `matches`."""
-        return next((node for node in self._graph.walk(CallStack.read().variables) if matches(node.value)), None)
+        return next((node for node in self._graph.walk(self._read_stack().variables) if matches(node.value)), None)
 
     def find_saved(self) -> set[int]:
         """Return the `id()` of the objects that are saved, and of what those that save themselves hold."""
         saved = self._framework.saved()
         direct = set(map(id, saved.direct))
-        return direct | self._reachable(saved.holders, _running(CallStack.read(), saved) | direct)
+        return direct | self._reachable(saved.holders, _running(self._read_stack(), saved) | direct)
+
+    def _read_stack(self) -> CallStack:
+        stack = CallStack.read()
+        if self._callers is not None:
+            stack.add(self._callers)
+        return stack
 
     def _look_safely(self, steps_in_run: int, step: int) -> list[_Result]:
         try:
@@ -138,7 +153,7 @@ class UnsavedStateSearch:
             return []
 
     def _look(self, steps_in_run: int) -> list[_Result]:
-        stack, saved = CallStack.read(), self._framework.saved()
+        stack, saved = self._read_stack(), self._framework.saved()
         boundary = _running(stack, saved) | set(map(id, saved.direct))
         held = self._reachable(saved.holders, boundary)
         left_out = boundary | held | set(map(id, rng.global_generators()))
