@@ -18,6 +18,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
+from baft_client.adapter._unsaved.start_over import OPENING, StartOverCheck
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.adapter.epoch_work import EPOCH_WORK, EpochWork, Part, changed_parts
 from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody
@@ -66,7 +67,7 @@ from baft_torch._state.megatron_rng import tracked_generators
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
 from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
-from baft_torch._state.unsaved import TorchObjects
+from baft_torch._state.unsaved import TorchObjects, host_rates
 from baft_torch._state.unwrap import OptimizerSet
 from baft_torch._state.watch import PLAIN_READS
 from baft_torch._state.weight_samples import WeightSampler, WeightSamples
@@ -144,7 +145,8 @@ class Checkpointer(LoopCheckpointer):
         self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
         self._data = DataState(loader, self._warn_once)
         self._unpositioned: UnpositionedLoaders | None = None
-        session.run_specific += (*RUN_SPECIFIC, EPOCH_WORK)
+        self._resumed_rng: dict[str, Any] | None = None
+        session.run_specific += (*RUN_SPECIFIC, EPOCH_WORK, f"{OPENING}*")
         session.fences_updates = True
         self._custom = CustomState(state, optimizers, self._warn_once)
         self._backward_updates = BackwardUpdates(state, self._before_update)
@@ -283,6 +285,9 @@ class Checkpointer(LoopCheckpointer):
         _RESUMED.add(self)
         objects = TorchObjects(self._state, self._saved_objects, tracked_dataset_generators)
         self._search = UnsavedStateSearch(objects, self._log, self._session._check, self._policy)
+        self._start_over = StartOverCheck(
+            self._policy, self._warn_once, lambda: host_rates(self._optimizers), self._search.find_saved
+        )
         step = super().resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
@@ -301,6 +306,7 @@ class Checkpointer(LoopCheckpointer):
             self._backward_updates.watch()
         self._search.on_resume(step)
         if not self._positions_data:
+            self._start_over.start(step)
             self._unpositioned = UnpositionedLoaders(
                 self._policy,
                 self._search,
@@ -308,6 +314,16 @@ class Checkpointer(LoopCheckpointer):
                 is_tracked=lambda: self._data.is_fetching,
             )
         return self._resume_step
+
+    def restore_rng(self) -> None:
+        """Undo the random draws since `resume()`, such as those of a trainer that returns to its position in the data.
+
+        Only the first call has an effect, and only between loading a checkpoint and the first step after it. A
+        callback can therefore call it at every batch.
+        """
+        saved, self._resumed_rng = self._resumed_rng, None
+        if saved is not None and not (self._since_resume or self._body.count):
+            _rng.restore(saved, self._generators)
 
     def step(self, count: int = 1) -> None:
         """Count a training step, and start its snapshot if one is due.
@@ -319,14 +335,18 @@ class Checkpointer(LoopCheckpointer):
 
         Raises:
             UsageError: Called before `resume()`, `count` is not a positive integer, or the state can never be saved.
-            NotResumable: The job is new, and its script has state that a restart would lose.
+            NotResumable: The job is new, and its script has state that a restart would lose. Or the job has resumed,
+                and its schedule has started over.
             RuntimeError: One of the script's operations has failed on the device.
             BaftError: In strict mode, a snapshot failed.
         """
         self._check_step(count)
         self._raise_pending()
+        if self._start_over.is_active:
+            self._start_over.on_step(self.steps)
         self._epoch_work.forget()
         if self._body.defer(count):
+            self._search.on_deferred_step(self._since_resume + 1)
             # Only the first weight is sure to be the model's. The rest of the body may update an average.
             self._weights_at_step = None if self._body.sees_exit else WeightSamples(self._state.sampled_weights[:1])
         else:
@@ -883,6 +903,8 @@ class Checkpointer(LoopCheckpointer):
         aux_state["hyperparameters"] = self._hyperparameters.record
         if self._epoch_work.record:
             aux_state[EPOCH_WORK] = self._epoch_work.record
+        if self._start_over.record is not None:
+            aux_state[OPENING] = self._start_over.record
         with PLAIN_READS():
             aux_state["requires_grad"] = self._state.requires_grad.record(is_final=self._save_request == "finish")
         aux_state["rng"] = self._data.cursor.saved_rng = rng
@@ -922,6 +944,10 @@ class Checkpointer(LoopCheckpointer):
         loader.load(resumed)
         self._saved_epoch_work = self._saved_aux_state(resumed).get(EPOCH_WORK)
         self._saved_hyperparameters, self._not_carried = loader.hyperparameters, loader.not_carried
+
+    def _after_load(self, aux_state: Mapping[str, Any]) -> None:
+        self._start_over.load(aux_state)
+        self._resumed_rng = _rng.capture(self._generators)
 
     def _load_superseded(self, resumed: Resumed) -> None:
         if self._loads_superseded:

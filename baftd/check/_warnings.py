@@ -31,6 +31,7 @@ class Meaning(NamedTuple):
 RESUME_WARNINGS = {
     "unsaved_state": Meaning(Effect.DIFFERS, "unsaved_state"),
     "scheduler_not_saved": Meaning(Effect.DIFFERS, "unsaved_state"),
+    "schedule_starts_over": Meaning(Effect.DIFFERS, "schedule"),
     "optimizer_not_saved": Meaning(Effect.DIFFERS, "unsaved_state"),
     "calibration_not_saved": Meaning(Effect.DIFFERS, "unsaved_state"),
     "metric_not_restored": Meaning(Effect.DIFFERS, "unsaved_state"),

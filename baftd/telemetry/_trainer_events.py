@@ -35,6 +35,10 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "A learning-rate scheduler drives an attached optimizer, but is not saved.",
             "Pass the scheduler in `extra=`.",
         ),
+        "schedule_starts_over": Entry(
+            "After a resume, a counter of the loop and the learning rate that is computed from it have started over.",
+            "Start the counter from the result of `resume()`.",
+        ),
         "optimizer_not_saved": Entry(
             "The script uses an optimizer that is not attached.", "Attach it too, as the message describes."
         ),

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic_ns, perf_counter
 from types import TracebackType
@@ -218,6 +218,9 @@ class LoopCheckpointer(ABC):
     def _detach(self) -> None:
         """Remove the hooks and anything else that was installed on the user's objects."""
 
+    def _after_load(self, aux_state: Mapping[str, Any]) -> None:
+        """Run adapter-specific work after `_load`, given this rank's auxiliary state or that of a nearby rank."""
+
     def _load_superseded(self, resumed: Resumed) -> None:
         """Take what still applies from a checkpoint that is older than the state that the script has loaded."""
 
@@ -323,6 +326,7 @@ class LoopCheckpointer(ABC):
                     aux_state = self._saved_aux_state(resumed)
                     if resumed.step == step:
                         self._load(checkpoint)
+                        self._after_load(aux_state)
                         self._overflows.resume(step, aux_state.get(_OVERFLOWS))
                     else:
                         self._load_superseded(checkpoint)
