@@ -591,7 +591,7 @@ class Checkpointer(LoopCheckpointer):
             self._warn_once(event, message)
 
     def _after_save(self) -> None:
-        self._epoch_checks.record_save()
+        self._epoch_calls.record_save()
 
     def _summarize_extra(self, only: Iterable[str] | None = None) -> dict[str, object]:
         with _rng.preserved(self._generators):

@@ -74,6 +74,11 @@ class EpochCalls:
         means_next_epoch = was_left and self._could_end_epoch and not self._knows_epoch
         return self._cursor.epoch_started and not means_next_epoch
 
+    def record_save(self) -> None:
+        """Note a call of `save()`. After an epoch that an earlier run has finished, it has saved nothing new."""
+        if not self._call.is_finished:
+            self._checks.record_save()
+
     def cut_epoch(self) -> None:
         """Make the latest batch the last of its epoch, and report a checkpoint of this step that does not say so."""
         cursor = self._cursor

@@ -145,6 +145,22 @@ def test_saving_before_the_work_at_the_end_warns(daemon, caplog):
     assert "[changed_after_save]" in caplog.text
 
 
+def test_a_loop_from_zero_may_save_after_finished_epochs(daemon, caplog):
+    job = uuid4().hex
+    for epochs in (2, 3):
+        script = Script()
+        with script.attach(daemon, job) as ckpt:
+            ckpt.resume()
+            for epoch in range(epochs):
+                for batch in ckpt.batches(script.loader, epoch + 1):
+                    update(script.model, script.optimizer, batch)
+                    ckpt.step()
+                script.scheduler.step()
+                ckpt.save(durable=False)
+    assert script.scheduler.last_epoch == 3
+    assert "[changed_after_save]" not in caplog.text
+
+
 class Crash(Exception):
     pass
 
