@@ -119,6 +119,10 @@ class LastStep:
 
     # ------------------------------------------------------------ in save() and finish()
 
+    def allow_writes(self) -> None:
+        """Save the weights as they are now, because the adapter knows that the step may include their changes."""
+        self.weights_differ, self.was_paused = None, True
+
     def check_weights(self, timeout: float | None) -> None:
         """Raise StateChanged if the adapter's samples have changed, or Degraded if their device does not answer."""
         if self.weights_differ is not None and self.weights_differ(ROUNDING_ULPS if self.was_paused else 0, timeout):

@@ -138,6 +138,16 @@ class StreamCopy:
             self._arrived = True
         return self._arrived
 
+    def has_read_state(self) -> bool:
+        """Return True if the device is known to have read all tensors, even before `fence`. Never raises."""
+        try:
+            return all(
+                not (transfer.remaining or transfer.streams.compute.is_capturing()) and transfer.is_idle()
+                for transfer in self.transfers
+            )
+        except Degraded:  # the staging barrier reports a lasting error
+            return False
+
     def _selected(self) -> Iterator[range]:
         """Yield the place in the slot of each stable tensor or part that was transferred."""
         for transfer in self.transfers:

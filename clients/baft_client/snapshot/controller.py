@@ -60,7 +60,7 @@ CLOSE_TIMEOUT = 2.0
 
 
 class SnapshotController:
-    """Manages the snapshot in progress. Only `hurry` may be called outside the training thread."""
+    """Manages the snapshot in progress. Only `hurry` and `allow_access` may be called by other threads."""
 
     def __init__(
         self,
@@ -509,6 +509,24 @@ class SnapshotController:
                 self._aux_state = newer
         self.wait_for_copies()  # a pending snapshot may still have placeholders
         return self._aux_state is not None and newer.encoded == self._aux_state.encoded
+
+    def allow_access(self, *, may_write: bool) -> bool:
+        """Return whether the snapshot in progress has read the state, which the script is about to access. Any thread.
+
+        If it has not, and the script `may_write`, the slot is not salvaged without the checks of the staging barrier.
+        """
+        if self.steps.snapshot is None:
+            return False
+        with self._lock:
+            snapshot, writer = self.steps.snapshot, self._layout.writer
+            if snapshot is None or writer is None or self._state.fenced:
+                return False
+            if writer.has_read_state(snapshot):
+                return True
+            if may_write and snapshot.device is None:  # the daemon never salvages a device's copy
+                snapshot.salvageable = False
+                writer.invalidate(snapshot)
+            return False
 
     def hurry(self, within: float, *, promote: bool) -> Outcome:
         """Seal all snapshots from any thread, within `within` seconds, in case the process exits before its barrier.

@@ -103,9 +103,12 @@ class ResultReporter:
             self._counters.audits += 1
             mutated = torn is not None and torn.check == "audit"
             self._audit.record_audit(snapshot.audit_seconds, passed=torn is None, mutated=mutated)
+        if torn is not None and torn.check == "frozen":
+            self._state.policy.note_warning("frozen_tensor_changed")
         if torn is not None and self._audit.blocking and not was_blocking:
+            self._state.policy.note_warning("untracked_write")
             self._log.warning(
                 "untracked_write", step=snapshot.step, tensor=torn.name,
-                why="the script writes to the tensor after ckpt.step(), through .data, a NumPy view or a pointer",
+                why="the script writes to the tensor after ckpt.step(), in a way that no version counter shows",
                 note="step() now blocks until each snapshot is copied", hint=MUTATION_HINT,
             )  # fmt: skip

@@ -396,6 +396,11 @@ class ShardWriter:
         """Finish copying the tensors in host memory now. Return False if that takes over `deadline` seconds."""
         return not self._stable or self._engine.flush(deadline)
 
+    def has_read_state(self, snapshot: Snapshot) -> bool:
+        """Return whether the copy has read all stable tensors, so that no write can enter it. Never waits."""
+        is_host_done = not self._stable or self._engine.progress() == self._table.total
+        return is_host_done and (snapshot.device is None or snapshot.device.has_read_state())
+
     def _mark_boundary(self, target: MappedSlot, snapshot: Snapshot) -> None:
         """Write the slot header with a mark that all rank-local data is present.
 
@@ -520,6 +525,10 @@ class ShardWriter:
             if after != snapshot.canary:
                 index = first_difference(snapshot.canary, after, self._table.count)
                 return Torn("canary", self._stable_name(index), "a sampled element changed")
+        if snapshot.is_compared and self._stable:
+            slot = self._slots[snapshot.slot].address
+            if found := find_difference(self._engine, self._stable_segments(), slot):
+                return Torn("identity", self._stable_name(found[0]), f"byte {found[1]} differs from the copy")
         if not snapshot.audited:
             return None
         began = time.monotonic()

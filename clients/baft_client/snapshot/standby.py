@@ -223,7 +223,7 @@ class StandbyStager:
             if self._writer.digest_stable() != reference:
                 self._enabled = False
                 self._audit.record_verdict(passed=False)
-                self.report("audit", "a tensor is written after ckpt.step() through .data, a NumPy view or a pointer")
+                self.report("audit", "a tensor is written after ckpt.step() in a way that no version counter shows")
 
     # ------------------------------------------------------------ in any thread, with the lock held
 
