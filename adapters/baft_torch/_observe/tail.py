@@ -114,9 +114,11 @@ class ForwardBeginHook:
     The call also counts as progress for `baftd run`.
     """
 
-    def __init__(self, modules: Iterable[nn.Module], on_begin: Callable[[], None]) -> None:
+    def __init__(self, modules: Iterable[nn.Module], on_begin: Callable[[], None], *, prepend: bool = False) -> None:
         self._modules = list(modules)
-        self._handles = [each.register_forward_pre_hook(_ForwardHook(on_begin)) for each in self._modules]
+        self._handles = [
+            module.register_forward_pre_hook(_ForwardHook(on_begin), prepend=prepend) for module in self._modules
+        ]
         for module in self._modules:
             vars(module).setdefault("__getstate__", partial(_state_without_hooks, module))
 
@@ -126,7 +128,8 @@ class ForwardBeginHook:
             handle.remove()
         self._handles.clear()
         for module in self._modules:
-            if getattr(vars(module).get("__getstate__"), "func", None) is _state_without_hooks:
+            is_hooked = any(isinstance(hook, _ForwardHook) for hook in module._forward_pre_hooks.values())
+            if not is_hooked and getattr(vars(module).get("__getstate__"), "func", None) is _state_without_hooks:
                 del vars(module)["__getstate__"]
         self._modules.clear()
 

@@ -85,6 +85,8 @@ class WaitTracker:
         """
         self.thread = get_ident()
         """ID of the training thread."""
+        self.before_forward: Callable[[], None] | None = None
+        """Called before the forward pass of one of `modules`."""
         self._windows = windows
         self._recorder = recorder
         self._unwrap_synchronize: ExitStack | None = None
@@ -184,6 +186,8 @@ class WaitTracker:
             self.on_forward_begin()
             self._backward.abandon()
             self._begin_counting()
+            if self.before_forward is not None:
+                self.before_forward()
 
     def _on_backward_begin(self) -> None:
         self.on_forward_begin()
