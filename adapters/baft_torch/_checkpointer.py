@@ -21,7 +21,7 @@ from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter._unsaved.start_over import OPENING, StartOverCheck
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.adapter.epoch_work import EPOCH_WORK, EpochWork, Part, changed_parts
-from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody
+from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody, PlainLoop
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason, LoopCheckpointer
 from baft_client.policy import Finding, subject_of
@@ -51,9 +51,11 @@ from baft_torch._dist.flight_recorder import read_queue
 from baft_torch._loop.epoch_calls import EpochCalls
 from baft_torch._loop.epoch_parts import read_options, read_parts
 from baft_torch._observe.backward_updates import BackwardUpdates, find_unsavable_optimizer
+from baft_torch._observe.early_writes import EarlyWrites
 from baft_torch._observe.hooks import UpdateHooks
 from baft_torch._observe.observe import PipelineObserver
 from baft_torch._observe.scaler import ScalerWatch
+from baft_torch._observe.state_samples import StateSamples
 from baft_torch._observe.waits import WaitTracker, count_collectives
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.hyperparameters import Hyperparameters
@@ -112,6 +114,7 @@ class Checkpointer(LoopCheckpointer):
 
     _uses_shards_after_load = False
     _stops_new_jobs = True
+    _handles_early_writes = True
     _positions_data = False
     """True if an integration, or the script that it is made for, returns to the data position in its own way."""
     _reports_schedule_end = False
@@ -196,6 +199,7 @@ class Checkpointer(LoopCheckpointer):
             warn=self._warn_once,
         )
         self._body = LoopBody(self._end_body, self._epoch_calls.end_cut_epoch, self._defer_error)
+        self._plain_loop = PlainLoop("baft_torch")
         self._boundary_ends_body = False
         """Whether the latest boundary came at the end of a loop body, so that later changes belong to the next step."""
         self._weights_at_step: WeightSamples | None = None
@@ -220,6 +224,7 @@ class Checkpointer(LoopCheckpointer):
         self._data.watch(self.waits)
         self._resizes = ResizeHook(self._guard_resize)
         self._scaler_watch = ScalerWatch(self._overflows, self._hooks, lambda: (self._step or 0) + 1)
+        self._writes = EarlyWrites(state, session, self.waits, self._seal_early, self._warn_once)
         self._offloaded = 0
         for name, nbytes in state.large_buffers():
             self._log.warning(
@@ -304,6 +309,7 @@ class Checkpointer(LoopCheckpointer):
         self._watch_epoch_start()
         if self._watches_backward:
             self._backward_updates.watch()
+        self._writes.start(watches_aliases=self._watches_backward)  # the other frameworks move `.data` all the time
         self._search.on_resume(step)
         if not self._positions_data:
             self._start_over.start(step)
@@ -351,7 +357,7 @@ class Checkpointer(LoopCheckpointer):
             self._weights_at_step = None if self._body.sees_exit else WeightSamples(self._state.sampled_weights[:1])
         else:
             self._body.end_now()
-            self._run_boundary(count, ends_body=False)
+            self._run_boundary(count, ends_body=self._plain_loop.note_step())
 
     def _check_step(self, count: int) -> None:
         """Raise UsageError if `count` is invalid or `resume()` was not called."""
@@ -448,15 +454,21 @@ class Checkpointer(LoopCheckpointer):
         self._epoch_work.prepare_save()
         path = super().save(durable=durable, timeout=timeout, pin=pin)
         if is_in_body and not self._data.has_fetched:
-            self._body.on_next_fetch(partial(self._check_rest_of_body, self._read_parts(), "ckpt.save()"))
+            self._watch_rest_of_body("ckpt.save()")
         return path
 
     def fence(self, *, blocking: bool = True) -> None:
         """End the current step, and wait for its snapshot. See `LoopCheckpointer.fence`."""
         if self._body.count and self._body.is_inside() and self._policy.is_new:
-            self._body.on_next_fetch(partial(self._check_rest_of_body, self._read_parts(), "ckpt.fence()"))
+            self._watch_rest_of_body("ckpt.fence()")
         self._body.end_now()
         super().fence(blocking=blocking)
+        if self._versions_at_fence is None:  # it does not look for writes after this fence
+            return
+        if self._boundary_ends_body or self._plain_loop.has_next_begun():
+            self._versions_at_fence = None
+        elif self._policy.is_new and self._plain_loop.is_after_step():
+            self._writes.watch_after_fence(self._report_incomplete_save)
 
     def finish(self, timeout: float | None = None) -> None:
         """End the current step, and finish the job. See `LoopCheckpointer.finish`."""
@@ -637,6 +649,7 @@ class Checkpointer(LoopCheckpointer):
         self._hooks.remove()
         self._scaler_watch.remove()
         self._backward_updates.remove()
+        self._writes.remove()
         self._resizes.remove()
         self.waits.close()
         self._data.close()
@@ -671,16 +684,20 @@ class Checkpointer(LoopCheckpointer):
     def _defer_error(self, error: Exception) -> None:
         self._pending = error
 
-    def _check_rest_of_body(self, before: dict[str, Part], call: str) -> None:
+    def _watch_rest_of_body(self, call: str) -> None:
+        check = partial(self._check_rest_of_body, self._read_parts(), StateSamples(self._state), call)
+        self._body.on_next_fetch(check)
+
+    def _check_rest_of_body(self, before: dict[str, Part], tensors: StateSamples, call: str) -> None:
         """Report the changes that a loop body has made after `call` had ended its step."""
         now = self._read_parts()
-        for name in changed_parts(before, now):
-            if now[name].kind != "generator":  # the cursor reports that
-                problem = f"{name} changes after {call} in the loop body, which a resumed run would omit"
-                finding = Finding("changed_after_save", subject_of(name), problem, f"Move that code before {call}")
-                # A dict may only hold what the script logs, such as the time of its last save.
-                self._report_incomplete_save(finding._replace(is_evidence=now[name].kind != "entry"))
-                return
+        parts = (name for name in changed_parts(before, now) if now[name].kind != "generator")  # the cursor's task
+        tensor = tensors.find_change()
+        if name := tensor or next(parts, ""):
+            problem = f"{name} changes after {call} in the loop body, which a resumed run would omit"
+            finding = Finding("changed_after_save", subject_of(name), problem, f"Move that code before {call}")
+            # A dict may only hold what the script logs, such as the time of its last save.
+            self._report_incomplete_save(finding._replace(is_evidence=bool(tensor) or now[name].kind != "entry"))
 
     def _report_incomplete_save(self, finding: Finding) -> None:
         if self._policy.judge(finding):
@@ -695,6 +712,7 @@ class Checkpointer(LoopCheckpointer):
             self._data.check_extra(self._extra.objects)
         self._count_backward_updates()
         self._scaler_watch.end_step()
+        self._writes.end_step(has_scaled=self._scaler_watch.attempted_last_step)
         if self._unpositioned is not None:
             for finding in self._unpositioned.end_step():
                 self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
@@ -705,6 +723,7 @@ class Checkpointer(LoopCheckpointer):
         super()._end_step(step + self._count - 1)
         if self._begun:
             self._weight_sampler.release()
+        self._writes.begin_gap(ends_body=self._boundary_ends_body)
         if not self._hooks.updates or self._since_resume <= 2:
             self._watch_attributes()
 
@@ -719,7 +738,7 @@ class Checkpointer(LoopCheckpointer):
             self._refuse(problem)
 
     def _has_changed(self) -> bool:
-        return self._backward_updates.has_run or super()._has_changed()
+        return self._backward_updates.has_run or self._writes.spoils_step() or super()._has_changed()
 
     def _watch_attributes(self) -> None:
         """Find out before the next update which tensors in the optimizers' attributes other code writes."""
@@ -738,6 +757,7 @@ class Checkpointer(LoopCheckpointer):
 
     def _on_boundary(self) -> None:
         self.waits.boundary(self._state.accelerator)
+        self._writes.forget()
 
     def _before_update(self) -> None:
         # A failure of the forward or backward pass is raised before the barrier, which leaves the last step savable.
@@ -753,6 +773,9 @@ class Checkpointer(LoopCheckpointer):
 
     def _force_snapshot(self, timeout: float | None) -> None:
         raise_launch_error(self._state.accelerator)
+        if self._writes.is_only_evaluated():
+            self._fingerprint = self._state_fingerprint()
+            self._newest_step.allow_writes()
         super()._force_snapshot(timeout)
 
     def _check_device(self, error: Exception | None) -> None:
@@ -764,7 +787,13 @@ class Checkpointer(LoopCheckpointer):
 
     def _fence_nothrow(self) -> None:
         with self._barrier_lock:
+            self._writes.end_gap()
             super()._fence_nothrow()
+
+    def _seal_early(self) -> None:
+        with self._barrier_lock:
+            if self._begun:
+                super()._fence_nothrow()
 
     def _guard_resize(self, storage: UntypedStorage) -> AbstractContextManager[None] | None:
         return self._without_copies() if self._state.reads(storage) else None
@@ -827,7 +856,7 @@ class Checkpointer(LoopCheckpointer):
         return count_collectives() if self.world > 1 else 0
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
-        return self._state.identities()
+        return self._writes.identities()
 
     def _state_fingerprint(self) -> object:
         return self._state.fingerprint()

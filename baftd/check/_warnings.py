@@ -40,6 +40,7 @@ RESUME_WARNINGS = {
     "begins_anew": Meaning(Effect.DIFFERS, "unsaved_state"),
     "extra_not_restorable": Meaning(Effect.DIFFERS, "saved_value"),
     "changed_after_save": Meaning(Effect.DIFFERS, "saved_value"),
+    "late_write": Meaning(Effect.DIFFERS, "saved_value"),
     "rng_used_after_step": Meaning(Effect.DIFFERS, "rng"),
     "loader_not_saved": Meaning(Effect.DIFFERS, "data_position"),
     "dataloader_not_resumable": Meaning(Effect.DIFFERS, "data_position"),

@@ -94,8 +94,12 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
     },
     "The order of the training loop": {
+        "late_write": Entry(
+            "A PyTorch loop changes its weights after `ckpt.step()`, and a resumed run may skip that change.",
+            "Make `ckpt.step()` the last statement of the loop body, or iterate over `ckpt.batches()`.",
+        ),
         "no_hook": Entry(
-            "State changed after `ckpt.step()`, outside an attached optimizer.",
+            "State changed after `ckpt.step()`, outside an attached optimizer. PyTorch jobs log `late_write` instead.",
             "Make the change before `ckpt.step()`, or put a temporary change inside `ckpt.paused()`.",
         ),
         "unfenced_update": Entry(

@@ -128,6 +128,8 @@ class LoopCheckpointer(ABC):
     """If False, `resume()` does not read the headers of the other ranks' shards unless `_load` needs them."""
     _stops_new_jobs = False
     """Whether the adapter's findings are reliable enough for `baft_client.policy` to stop a job."""
+    _handles_early_writes = False
+    """Whether the adapter itself repairs or reports writes between a step boundary and the next update."""
 
     def __init__(self, session: Session, updates: Updates, *, framework: str) -> None:
         """Initialize the checkpointer.
@@ -837,7 +839,7 @@ class LoopCheckpointer(ABC):
                 self._end_copy()
             return
         late = outcome.code == "late"  # nothing changed: the copy took too long
-        if outcome.kind is OutcomeKind.TORN and not late and not self._hooks.hooked:
+        if outcome.kind is OutcomeKind.TORN and not (late or self._hooks.hooked or self._handles_early_writes):
             self._warn_once(
                 "no_hook",
                 f"{outcome.name or 'the state'} changed after ckpt.step(), outside an attached optimizer. Move an EMA "

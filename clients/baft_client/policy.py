@@ -35,6 +35,7 @@ STOP_A_NEW_JOB = (
     "unseeded_split",
     "changed_after_save",
     "epoch_not_finished",
+    "late_write",
 )
 STOP_A_RESUME = ("other_samples", "other_experiment", "schedule_starts_over")
 ACCEPTABLE = (*STOP_A_NEW_JOB, *STOP_A_RESUME)
@@ -47,6 +48,8 @@ _MAX_SUBJECT_LENGTH = 64
 _MAX_NAMES = 64
 """The most names of one kind that a heartbeat carries."""
 _INEXACT = (Effect.DIFFERS, Effect.DIFFERS_UNLESS_COMPARED)
+_MAYBE_INEXACT = ("frozen_tensor_changed", "late_state", "stale_state", "untracked_write", "write_after_fence")
+"""Warnings that status shows although `baftd check` ignores them, because a correct script can cause them."""
 
 
 class Finding(NamedTuple):
@@ -136,7 +139,7 @@ class ResumePolicy:
 
     def note_warning(self, name: str) -> None:
         """Record any warning that has been logged."""
-        if name in RESUME_WARNINGS and RESUME_WARNINGS[name].effect in _INEXACT:
+        if name in _MAYBE_INEXACT or (name in RESUME_WARNINGS and RESUME_WARNINGS[name].effect in _INEXACT):
             self.unrepaired = _adding(self.unrepaired, name)
 
     def doubt(self, name: str) -> None:

@@ -109,6 +109,8 @@ class StepSaver:
             saved = request_reply(self._link, message, limit, Saved, log=self._log, fixed=self.fixed_timeouts)
         if pin is not None:
             self.pins.move(pin, saved.step, current=step, epoch=token.epoch, timeout=limit)
+            if self.pins.stale_step == step:
+                self._state.policy.note_warning("stale_state")
         return saved
 
     def _wait_for_commit(self, step: int, timeout: float) -> None:

@@ -336,6 +336,19 @@ def validation(job: str, edit: str) -> object:
     return train(job, *build(), **{"before" if edit else "after": lambda _: list(DataLoader(DATA))})
 
 
+def train_steps(
+    job: str, model: Any, optimizer: Any, before: Callable[[Any], object] = id, after: Callable[[Any], object] = id
+) -> Any:
+    """Like `train`, in a loop whose step ends at `step()`."""
+    with baft_torch.attach(model, optimizer, job=job) as ckpt:
+        for _ in range(ckpt.resume(), 12):
+            update(model, optimizer)
+            before(ckpt)
+            ckpt.step()
+            after(ckpt)
+    return weights(model)
+
+
 def clipping(job: str, edit: str, *, fence: bool = False, untracked: bool = False) -> object:
     model, optimizer = build()
 
@@ -346,7 +359,7 @@ def clipping(job: str, edit: str, *, fence: bool = False, untracked: bool = Fals
         for param in model.parameters():
             (param.data if untracked else param).mul_(0.9)
 
-    return train(job, model, optimizer, **{"before" if edit else "after": clip})
+    return train_steps(job, model, optimizer, **{"before" if edit else "after": clip})
 
 
 @CASES.add("write_after_fence", "move it before ckpt.step()")
@@ -359,12 +372,12 @@ def untracked_clipping(job: str, edit: str) -> object:
     return clipping(job, edit, untracked=True)
 
 
-@CASES.add("no_hook", "before ckpt.step()")
+@CASES.add("late_write", "Make ckpt.step() the last statement")
 def tracked_clipping(job: str, edit: str) -> object:
     return clipping(job, edit)
 
 
-@CASES.add("no_hook", "with ckpt.paused():")
+@CASES.add("late_write", "with ckpt.paused():")
 def swapped_weights(job: str, edit: str) -> object:
     model, optimizer = build()
 
@@ -372,7 +385,7 @@ def swapped_weights(job: str, edit: str) -> object:
         with ckpt.paused() if edit else nullcontext(), torch.no_grad():
             model[0].weight.neg_().neg_()
 
-    return train(job, model, optimizer, after=evaluate)
+    return train_steps(job, model, optimizer, after=evaluate)
 
 
 @CASES.add("untracked_write", "before ckpt.step()", "with ckpt.paused():", stop=9)
@@ -384,16 +397,16 @@ def untracked_swap(job: str, edit: str) -> object:
         if ckpt._since_resume <= 1:
             session.windows.register("test")  # copies run only in the window below
         with ckpt.paused() if "paused" in edit else nullcontext():
-            model[0].weight.data.neg_()
+            model[0].weight.detach().numpy()[:] *= -1
             with session.windows.waiting(EventKind.WAIT_RECV):
                 if writer := session._layout.writer:
                     soon(lambda: writer.gate.state not in (EngineState.WAITING, EngineState.COPYING), "the copy")
-            model[0].weight.data.neg_()
+            model[0].weight.detach().numpy()[:] *= -1
 
-    return train(job, model, optimizer, **{"before" if "before" in edit else "after": evaluate})
+    return train_steps(job, model, optimizer, **{"before" if "before" in edit else "after": evaluate})
 
 
-@CASES.add("no_hook", "call ckpt.fence() before it")
+@CASES.add("late_write", "call ckpt.fence() before it")
 def manual_update(job: str, edit: str) -> object:
     model: Any = make_model()
     with baft_torch.attach(model, [], job=job) as ckpt, torch.no_grad():
@@ -402,6 +415,7 @@ def manual_update(job: str, edit: str) -> object:
                 ckpt.fence()
             model[0].weight.add_(torch.rand(1))
             ckpt.step()
+            model.zero_grad()
     return weights(model)
 
 

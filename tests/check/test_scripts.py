@@ -177,8 +177,27 @@ def test_a_loop_that_starts_over_is_not_exact(line: str, result: str, words: str
     assert any(words in cause["text"] for cause in checked.document["causes"]), checked.out
 
 
-@pytest.mark.parametrize("fenced", [pytest.param(False, marks=slow), pytest.param(True, marks=full)])
-def test_a_manual_update_needs_a_fence(fenced):
+@pytest.mark.parametrize("last_line", [pytest.param("pass", marks=full), pytest.param("str(step)", marks=slow)])
+def test_a_model_that_writes_its_weights_in_the_forward_pass_is_exact(last_line):
+    script = f"""
+import torch, baft_torch
+torch.manual_seed(0)
+model = torch.nn.Embedding(32, 8, max_norm=1.0)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with baft_torch.attach(model, optimizer, job="renorm") as ckpt:
+    for step in range(ckpt.resume(), 20):
+        model(torch.tensor([step])).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        ckpt.step()
+        {last_line}
+"""
+    document = run_check([sys.executable, "-c", script], options=("--json", *ONE_KILL)).document
+    assert (document["result"], document["causes"]) == ("exact", [])
+
+
+@pytest.mark.parametrize("is_in_time", [pytest.param(False, marks=slow), pytest.param(True, marks=full)])
+def test_a_manual_update_must_precede_the_end_of_its_step(is_in_time):
     """The check seals each snapshot at once, which must not hide that a real run would drop it."""
     script = f"""
 import torch, baft_torch
@@ -188,14 +207,14 @@ with baft_torch.attach(model, [], job="manual") as ckpt:
     for _ in range(ckpt.resume(), 20):
         model.zero_grad()
         model(torch.randn(4)).sum().backward()
-        {"ckpt.fence()" if fenced else "pass"}
+        {"pass" if is_in_time else "ckpt.step()"}
         for parameter in model.parameters():
             parameter.data.add_(parameter.grad, alpha=-0.1)
-        ckpt.step()
+        {"ckpt.step()" if is_in_time else "pass"}
 """
     document = run_check([sys.executable, "-c", script], options=("--json", *ONE_KILL)).document
     kinds = [cause["kind"] for cause in document["causes"]]
-    assert (document["result"], kinds) == (("exact", []) if fenced else ("mismatch", ["unfenced_update"]))
+    assert (document["result"], "unfenced_update" in kinds) == (("exact", False) if is_in_time else ("mismatch", True))
 
 
 @full

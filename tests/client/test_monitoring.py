@@ -257,6 +257,7 @@ def test_a_habitual_small_write_is_caught_and_never_saved(
             run.weights[-5] = run.weights[0]
             assert run.ckpt.session.settle(20)
         assert run.ckpt.counters.torn == 1
+        assert run.ckpt.session._state.policy.unrepaired == ("untracked_write",)
     assert "[untracked_write]" in caplog.text
     with started(daemon.dirs, 1 << 18) as run:
         assert set(run.weights) == {4}

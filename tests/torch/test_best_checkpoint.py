@@ -5,6 +5,7 @@ from contextlib import nullcontext
 import torch
 
 from baftd.wire.messages import ListRequest
+from scripts.harness.daemon import wait_until
 from tests.support.torch_jobs import attach, make_model, update, weights
 
 
@@ -52,6 +53,19 @@ def test_a_pause_before_the_pin_does_not_complete_the_snapshot(daemon, caplog):
 def test_a_pin_after_another_save_is_reported(daemon, caplog):
     train(daemon, "job", [0.1], saves_first=True)
     assert "[stale_state]" in caplog.text
+
+
+def test_status_shows_a_stale_pin(daemon):
+    model, metrics = make_model(), {"best": 9.0}
+    optimizer = torch.optim.Adam(model.parameters())
+    with attach(daemon, "job", model, optimizer, extra={"metrics": metrics}) as ckpt:
+        ckpt.resume()
+        update(model, optimizer)
+        ckpt.step()
+        ckpt.save(durable=False)
+        metrics["best"] = 0.1
+        ckpt.save(pin="best")
+        wait_until(lambda: daemon.status().jobs[0].unrepaired == ["stale_state"], "the finding")
 
 
 def test_fresh_run_leaves_the_previous_best_pinned(daemon):

@@ -361,7 +361,7 @@ def test_weights_changed_without_a_hook_drop_the_snapshot_and_say_what_to_do(
         assert ckpt.counters.torn == 1
         text = "\n".join(record.getMessage() for record in caplog.records)
         assert "model.0.weight" in text
-        assert "call ckpt.fence() before" in text
+        assert "before ckpt.step()" in text
     assert resumed(daemon)[0] in (2, 4)
 
 

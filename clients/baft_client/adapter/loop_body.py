@@ -6,6 +6,9 @@ there must therefore precede the checkpoint.
 That holds only for the body of a `for` statement over the batches. If the script calls `next()`, the code between
 `step()` and the fetch may be the top of its loop, which a resumed run does execute. Such a step ends at once. The two
 forms differ only in the instruction that the script's frame is executing during a fetch.
+
+Any other loop has no fetch that shows where its body ends, so its steps end at `step()`. `PlainLoop` tells whether code
+follows that call. It reads the bytecode, because the source may be missing, or may have been edited since the launch.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ import inspect
 import sys
 from collections.abc import Callable, Generator, Iterator
 from enum import Enum, auto
+from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
-__all__ = ["Batches", "BodyEnd", "LoopBody"]
+__all__ = ["Batches", "BodyEnd", "LoopBody", "PlainLoop"]
 
 _END = object()
 _LEAVES_LOOP = ("POP_TOP", "POP_ITER", "FOR_ITER", "YIELD_VALUE", "YIELD_FROM", "RESUME")
@@ -26,6 +30,7 @@ _LEAVES_LOOP = ("POP_TOP", "POP_ITER", "FOR_ITER", "YIELD_VALUE", "YIELD_FROM", 
 
 An exception drops it too, but at the instruction that has raised.
 """
+_MAY_WRITE = ("CALL", "STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "INPLACE_", "YIELD")
 
 
 class BodyEnd(Enum):
@@ -49,10 +54,15 @@ class _ForStatement(NamedTuple):
 
     def find_frame(self) -> FrameType | None:
         """Return the frame of this thread that is executing the statement."""
-        frame: FrameType | None = sys._getframe(1)
-        while frame is not None and not (frame.f_code is self.code and frame.f_lasti in self.offsets):
-            frame = frame.f_back
-        return frame
+        return _find_frame(self.code, self.offsets)
+
+
+class _Call(NamedTuple):
+    code: CodeType
+    rest: range
+    """The bytecode that follows the call in its innermost loop, or in its function if that has none."""
+    ends_body: bool
+    """Whether it is in a loop, and `rest` cannot write to a tensor."""
 
 
 class LoopBody:
@@ -180,6 +190,53 @@ class Batches(Iterator[Any]):
         self._batches.close()
 
 
+class PlainLoop:
+    """Locates the script relative to its latest `step()`, in a loop whose steps `LoopBody` does not hold."""
+
+    def __init__(self, package: str) -> None:
+        """`package` is the adapter's. Its integrations call `step()` at the end of their trainer's loop body."""
+        self._prefix = f"{package}."
+        self._step: _Call | None = None
+        self._calls: dict[tuple[int, int], _Call] = {}
+        """By the ID of the code and the offset of the call, as in `LoopBody`."""
+
+    def note_step(self) -> bool:
+        """Record the place of the `step()` that is calling this. Return whether it is known to end the loop body."""
+        frame = sys._getframe(1)
+        while frame.f_globals.get("__name__", "").startswith(self._prefix):
+            if frame.f_code.co_name != "step" or frame.f_back is None:
+                self._step = None
+                return True
+            frame = frame.f_back
+        self._step = self._call_at(frame)
+        return self._step.ends_body
+
+    def has_next_begun(self) -> bool:
+        """Return whether the method that is calling this is above `step()` in the loop body, or is its last call."""
+        if (step := self._step) is None:
+            return False
+        if (frame := _find_frame(step.code, step.rest)) is not None:
+            return frame is sys._getframe(2) and self._call_at(frame).ends_body
+        return _find_frame(step.code, range(step.rest.start - 1)) is not None
+
+    def is_after_step(self) -> bool:
+        """Return whether the script is known to be in the code that follows `step()` in the loop body."""
+        return self._step is not None and _find_frame(self._step.code, self._step.rest) is not None
+
+    def _call_at(self, frame: FrameType) -> _Call:
+        key = id(frame.f_code), frame.f_lasti
+        if key not in self._calls:
+            self._calls[key] = _find_call(frame.f_code, frame.f_lasti)
+        return self._calls[key]
+
+
+def _find_frame(code: CodeType, offsets: range) -> FrameType | None:
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and not (frame.f_code is code and frame.f_lasti in offsets):
+        frame = frame.f_back
+    return frame
+
+
 def _consumer(frame: FrameType) -> FrameType:
     """Return the first frame, from `frame` outward, that does not belong to an iterator such as a progress bar."""
     while frame.f_back is not None:
@@ -207,3 +264,23 @@ def _find_for_statement(frame: FrameType) -> _ForStatement | None:
                 return _ForStatement(frame.f_code, range(frame.f_lasti, instruction.argval), frame.f_lineno)
             break
     return None
+
+
+def _find_call(code: CodeType, offset: int) -> _Call:
+    instructions = list(dis.get_instructions(code))
+    jumps = [jump for jump in instructions if "JUMP" in jump.opname and jump.argval <= offset < jump.offset]
+    if not jumps:
+        return _Call(code, range(offset + 1, len(code.co_code)), ends_body=False)
+    start, end = max((jump.argval, jump.offset) for jump in jumps)  # the innermost loop, up to its last jump back
+    body = [instruction for instruction in instructions if start <= instruction.offset <= end]
+    is_only_call = sum(instruction.opname.startswith("CALL") for instruction in body) == 1  # a loop over checkpointers
+    may_write = any(_may_write(previous, current) for previous, current in pairwise(body) if current.offset > offset)
+    return _Call(code, range(offset + 1, end), ends_body=not (is_only_call or may_write))
+
+
+def _may_write(previous: dis.Instruction, instruction: dis.Instruction) -> bool:
+    operator = instruction.argrepr if instruction.opname == "BINARY_OP" else ""
+    is_addition = operator == "+=" or instruction.opname == "INPLACE_ADD"
+    if is_addition and previous.opname.startswith("LOAD_") and previous.argval == 1:  # a counter
+        return False
+    return operator.endswith("=") or instruction.opname.startswith(_MAY_WRITE)

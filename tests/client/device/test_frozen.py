@@ -95,6 +95,7 @@ def test_a_dense_untracked_write_drops_the_snapshots_in_flight(new_job: NewJob) 
     assert len(skips(job)) <= 3
     assert 300_000 <= transferred(job) < 400_000
     assert (job.session.counters.torn, job.session._snapshots.results.barrier_blocks) == (0, False)
+    assert job.session._state.policy.unrepaired == ("frozen_tensor_changed",)
 
 
 def test_a_tensor_that_is_always_written_sparsely_is_never_skipped(new_job: NewJob) -> None:
