@@ -17,6 +17,7 @@ from torch import UntypedStorage, default_generator, nn
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.adapter._last_step import ROUNDING_ULPS
+from baft_client.adapter._unsaved.late_changes import find_late_changes
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter._unsaved.start_over import OPENING, StartOverCheck
 from baft_client.adapter.epoch_loop import EpochLoopChecks
@@ -357,7 +358,10 @@ class Checkpointer(LoopCheckpointer):
             self._weights_at_step = None if self._body.sees_exit else WeightSamples(self._state.sampled_weights[:1])
         else:
             self._body.end_now()
-            self._run_boundary(count, ends_body=self._plain_loop.note_step())
+            ends_body = self._plain_loop.note_step()
+            if not (ends_body or self._since_resume):
+                self._report_late_changes()
+            self._run_boundary(count, ends_body=ends_body)
 
     def _check_step(self, count: int) -> None:
         """Raise UsageError if `count` is invalid or `resume()` was not called."""
@@ -698,6 +702,16 @@ class Checkpointer(LoopCheckpointer):
             finding = Finding("changed_after_save", subject_of(name), problem, f"Move that code before {call}")
             # A dict may only hold what the script logs, such as the time of its last save.
             self._report_incomplete_save(finding._replace(is_evidence=bool(tensor) or now[name].kind != "entry"))
+
+    def _report_late_changes(self) -> None:
+        saved = set(map(id, [*self._extra.objects.values(), *self._extra.nested.values()]))
+        try:
+            findings = list(find_late_changes(saved))
+        except SyntaxError as error:  # the file has been edited since the launch
+            self._warn_once("state_not_checked", f"the search for changes after ckpt.step() raised {error!r}")
+            return
+        for finding in filter(self._policy.judge, findings):
+            self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
 
     def _report_incomplete_save(self, finding: Finding) -> None:
         if self._policy.judge(finding):

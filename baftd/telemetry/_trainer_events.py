@@ -95,7 +95,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
     },
     "The order of the training loop": {
         "late_write": Entry(
-            "A PyTorch loop changes its weights after `ckpt.step()`, and a resumed run may skip that change.",
+            "A PyTorch loop changes its saved state after `ckpt.step()`, and a resumed run may skip that change.",
             "Make `ckpt.step()` the last statement of the loop body, or iterate over `ckpt.batches()`.",
         ),
         "no_hook": Entry(

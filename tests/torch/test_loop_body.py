@@ -266,6 +266,54 @@ def test_a_scheduler_behind_a_call_that_ends_the_step_stops_a_new_job(daemon, ca
         train(ckpt)
 
 
+def scheduler_after(script, ckpt, _state):
+    for _ in range(script.start, STEPS):
+        update(script.model, script.optimizer, DATA)
+        ckpt.step()
+        script.scheduler.step()
+
+
+def counter_after(script, ckpt, state):
+    def finish_step():
+        ckpt.step()
+
+    while state["step"] < STEPS:
+        update(script.model, script.optimizer, DATA)
+        finish_step()
+        state["step"] += 1
+
+
+def all_before(script, ckpt, state):
+    while state["step"] < STEPS:
+        state["step"] += 1
+        update(script.model, script.optimizer, DATA)
+        if state["step"]:
+            script.scheduler.step()
+            ckpt.step()
+        else:
+            state["step"] += 1
+        state["seconds"] += 0.1
+        state.update(rate=script.scheduler.get_last_lr())
+    script.scheduler.step()
+
+
+def count_steps(daemon, job, loop):
+    script, state = Script(daemon, job), {"step": 0, "seconds": 0.0}
+    extra = {"scheduler": script.scheduler, "state": state}
+    with baft_torch.attach(script.model, script.optimizer, job=job, extra=extra, settings=daemon.dirs.settings()) as c:
+        script.start = c.resume()
+        loop(script, c, state)
+    return script.start, state["step"]
+
+
+@pytest.mark.parametrize(("loop", "name"), [(scheduler_after, "script.scheduler"), (counter_after, r"state\['step'\]")])
+def test_a_change_after_the_step_of_a_plain_loop_stops_a_new_job(daemon, loop, name):
+    job = uuid4().hex
+    with pytest.raises(NotResumable, match=rf"`{name}` advances after ckpt.step"):
+        count_steps(daemon, job, loop)
+    assert count_steps(daemon, job, all_before) == (0, STEPS)
+
+
 def test_a_body_that_offloads_after_its_step_is_still_saved(daemon):
     script = Script(daemon)
     weight, offloaded = script.model[0].weight, None

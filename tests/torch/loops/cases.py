@@ -27,6 +27,8 @@ class Failure(NamedTuple):
 class Case:
     """One script. An object is "absent", "saved" in `extra`, "unsaved", or "own" if the script restores it by itself.
 
+    A "late" scheduler is saved, but follows `step()` in a loop that counts steps.
+
     A loader is positioned by "batches", "epochs" or "iterate". A "cycled" one starts over at each launch, and the
     script skips the trained batches of an "own" one. A "redrawn" loader gives each step the first batch of a new pass.
     """
@@ -67,7 +69,7 @@ class Case:
     @property
     def flaws(self) -> set[str]:
         """The fields whose value would make a resume wrong."""
-        return {name for name, value in vars(self).items() if value in ("cycled", "unsaved")}
+        return {name for name, value in vars(self).items() if value in ("cycled", "unsaved", "late")}
 
     @property
     def acceptable(self) -> set[str]:
@@ -101,9 +103,13 @@ def draw_case(seed: int) -> Case:
         has_teacher=rng.random() < 0.2,
         validation=rng.choice(("absent", "pass", "before", "after")),
         saves=rng.choice(("absent", "absent", "steps")),
+        forward_write=rng.choice(("absent", "absent", "absent", "max_norm", "data")),
     )
     if case.loader in ("batches", "epochs"):
         case = replace(case, is_late=rng.random() < 0.6, wrapper=rng.choice(("absent", "enumerate", "held")))
+    elif case.scheduler == "saved":
+        case = replace(case, scheduler=pick("saved", flaw="late"))
+        case = replace(case, saves="absent" if case.scheduler == "late" else case.saves)
     if case.loader == "epochs":
         case = _draw_epochs(case, rng)
     failures = sorted((_draw_failure(case, step, rng) for step in steps), key=lambda failure: failure.step)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import linecache
 import os
 import signal
 import sys
@@ -123,6 +124,7 @@ def _execute(source: str, records: Path, job: str, failure: Failure | None) -> i
     variables = {"__name__": "__main__", "attach": attach, "record": record, "reached": reached}
     variables["started"] = lambda step: os.write(1, f"\n{_STARTED}{step}\n".encode())
     try:
+        linecache.cache["train.py"] = len(source), None, source.splitlines(keepends=True), "train.py"
         exec(compile(source, "train.py", "exec"), variables)
     except Crash:
         return CRASHED

@@ -47,6 +47,7 @@ _CHANGES = {
     "counter": "self.calls += 1",
     "tensor": "self.mean = 0.9 * self.mean + 0.1 * values.detach().mean()",
 }
+_SAVED = ("saved", "late")
 RATE = 0.01
 _NEVER = STEPS + 1
 
@@ -110,7 +111,7 @@ def _setup(case: Case, version: Version) -> Iterator[str]:
 
 def _loop(case: Case, version: Version) -> Iterator[str]:
     optimizers = "[optimizer, second_optimizer]" if case.second_optimizer == "saved" else "optimizer"
-    saved = [name for name in ("scheduler", "scaler", "average", "noise") if getattr(case, name) == "saved"]
+    saved = [name for name in ("scheduler", "scaler", "average", "noise") if getattr(case, name) in _SAVED]
     saved += {"scheduler": ["epoch_scheduler"], "plateau": ["epoch_scheduler", "losses"]}.get(case.epoch_work, [])
     extra = ", ".join(f"{name!r}: {name}" for name in saved)
     yield f"with attach(model, {optimizers}, extra={{{extra}}}) as ckpt:"
@@ -219,6 +220,8 @@ def _update(case: Case, version: Version) -> Iterator[str]:
 
     counting = ["ckpt.step()", "reached(step, 'after_step')"]
     yield from [*counting, *_after_update(case)] if case.is_late else [*_after_update(case), *counting]
+    if case.scheduler == "late":
+        yield "scheduler.step()"
     is_last = f"step % {STEPS_PER_EPOCH} == 0"
     if case.short_epochs == "end_epoch":
         yield f"if {is_last}:\n    ckpt.end_epoch()"
@@ -229,7 +232,7 @@ def _update(case: Case, version: Version) -> Iterator[str]:
 
 
 def _after_update(case: Case) -> Iterator[str]:
-    if case.scheduler != "absent":
+    if case.scheduler not in ("absent", "late"):
         yield "scheduler.step()"
     if case.average != "absent":
         yield f"if step % {case.average_every} == 0:"

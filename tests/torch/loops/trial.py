@@ -68,6 +68,8 @@ def run_trial(case: Case, directory: Path) -> str:
 def _follow_advice(script: Case, accepted: set[str], output: str) -> tuple[Case, set[str]]:
     error = output.rpartition("NotResumable: ")[2]
     edits = {name: _ADVICE[name][1] for name in script.flaws if re.search(_ADVICE[name][0], error)}
+    if script.scheduler == "late" and re.search("`scheduler`.*the last statement", error):
+        edits["scheduler"] = "saved"
     findings = {name for name in script.acceptable - accepted if re.search(f"ACCEPT=.*{name}", error)}
     if not edits and not findings:
         raise Wrong("stopped without useful advice" if script.flaws else "a correct script was stopped", error)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from baft_client.adapter._unsaved.graph import Item
 
-__all__ = ["RATE", "Assignment", "Assignments", "Function", "Variable", "lines_of"]
+__all__ = ["RATE", "Assignment", "Assignments", "Function", "Variable", "lines_of", "variable_of"]
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -215,16 +215,22 @@ class Assignments(ast.NodeVisitor):
         return frozenset(filter(None, map(self._variable, nodes)))
 
     def _variable(self, node: ast.AST) -> Variable | None:
-        if isinstance(node, ast.Name):
-            return self._named(node.id)
-        if not isinstance(node, ast.Attribute | ast.Subscript) or (base := self._variable(node.value)) is None:
-            return None
-        if isinstance(node, ast.Attribute):
-            return base._replace(keys=(*base.keys, node.attr))
-        return base._replace(keys=(*base.keys, Item(node.slice.value if isinstance(node.slice, ast.Constant) else ...)))
+        variable = variable_of(node)
+        return None if variable is None else self._named(variable.name)._replace(keys=variable.keys)
 
     def _named(self, name: str) -> Variable:
         return Variable(next((function for function, names in reversed(self._locals) if name in names), None), name)
+
+
+def variable_of(node: ast.AST) -> Variable | None:
+    """Return the variable that an expression names, without its scope."""
+    if isinstance(node, ast.Name):
+        return Variable(None, node.id)
+    if not isinstance(node, ast.Attribute | ast.Subscript) or (base := variable_of(node.value)) is None:
+        return None
+    if isinstance(node, ast.Attribute):
+        return base._replace(keys=(*base.keys, node.attr))
+    return base._replace(keys=(*base.keys, Item(node.slice.value if isinstance(node.slice, ast.Constant) else ...)))
 
 
 def lines_of(node: ast.stmt) -> range:

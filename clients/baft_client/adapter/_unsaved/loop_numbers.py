@@ -7,25 +7,23 @@ resets it or updates it from itself. Any other assignment may restore it, so the
 from __future__ import annotations
 
 import ast
-import linecache
 import re
-import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from types import CodeType, FrameType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from baft_client.adapter._unsaved.assignments import RATE, Assignment, Assignments, Function, Variable, lines_of
-from baft_client.adapter._unsaved.graph import Item, ObjectGraph, user_frames, visible_variables
+from baft_client.adapter._unsaved.graph import user_frames, visible_variables
+from baft_client.adapter._unsaved.source import UNSET, parse, resolve, statements_around, text_of
 
 __all__ = ["LoopNumber", "current_lines", "find_loop_numbers"]
 
 _CLOCK = re.compile(r"(^|\.)((time|perf_counter|monotonic|process_time)(_ns)?|now|default_timer|elapsed_time)$")
 _POSITIONS = ("resume", "steps", "updates", "batch_index")
 """The checkpointer's attributes that tell how far the job has come."""
-_UNSET = object()
 
 
 class LoopNumber(NamedTuple):
@@ -73,10 +71,10 @@ class _Loop:
     @classmethod
     def around(cls, frame: FrameType, resume_line: int) -> _Loop | None:
         """Return the loops around the frame's current line, or None if there are none or their source is unknown."""
-        text = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
+        text = text_of(frame)
         scopes: list[Function] = []
         loops: list[ast.stmt] = []
-        for statement in _statements_around(_parse(text), frame.f_lineno):
+        for statement in statements_around(parse(text), frame.f_lineno):
             if isinstance(statement, Function):
                 scopes.append(statement)
                 loops.clear()
@@ -92,11 +90,11 @@ class _Loop:
             is_index = variable == self._index
             if variable.scope not in self._scopes or not (is_index or self._is_carried(variable, assignments)):
                 continue
-            owner, value = _resolve(variable, variables)
+            owner, value = resolve(variable, variables)
             if issubclass(type(value), np.integer | np.floating):
                 value = value.item()
             is_plain = type(value) in (int, float)
-            was_number = value is not _UNSET and any(assignment.is_number for assignment in assignments)
+            was_number = value is not UNSET and any(assignment.is_number for assignment in assignments)
             will_be_number = value is None and variable in self._source.ordered
             if is_plain or was_number or will_be_number:
                 always_moves = any(self._is_inside(each) and self._is_unconditional(each) for each in assignments)
@@ -169,34 +167,5 @@ class _Loop:
 
 
 @lru_cache(maxsize=8)
-def _parse(text: str) -> ast.Module:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # Python has shown them when it compiled the module.
-        return ast.parse(text)
-
-
-@lru_cache(maxsize=8)
 def _assignments(text: str) -> Assignments:
-    return Assignments(_parse(text))
-
-
-def _statements_around(parent: ast.AST, line: int) -> Iterator[ast.stmt]:
-    """Yield the statements that contain a line, outermost first."""
-    for node in ast.iter_child_nodes(parent):
-        if isinstance(node, ast.stmt) and line in lines_of(node):
-            yield node
-            yield from _statements_around(node, line)
-        elif isinstance(node, ast.ExceptHandler | ast.match_case):
-            yield from _statements_around(node, line)
-
-
-def _resolve(variable: Variable, variables: Mapping[str, object]) -> tuple[object, Any]:
-    """Return a variable's owner and its value, which may be `_UNSET`, without running the script's code."""
-    owner, value = None, variables.get(variable.name, _UNSET)
-    for key in variable.keys:
-        owner = value
-        if not isinstance(key, Item):
-            value = ObjectGraph.attributes(owner).get(key, _UNSET)
-        else:
-            value = dict.get(owner, key.key, _UNSET) if isinstance(owner, dict) else _UNSET
-    return owner, value
+    return Assignments(parse(text))

@@ -1,0 +1,70 @@
+"""Find the statements that follow `ckpt.step()` and advance a saved object, in a loop whose step ends at that call.
+
+A resumed run skips them once, so a scheduler or a counter would lag for good. Comparing values cannot find them,
+because the same change at the top of the loop is correct.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import pairwise
+
+from baft_client.adapter._unsaved.assignments import Function, variable_of
+from baft_client.adapter._unsaved.graph import user_frames, visible_variables
+from baft_client.adapter._unsaved.source import parse, resolve, statements_around, text_of
+from baft_client.policy import Finding, subject_of
+
+__all__ = ["find_late_changes"]
+
+_REMEDY = "Make ckpt.step() the last statement of the loop body"
+_ADVANCING_METHODS = ("step", "update")
+_NEW_STEP_OR_SNAPSHOT = ("backward", "save")
+"""After a call of these, the code belongs to the next step, or is meant for a checkpoint that the script asks for."""
+
+
+def find_late_changes(saved: Collection[int]) -> Iterator[Finding]:
+    """Yield a finding for each such object, given the `id()` of the saved ones. Call this inside `ckpt.step()`."""
+    for frame in user_frames():
+        statements, ends_loop = _rest_of_step(list(statements_around(parse(text_of(frame)), frame.f_lineno)))
+        nodes = [node for statement in statements for node in ast.walk(statement)]
+        if any(_method_name(node) in _NEW_STEP_OR_SNAPSHOT for node in nodes):
+            return
+        variables = visible_variables(frame)
+        for name in dict.fromkeys(filter(None, (_advanced(node, variables, saved) for node in nodes))):
+            problem = f"`{name}` advances after ckpt.step(), in code that a resumed run skips"
+            yield Finding("late_write", subject_of(name), problem, _REMEDY)
+        if ends_loop:
+            return
+
+
+def _rest_of_step(around: Sequence[ast.stmt]) -> tuple[list[ast.stmt], bool]:
+    """Return what a frame runs after the innermost of the statements, and whether that ends with a loop body."""
+    rest: list[ast.stmt] = []
+    for parent, child in reversed(list(pairwise(around))):
+        blocks = (block for _, block in ast.iter_fields(parent) if isinstance(block, list) and child in block)
+        block = next(blocks, [child])
+        rest += block[block.index(child) + 1 :]
+        if isinstance(parent, ast.For | ast.While) or isinstance(block[-1], ast.Continue | ast.Break):
+            return rest, True
+        if isinstance(parent, Function) or isinstance(block[-1], ast.Return):
+            break
+    return rest, False
+
+
+def _advanced(node: ast.AST, variables: Mapping[str, object], saved: Collection[int]) -> str | None:
+    """Return the name of the saved object whose method a node calls, or of the saved counter that it raises."""
+    match node:
+        case ast.Call(ast.Attribute(receiver, method)) if method in _ADVANCING_METHODS:
+            if (variable := variable_of(receiver)) is not None:
+                _, value = resolve(variable, variables)
+                return str(variable) if id(value) in saved and not isinstance(value, dict) else None
+        case ast.AugAssign(target) if (variable := variable_of(target)) is not None:
+            owner, value = resolve(variable, variables)
+            # A float may be a timer, or a sum that is only logged.
+            return str(variable) if id(owner) in saved and type(value) is int else None
+    return None
+
+
+def _method_name(node: ast.AST) -> str | None:
+    return node.func.attr if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) else None

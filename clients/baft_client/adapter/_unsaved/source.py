@@ -1,0 +1,53 @@
+"""Read the source of a running frame, and look up the variables that it names."""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import warnings
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from types import FrameType
+from typing import Any
+
+from baft_client.adapter._unsaved.assignments import Variable, lines_of
+from baft_client.adapter._unsaved.graph import Item, ObjectGraph
+
+__all__ = ["UNSET", "parse", "resolve", "statements_around", "text_of"]
+
+UNSET = object()
+
+
+def text_of(frame: FrameType) -> str:
+    """Return the source of a frame's module, which is empty if it cannot be read."""
+    return "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
+
+
+@lru_cache(maxsize=8)
+def parse(text: str) -> ast.Module:
+    """Return the syntax tree of a module."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # Python has shown them when it compiled the module.
+        return ast.parse(text)
+
+
+def statements_around(parent: ast.AST, line: int) -> Iterator[ast.stmt]:
+    """Yield the statements that contain a line, outermost first."""
+    for node in ast.iter_child_nodes(parent):
+        if isinstance(node, ast.stmt) and line in lines_of(node):
+            yield node
+            yield from statements_around(node, line)
+        elif isinstance(node, ast.ExceptHandler | ast.match_case):
+            yield from statements_around(node, line)
+
+
+def resolve(variable: Variable, variables: Mapping[str, object]) -> tuple[object, Any]:
+    """Return a variable's owner and its value, which may be `UNSET`, without running the script's code."""
+    owner, value = None, variables.get(variable.name, UNSET)
+    for key in variable.keys:
+        owner = value
+        if not isinstance(key, Item):
+            value = ObjectGraph.attributes(owner).get(key, UNSET)
+        else:
+            value = dict.get(owner, key.key, UNSET) if isinstance(owner, dict) else UNSET
+    return owner, value
