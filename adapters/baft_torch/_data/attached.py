@@ -14,8 +14,9 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler
 
+from baft_client.policy import Finding
 from baft_client.process._data_restore import restoring_data
 from baft_torch._data.length import length_of
 from baft_torch._data.libraries import library_of
@@ -25,6 +26,7 @@ from baft_torch._data.loader import (
     has_initial_iterator,
     is_map_style,
     stream_is_stateless,
+    unsaved_sampler,
 )
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.lost_state import report_copied, report_omitted, report_unrestored
@@ -70,6 +72,36 @@ class LoaderState:
         self.remove_iter_hook()
         self.skip_empty_pass = None
         self._pass.close()
+
+    def flaws(self, *, started_early: bool) -> Iterator[Finding]:
+        """Yield the reasons why a restart may not continue this loader. Call this after its first batch."""
+        loader = self._loader
+        flaw = partial(Finding, "loader_not_saved", "dataloader", remedy=f"{USE_BATCHES} instead")
+        if started_early:
+            yield flaw("the data loader was iterated before resume(), which makes a restart fail")
+        if (sampler := unsaved_sampler(loader)) is not None:
+            # The script may seed a sampler's own generator for each epoch.
+            is_shuffled = type(sampler) in (RandomSampler, SubsetRandomSampler) and sampler.generator is None
+            yield flaw(
+                f"the data loader's {type(sampler).__name__} has no state_dict(). If its order is random, a restart "
+                "repeats some samples and skips others",
+                is_evidence=is_shuffled and not getattr(sampler, "replacement", False),
+            )
+        elif self._has_stateless_stream():
+            problem = "the data loader's IterableDataset has no state_dict(), so a restart may repeat or skip samples"
+            yield flaw(problem, is_evidence=False)
+        elif self._base is not loader:
+            yield flaw(
+                "Accelerate's data loader reads ahead, so random transforms differ after a restart, and a loop that "
+                "saves its own epoch repeats that epoch when resumed at its last batch",
+                is_evidence=False,
+            )
+
+    def _has_stateless_stream(self) -> bool:
+        iterator = getattr(self._loader, "_iterator", None)
+        if iterator is None or not hasattr(self._loader, "next_iter_state"):
+            return False
+        return stream_is_stateless(self._loader, iterator.state_dict())
 
     def workers(self) -> Mapping[str, Any] | None:
         """Return the workers' states and the verdict, which differ between ranks even if their positions are equal."""

@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
 from math import inf
 from typing import Any
 
 import numpy as np
 import torch
 
+from baft_torch._data.job import DataJob
 from baft_torch._data.length import length_of
 from baft_torch._data.libraries import is_elastic, library_of
 from baft_torch._data.loader import (
@@ -30,8 +30,10 @@ from baft_torch._data.loader import (
 )
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.position import Position, Probes
+from baft_torch._data.read_ahead import ReadAheadWatch
 from baft_torch._data.replay import END
 from baft_torch._data.resume import resume_between_passes, resume_pass
+from baft_torch._data.unpositioned import LOADER_NOT_SAVED
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baftd.errors import FormatError, UsageError
@@ -40,8 +42,6 @@ __all__ = ["BatchCursor", "check_epochs"]
 
 VERSION = 2
 """Version of the saved position. Version 1, up to release 0.6.0, has no batch size and no cut epochs."""
-WATCHED_STEPS = 4
-"""Number of steps whose batches are counted, to recognize a loop that reads ahead."""
 
 _REGROUPED = "from the loader's own state, which divides the remaining samples into other batches"
 _PASS_KEYS = {
@@ -83,7 +83,7 @@ class _Position:
 class BatchCursor:
     """Tracks the position in one loader across calls and restarts."""
 
-    def __init__(self, warn: Callable[[str, str], None]) -> None:
+    def __init__(self, warn: Callable[[str, str], None], job: DataJob | None = None) -> None:
         self.loader: Any = None
         self.has_position = False
         self.saved_rng: Mapping[str, Any] | None = None
@@ -93,6 +93,7 @@ class BatchCursor:
         self.move_batch: Callable[[Any], Any] | None = None
         """Moves each batch to the device, in the place of Fabric's wrapper."""
         self._warn = warn
+        self._job = job or DataJob()
         self._pass: LoaderPass | None = None
         self._position = _Position()
         self._rewind: _Position | None = None
@@ -103,9 +104,8 @@ class BatchCursor:
         """Whether the position to restore belongs to a checkpoint that has no loader state from baftd."""
         self._is_exact = True
         """False if the saved run had other batches, so that replaying them would gain nothing."""
-        self._yielded = 0
-        """Number of batches that this run has yielded."""
-        self._yielded_by_step = [0]
+        self._has_yielded = False
+        self._read_ahead = ReadAheadWatch()
         self._in_loop_body = False
         self._is_endless = False
         self.is_fetching = False
@@ -152,8 +152,7 @@ class BatchCursor:
         """Mark all yielded batches as trained."""
         self._rewind = None
         self._checkpoint_rng = {}
-        if len(self._yielded_by_step) <= WATCHED_STEPS:
-            self._yielded_by_step.append(self._yielded)
+        if self._read_ahead.is_watching:
             self._check_read_ahead()
 
     def cut_epoch(self) -> None:
@@ -174,19 +173,15 @@ class BatchCursor:
         cut = self._position.index if self._position.is_cut else None
         stateful = _stateful_loader(self._pass.loader)
         previous = None if stateful is None else to_tree(stateful.state_dict(), "dataloader")
-        self._position = _Position(self.epoch + 1, previous_cut=cut, previous_epoch=previous)
+        current = Position(probes={} if cut is None else self._pass.own_state.probes_after_cut(self._position.current))
+        self._position = _Position(self.epoch + 1, previous_cut=cut, previous_epoch=previous, current=current)
 
     def _check_read_ahead(self) -> None:
-        """Warn if the first step took more batches than the following ones, as when it fills a queue."""
-        first, *later = (after - before for before, after in pairwise(self._yielded_by_step))
-        if len(later) == WATCHED_STEPS - 1 and first > max(later) == min(later):
-            self._warn(
-                "batches_read_ahead",
-                f"the first step took {first} batches from ckpt.batches(), and the next steps {later[0]} each. If the "
-                "loop reads ahead, a restart skips the batches that it has not trained yet. Wrap the loader in the "
-                "prefetcher and pass that to ckpt.batches(), or start the data at the step that resume() returns. "
-                "For a TorchRec pipeline, use ckpt.progress()",
-            )
+        launch = self._job.launch
+        if finding := self._read_ahead.end_step():
+            launch.report(finding, self._warn, "batches_read_ahead")
+        elif self._read_ahead.is_suspected:
+            launch.policy.doubt(LOADER_NOT_SAVED)
 
     def close(self) -> None:
         """Release the iterator, which stops its workers."""
@@ -205,7 +200,7 @@ class BatchCursor:
         if self._rewind is None and not self._restoring and self._pass is not None:
             saved["rng"] = {"generators": _rng.capture_generators(self._pass.generators)}
             seek = self._pass.between_passes() if self._pass.iterator is None else self._pass.saved_seek()
-            if self._pass.loads_position and position.index:
+            if self._pass.loads_position and position.index and current.loader is None:
                 saved["loader"] = to_tree(self.loader.state_dict(), "dataloader")
         optional = {"batch_probes": dict(current.probes), "batch_seek": seek}
         entries: dict[str, Any] = {"batches": saved, **{key: value for key, value in optional.items() if value}}
@@ -239,6 +234,7 @@ class BatchCursor:
         current.probes = {}
         position.previous_epoch = _if_elastic(position.previous_epoch)
         if layout_change:
+            position.batch_size = None  # so that a later resume rescales too, if this run never opens the loader
             current.seek = {}  # several ranks would get the same random transforms
         if layout_change and position.index:
             current.first_batch, self._is_exact = None, False
@@ -268,7 +264,7 @@ class BatchCursor:
     def validate(self, loader: Any, epochs: int) -> None:
         """Raise UsageError if `iterate(loader, epochs)` could not be resumed."""
         self.validate_loader(loader, "ckpt.batches()")
-        if self._yielded and epochs <= self.epoch:
+        if self._has_yielded and epochs <= self.epoch:
             self._warn(
                 "no_batches",
                 f"ckpt.batches(loader, {epochs}) yields nothing: epochs is the job's total, and {self.epoch} are done",
@@ -294,7 +290,7 @@ class BatchCursor:
         tracker = self._track(loader)
         if self._restoring and self.epoch + bool(self._position.index) <= epochs:
             with self._fetching():
-                self._restore(tracker)
+                self._restore(tracker, epochs)
         yield from self._fetch_until(tracker, epochs)
 
     def iterate_endlessly(self, loader: Any) -> Iterator[Any]:
@@ -306,7 +302,7 @@ class BatchCursor:
         self._is_endless = True
         if self._restoring:
             with self._fetching(), _rng.preserved(self.extra_generators):
-                self._restore(tracker)
+                self._restore(tracker, inf)
         return self._fetch_until(tracker, inf)
 
     @contextmanager
@@ -321,7 +317,7 @@ class BatchCursor:
         if self._pass is None or loader is not self.loader:
             self.close()
             self.loader, self._pass = loader, LoaderPass(loader, self._warn, self.extra_generators)
-            self._pass.replay.check_order()
+            self._pass.join(self._job, id(self))
         self.has_position = True
         self._pass.find_generators()
         return self._pass
@@ -333,7 +329,8 @@ class BatchCursor:
                 continue
             position, trained, self._in_loop_body = self._position, self._rewind is None, False
             if tracker.iterator is None:
-                position.current.seek = tracker.between_passes()
+                with self._fetching():
+                    position.current.seek = tracker.between_passes()
             rng = tracker.capture_rng()
             if trained:
                 self._rewind = replace(position, rng=rng, current=copy(position.current))
@@ -346,7 +343,8 @@ class BatchCursor:
                 position.current, position.length = tracker.position, length_of(loader)
                 position.batch_size = _batch_size_of(loader)
                 set_epoch(loader, position.epoch)
-                tracker.open()
+                with self._fetching():
+                    tracker.open()
             with self._fetching():
                 batch = tracker.fetch(rng if position.index else None)
             if batch is END:
@@ -360,7 +358,9 @@ class BatchCursor:
                     self._rewind = None
                 continue
             index = position.index
-            self._yielded += 1
+            self._has_yielded = True
+            if self._read_ahead.is_watching:
+                self._read_ahead.note_batch()
             self._in_loop_body = True
             self.saved_rng = None
             try:
@@ -381,9 +381,11 @@ class BatchCursor:
                 "code before ckpt.step(). If it belongs to the next step, take the batches from ckpt.iterate()",
             )
 
-    def _restore(self, tracker: LoaderPass) -> None:
+    def _restore(self, tracker: LoaderPass, epochs: float) -> None:
         """Restore the loader and the RNGs to the saved position."""
         position, loader = self._position, self.loader
+        is_reused = position.index > 0 and epochs > position.epoch + 1
+        tracker.compare_split(position.current.seek, is_saved_loader=is_reused, is_between_passes=not position.index)
         if self._is_foreign and position.index:
             self._complete_foreign_position()
         rng = {**tracker.capture_rng(), **(self._checkpoint_rng if position.index else {})}
@@ -403,7 +405,8 @@ class BatchCursor:
             current.loader = position.previous_epoch = None  # torchdata would replay it without restoring RNGs
         previous = None if tracker.can_load(current.loader) else position.previous_epoch
         # A wrapper may end its pass before the loader inside it does.
-        exhausted = stateful is base_loader(loader) or bool(previous and previous.get("_iterator_finished"))
+        was_read_to_end = stateful is base_loader(loader) and position.previous_cut is None
+        exhausted = was_read_to_end or bool(previous and previous.get("_iterator_finished"))
 
         def prepare() -> None:
             if previous is not None:
@@ -422,8 +425,10 @@ class BatchCursor:
         elif position.epoch:
             if previous is not None:
                 set_epoch(loader, position.epoch - 1)
-            state = from_tree(previous)
-            resume_between_passes(tracker, current.seek, stateful, state, exhausted=exhausted, may_be_reseeded=True)
+            state, cut = from_tree(previous), current.probes.get("cut")
+            resume_between_passes(
+                tracker, current.seek, stateful, state, exhausted=exhausted, may_be_reseeded=True, cut=cut
+            )
         tracker.set_rng(rng)
         position.rng = None
         self._restoring = False

@@ -12,14 +12,8 @@ from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.epoch_loop import is_epoch_name
 from baft_torch._data.attached import LoaderState
 from baft_torch._data.batches import BatchCursor
-from baft_torch._data.loader import (
-    USE_BATCHES,
-    base_loader,
-    stream_is_stateless,
-    unsaved_sampler,
-    unwrap_fabric,
-    watch_loader,
-)
+from baft_torch._data.job import DataJob
+from baft_torch._data.loader import USE_BATCHES, unwrap_fabric, watch_loader
 from baft_torch._data.other_loaders import OtherLoaders
 from baft_torch._data.train_pipeline import PipelineRunner
 from baft_torch._state.aux_state import walk_values
@@ -67,7 +61,8 @@ class DataState:
         self._warn = warn
         self._needs_batches = isinstance(loader, DataLoader) and not hasattr(loader, "state_dict")
         self.attached = None if loader is None or self._needs_batches else LoaderState(loader, warn)
-        self.cursor = BatchCursor(warn)
+        self.job = DataJob()
+        self.cursor = BatchCursor(warn, self.job)
         self._named: dict[str, BatchCursor] = {}
         """A saved position stays here until the script asks for it, which may be in a later phase of training."""
         self.nearest_extra: Mapping[str, Any] = {}
@@ -90,6 +85,11 @@ class DataState:
         self._unwatch[key] = watch_loader(self._loader if attached else loader, waits)
 
     @property
+    def cursors(self) -> list[BatchCursor]:
+        """The unnamed cursor and the named ones."""
+        return [self.cursor, *self._named.values()]
+
+    @property
     def is_fetching(self) -> bool:
         """Whether a loader whose position is saved is being read through baftd right now."""
         return self.cursor.is_fetching or any(cursor.is_fetching for cursor in self._named.values())
@@ -108,6 +108,7 @@ class DataState:
         if self.attached is not None:
             self.attached.close()
         self._others.close()
+        self.job.ranks.close()
         while self._unwatch:
             self._unwatch.popitem()[1]()
         self.attached = self._loader = None  # do not keep the loader's workers alive
@@ -147,7 +148,7 @@ class DataState:
 
     def _named_cursor(self, name: str) -> BatchCursor:
         if name not in self._named:
-            self._named[name] = BatchCursor(self._warn)
+            self._named[name] = BatchCursor(self._warn, self.job)
             self._named[name].extra_generators = self.cursor.extra_generators
         return self._named[name]
 
@@ -184,28 +185,12 @@ class DataState:
                 "directly, so its position cannot be saved.",
                 hint=f"{USE_BATCHES}.",
             )
-        problems = []
         if self.cursor.has_position and self.cursor.loader is None:
-            problems.append("the checkpoint has a data position from ckpt.batches(), which this run has not used")
-        if self.attached is not None:
-            if self._started_early:
-                problems.append("the data loader was iterated before resume(), which makes a restart fail")
-            if (sampler := unsaved_sampler(self._loader)) is not None:
-                problems.append(
-                    f"the data loader's {type(sampler).__name__} has no state_dict(). If its order is random, a "
-                    "restart repeats some samples and skips others"
-                )
-            elif self._has_stateless_stream():
-                problems.append(
-                    "the data loader's IterableDataset has no state_dict(), so a restart may repeat or skip samples"
-                )
-            elif base_loader(self._loader) is not self._loader:
-                problems.append(
-                    "Accelerate's data loader reads ahead, so random transforms differ after a restart, and a loop "
-                    "that saves its own epoch repeats that epoch when resumed at its last batch"
-                )
-        for problem in problems:
+            problem = "the checkpoint has a data position from ckpt.batches(), which this run has not used"
             self._warn("dataloader_not_resumable", f"{problem}. {USE_BATCHES} instead")
+        if self.attached is not None:
+            for finding in self.attached.flaws(started_early=self._started_early):
+                self.job.launch.report(finding, self._warn, "dataloader_not_resumable")
 
     def check_extra(self, extra: Mapping[str, object]) -> None:
         """Report a training loader in `extra`: nothing undoes the seed that its iterator draws after a resume."""
@@ -219,12 +204,6 @@ class DataState:
                     f"extra.{name} is a DataLoader, whose iterator draws a seed again after a restart, so later random "
                     f"numbers on the CPU differ. Pass it as attach(dataloader=) instead{NEW_JOB_NAME}",
                 )
-
-    def _has_stateless_stream(self) -> bool:
-        iterator = getattr(self._loader, "_iterator", None)
-        if iterator is None or not hasattr(self._loader, "next_iter_state"):
-            return False
-        return stream_is_stateless(self._loader, iterator.state_dict())
 
     def state(self) -> dict[str, Any]:
         """Return the entries for the auxiliary state."""
@@ -253,6 +232,7 @@ class DataState:
         """Load the entries of `state()`, and call `restore_rng` at the point where the loader needs it."""
         self.load_other_loaders(aux_state)
         self._loaded = self._runner.loaded = aux_state
+        self.job.expect(saved_positions(aux_state).values())
         if self.attached is not None and "loader" in aux_state:
             self.attached.load(aux_state["loader"], restore_rng, aux_state.get("loader_workers"))
         else:
@@ -271,6 +251,7 @@ class DataState:
             keep_state: Whether the loaders' own states are valid in the new layout.
             layout_change: Why the ranks now get other batches, or "" if they do not.
         """
+        self.job.expect(saved_positions(aux_state).values())
         for name, entries in saved_positions(aux_state).items():
             cursor = self.cursor if name is None else self._named_cursor(name)
             saved = entries["batches"]
@@ -289,6 +270,8 @@ class DataState:
         if position is not None and not self.cursor.has_position:
             self.cursor.start_at(*position)
         self._resumed_step = step
+        if step:
+            self.job.ranks.on_resume()
         self._others.start(())
         attached = self.attached
         self._started_early = attached is not None and attached.started

@@ -173,6 +173,9 @@ class RecordingFetcher:
             raise StopIteration
         if self._pending and not self._delay:
             self._apply_pending(self._pending, indices)
+        elif self._pending == b"" and not self._delay and self.restore.delays.get(self._worker):
+            self._set_generators(self._initial_generators)  # a seek's discarded batches may have used them first
+            self._used_generators = set()
         self._delay -= 1
         self._next_index += 1 if self.report is not None else getattr(get_worker_info(), "num_workers", 1)
         began = perf_counter()

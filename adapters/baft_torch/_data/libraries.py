@@ -52,7 +52,8 @@ class Library:
             self.continue_pass(state)
             iterator = iter(self._loader)
         # Samplers and datasets may apply a loaded state at their first fetch, which must not be the next pass's.
-        if exhausted or is_map_style(self._loader):
+        # Workers have read ahead from the sampler, as far as they had when the saved run left the pass.
+        if exhausted or (is_map_style(self._loader) and not self._loader.num_workers):
             next(iterator, None)
 
     def after_first_fetch(self) -> None:

@@ -35,7 +35,7 @@ __all__ = [
     "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_instance",
     "is_map_style", "is_persistent", "is_reiterable", "is_torch_loader", "loading_roots", "prepared_loader",
     "reseed_collator", "set_epoch", "stream_is_stateless", "unsaved_sampler", "unwrap_fabric", "watch_loader",
-    "workers_of", "wrapped_loader",
+    "workers_of", "wrapped_loader", "wrapped_samplers",
 ]  # fmt: skip
 
 USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
@@ -149,7 +149,7 @@ def has_state(loader: Any) -> bool:
 
 def can_load_position(loader: Any) -> bool:
     """Return True if the loader's own state is that of the next batch. Accelerate's loaders are one batch ahead."""
-    is_hidden = base_loader(loader) is not loader or _wrapped_samplers(loader)
+    is_hidden = base_loader(loader) is not loader or wrapped_samplers(loader)
     return has_state(loader) and not is_hidden and unsaved_sampler(loader) is None
 
 
@@ -195,7 +195,7 @@ def generators_of(loader: Any) -> dict[str, torch.Generator]:
     parts = {**components(loader), "sampler": getattr(loader, "sampler", None), "collator": _collator(loader)}
     if getattr(parts["collator"], "generator", None) is None:
         reseed_collator(loader)
-    for path, sampler in _wrapped_samplers(loader).items():
+    for path, sampler in wrapped_samplers(loader).items():
         parts |= {f"{path}.{name}": part for name, part in components(sampler).items()}
     found = {path: getattr(part, "generator", None) for path, part in parts.items()}
     for path, part in components(inner_loader(loader)).items():  # a prefetcher may hide them
@@ -219,7 +219,7 @@ def _collator(loader: Any) -> Any:
     return getattr(collator, "data_collator", collator)  # Trainer wraps it to remove columns
 
 
-def _wrapped_samplers(loader: Any) -> dict[str, Any]:
+def wrapped_samplers(loader: Any) -> dict[str, Any]:
     """Return the samplers inside Lightning's DistributedSamplerWrapper, which hides their state, by path."""
     parts = components(loader).items()
     return {path: part._sampler for path, part in parts if type(part).__name__ == "_DatasetSamplerWrapper"}

@@ -5,17 +5,19 @@ Tracking draws no random numbers, so a run yields the same batches as it would w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from time import perf_counter
 from typing import Any
 
+from baft_client.policy import Finding
 from baft_client.process._data_restore import ReplayEstimate
 from baft_torch._data.changes.samplers import SamplerWatch
 from baft_torch._data.digest import batch_digest, quick_digest
 from baft_torch._data.holdings import find_slots, is_opaque_iterator
+from baft_torch._data.job import DataJob
 from baft_torch._data.late_resume import is_extrapolated
 from baft_torch._data.length import length_of
 from baft_torch._data.loader import (
@@ -36,9 +38,9 @@ from baft_torch._data.pass_counts import read_pass_counts
 from baft_torch._data.position import VERSION, Mark, Position, RngState
 from baft_torch._data.recorder import recorder_of, recording
 from baft_torch._data.replay import END, LoaderReplay
+from baft_torch._data.split import SplitWatch
 from baft_torch._data.verdict import STATELESS, Verdict, Way
 from baft_torch._data.wrappers import WrapperCheck
-from baft_torch._dist.group import collective_timeout
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree
 from baftd.checkpoint.serialization.state_tree import validate
@@ -55,6 +57,12 @@ _STREAM = (
 )
 _PREPARED_STREAM = (
     "a stream that Accelerate has prepared cannot skip batches. Use an indexed dataset, or shorter epochs"
+)
+_UNORDERED = Finding(
+    "loader_not_saved",
+    "in_order",
+    "the loader has in_order=False, so a resume would repeat some batches and skip others",
+    "Set it to True",
 )
 _UNRECORDED = (
     "the loader's iterator was created before baftd could follow it. Do not start it before resume(), and turn off "
@@ -79,7 +87,9 @@ class LoaderPass:
         self.iterator: Iterator[Any] | None = None
         self.may_replay = True
         """If False, an indexed dataset skips its trained batches even where only a replay would be exact."""
-        self.timeout = collective_timeout()
+        self.job = DataJob()
+        self._split = SplitWatch()
+        self._restored_rng = b""
         self.seek_failed = False
         self.warn = warn
         self._inner = inner_loader(loader)
@@ -98,12 +108,18 @@ class LoaderPass:
         self._is_persistent = is_persistent(loader)
         self._checks_output = self.recorder is not None and not self.wrapper.is_known
         """Whether marks have the digest of the batch that the loop received, besides those from the workers."""
-        self._estimate = ReplayEstimate(warn, self.timeout)
+        self._estimate = ReplayEstimate(warn)
         self._has_yielded = False
         self._count = 0
         self._seconds = 0.0
         """The time that reading this pass again would take."""
         self._length: int | None = None
+
+    def join(self, job: DataJob, key: Hashable, created_from: RngState | None = None) -> None:
+        """Become the job's loader of this `key`. `created_from` is the RNG state from which a restart creates it."""
+        self.job, self._split = job, job.splits[key]
+        self._restored_rng = b"" if created_from is None else created_from["torch"]
+        self._split.observe(self.loader, job.launch)
 
     def close(self) -> None:
         """Remove the instrumentation. The pass can go on, as it does if auto-attach gives up."""
@@ -148,8 +164,10 @@ class LoaderPass:
         position = self.position
         if rng is None:
             rng = self._capture_rng_for_fetch()
+        position.loader = None
         if not position.index:
             position.first_fetch_rng = rng
+            self._check_loader()
         if self.loads_position:
             batch = self.own_state.fetch(self.batches(), position.index, position.probes, self.generators)
         else:
@@ -173,9 +191,22 @@ class LoaderPass:
         verdict = self.verdict()
         start_counts = position.seek.get("start_counts") or position.seek.get("next_counts")
         position.seek = self._seek_after(batch, rng, verdict) | _seek_entry("start_counts", start_counts)
+        if self._split.record:
+            position.seek |= self._split_entry()
         if self._estimate.is_due(self._seconds) and (reason := self._why_replayed(verdict)):
             self._estimate.report(reason)
         return batch
+
+    def _check_loader(self) -> None:
+        """Report why a resume of this pass would train other samples."""
+        launch = self.job.launch
+        self._split.observe(self.loader, launch)
+        self._split.check_seeded(launch, self.warn, self._restored_rng or launch.rng)
+        if not self._has_yielded and workers_of(self.loader) > 1 and not getattr(self._inner, "in_order", True):
+            launch.report(_UNORDERED, self.warn, "dataloader_inexact")
+
+    def _split_entry(self) -> dict[str, Any]:
+        return _seek_entry("split", self._split.state(self.job.launch))
 
     def _capture_rng_for_fetch(self) -> RngState:
         """Capture the RNGs that the next fetch may draw from, as far as a resume repeats that fetch."""
@@ -213,7 +244,7 @@ class LoaderPass:
 
     def between_passes(self) -> dict[str, Any]:
         """End the pass, even if it has batches left. Return the `Position.seek` from which the next one begins."""
-        seek = self._finish_recording()
+        seek = self._finish_recording() | self._split_entry()
         return seek if self.loads_position else seek | _seek_entry("next_counts", read_pass_counts(self.loader))
 
     def _finish_recording(self) -> dict[str, Any]:
@@ -289,7 +320,7 @@ class LoaderPass:
         """Return `Position.seek` after a fetch."""
         recorder, previous = self.recorder, self.position.seek
         if recorder is None or not recorder.recent:
-            return {}
+            return _seek_entry("verdict", verdict.to_state()) if self.loads_position else {}  # for its time
         seek: dict[str, Any] = {"version": VERSION, "verdict": verdict.to_state()}
         if self._is_persistent or not recorder.workers:
             seek["start"] = recorder.saved_workers(at_start=True)
@@ -327,15 +358,15 @@ class LoaderPass:
         """Return why a resume would read this pass again and what to do about it, or "" if it would not."""
         if self.loads_position and not self.own_state.is_stateless:
             omitted = self.own_state.worth_replaying(self.own_state.omitted(verdict))
-            may_replay = self.may_replay and self.own_state.can_replay(self.position)
-            is_replayed = omitted.way(None, may_replay=may_replay) is Way.REPLAY
-            return omitted.format_forecast(self.timeout) if is_replayed else ""
+            is_worth_its_time = omitted.insists or self.own_state.is_quick(omitted)
+            may_replay = self.may_replay and self.own_state.can_replay(self.position, lambda: is_worth_its_time)
+            return omitted.format_forecast() if omitted.way(may_replay=may_replay) is Way.REPLAY else ""
         if self.can_skip and not (self.may_replay and self.is_indexed):
             return ""
         if obstacle := self._why_unmarked():
             return obstacle
-        if verdict.way(None, may_replay=self.may_replay) is Way.REPLAY:  # the text covers the timeout
-            return verdict.format_forecast(self.timeout)
+        if verdict.way(may_replay=self.may_replay) is Way.REPLAY:
+            return verdict.format_forecast()
         return f"the last resume could not skip them. {STATELESS.capitalize()}" if self.seek_failed else ""
 
     def _why_unmarked(self) -> str:
@@ -356,9 +387,18 @@ class LoaderPass:
 
     # ------------------------------------------------------------ resume
 
+    def compare_split(
+        self, seek: Mapping[str, Any], *, is_saved_loader: bool = True, is_between_passes: bool = False
+    ) -> None:
+        """Raise NotResumable if the loader selects other samples than at a saved position. See `SplitWatch.compare`."""
+        known = {"is_saved_loader": is_saved_loader, "is_between_passes": is_between_passes}
+        self._split.compare(seek.get("split"), self.job.launch, self.warn, **known)
+
     def continue_at(self, saved: Position, verdict: Verdict) -> None:
         """Go on tracking from a position that a resume has reached."""
-        self.position = replace(saved, loader=None, probes=dict(saved.probes))
+        state = saved.loader if self.can_load(saved.loader) else None
+        self.position = replace(saved, loader=state, probes=dict(saved.probes))
+        self.position.seek = {key: value for key, value in saved.seek.items() if key != "split"} | self._split_entry()
         self._seconds = verdict.seconds if is_extrapolated() else max(self._seconds, verdict.seconds)
         if self.recorder is not None and "start" in saved.seek:
             self.recorder.continue_pass(saved.seek["start"], saved.seek.get("latest"))

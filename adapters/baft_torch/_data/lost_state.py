@@ -18,17 +18,10 @@ __all__ = [
 ]  # fmt: skip
 
 
-def report_forced_seek(tracker: LoaderPass, verdict: Verdict, *, may_replay: bool) -> None:
+def report_forced_seek(tracker: LoaderPass, verdict: Verdict) -> None:
     """Report that batches are skipped although the `verdict` asks for a replay."""
     loss = f"{verdict.format_cause()}, and that state is lost, so later batches may differ"
-    if not may_replay:
-        tracker.replay.inexact(f"the trained batches are skipped, because replay_data is False. However, {loss}")
-        return
-    tracker.replay.inexact(
-        f"the trained batches are skipped, because reading them again would take {verdict.seconds:.0f} s, "
-        f"and collectives time out after {tracker.timeout:g} s. However, {loss}. Raise that timeout, or "
-        'declare the state as "cache" or "replay" in baft_state'
-    )
+    tracker.replay.inexact(f"the trained batches are skipped, because replay_data is False. However, {loss}")
 
 
 def report_unverified(tracker: LoaderPass, paths: list[str]) -> None:

@@ -15,7 +15,7 @@ from math import ceil, inf
 from types import GeneratorType
 from typing import Any, Literal
 
-from baft_client.process._data_restore import restoring_data
+from baft_client.process._data_restore import SLOW_REPLAY, restoring_data
 from baft_client.process._pauses import pause_while, working
 from baft_torch._data.changes.code import is_in_state_dict
 from baft_torch._data.digest import batch_digest
@@ -52,9 +52,7 @@ SHORT_REPLAY_BATCHES = 100
 """Up to this position a stream is replayed whatever its probe says, because that is quick and needs no trust."""
 
 MAX_REPLAY_BATCHES = 10_000
-"""Beyond this position, a state that fails its probe is loaded anyway, because a pass over a stream may take weeks.
-The limit is a count and not a time, so that ranks that read the same data make the same choice.
-"""
+"""Beyond this position, a stream is replayed only if that is quick or declared, because its pass may take weeks."""
 
 _LOADER_PARTS = ("dataset", "collate_fn", "wrapper")
 _REGROUPED = "the loader divides the rest of this epoch into other batches, because its layout has changed"
@@ -118,6 +116,24 @@ class OwnState:
             probes["latest" if index else "first"] = {**probe, "batch": digest}
         return batch
 
+    def probes_after_cut(self, position: Position) -> Probes:
+        """Return the probes to keep between two passes, if the script has left the first one at `position`.
+
+        The state at that position is not enough. Some loaders apply it at their next fetch, which must not be the next
+        pass's. Others begin each pass where the previous one was left, and would lose a batch to an additional fetch.
+        """
+        probe = position.probes.get("latest") or position.probes.get("first", {})
+        if self._library.is_known or not (self._can_probe and "index" in probe):
+            return {}
+        return {"cut": {**probe, "remaining": position.index - probe["index"]}}
+
+    def repeat_cut(self, probe: Mapping[str, Any]) -> None:
+        """Read the last batches of a pass that the script has left early, and leave it in the same way."""
+        iterator = self._load_probe(probe, None, probe.get("workers"))
+        with restoring_data() as progress:
+            for done, _ in enumerate(islice(iterator, probe["remaining"]), 1):
+                progress.advance(done, probe["remaining"])
+
     def omitted(self, verdict: Verdict) -> Verdict:
         """Return the findings that the loader's state does not cover.
 
@@ -144,17 +160,23 @@ class OwnState:
             return omitted
         return omitted.select(lambda path, finding: finding.cause == "declared" or path.startswith(_LOADER_PARTS))
 
-    def can_replay(self, position: Position) -> bool:
+    def can_replay(self, position: Position, is_worth_its_time: Callable[[], bool]) -> bool:
         """Return True if a resume may read the pass again in order to rebuild omitted state."""
-        is_too_far = self._is_stream and bool(self._why_not_replayed(position))
-        return self._library.allows_retries and "first" in position.probes and not is_too_far
+        if not (self._library.allows_retries and "first" in position.probes):
+            return False
+        return not (self._is_stream and self._why_not_replayed(position, is_worth_its_time))
+
+    def is_quick(self, verdict: Verdict) -> bool:
+        """Return True if a replay is known to take little time. `baftd check` must assume the epoch's end."""
+        is_known = verdict.seconds > 0 and not (check_directory() and length_of(self._loader) is None)
+        return is_known and verdict.seconds <= SLOW_REPLAY
 
     def is_before_probe(self, batches: int) -> bool:
         """Return True if a stream's state after this many batches is too early for any probe to have tested it."""
         return self._is_stream and self._can_probe and 0 < batches <= self._first_full_round
 
-    def resume(self, target: Target, *, needs_replay: bool) -> Iterator[Any]:
-        """Return an iterator at a position that has the loader's state."""
+    def resume(self, target: Target, is_worth_its_time: Callable[[], bool], *, needs_replay: bool) -> Iterator[Any]:
+        """Return an iterator at a position that has the loader's state. The function decides on a late replay."""
         position = target.position
         if self._library.regroups(position.loader):
             self._replay.inexact(_REGROUPED)
@@ -162,14 +184,14 @@ class OwnState:
             return self._load_saved(position)
         if not self._library.allows_retries:
             return self._resume_in_one_pass(target)
-        replays_first = self._is_short(position) or (needs_replay and self.can_replay(position))
+        replays_first = self._is_short(position) or (needs_replay and self.can_replay(position, is_worth_its_time))
         if replays_first and (iterator := self._try_from("first", target)) is not None:
             return iterator
         is_approximate = self._library.is_approximate(position.loader)
         if self._is_stream and not is_approximate and (iterator := self._try_from("latest", target)) is not None:
             return iterator
         if is_approximate or not self._trusts_state(position):
-            if limit := self._why_not_replayed(position):
+            if limit := self._why_not_replayed(position, is_worth_its_time):
                 self.report_incomplete(limit)
             elif not replays_first and (iterator := self._try_from("first", target)) is not None:
                 return iterator
@@ -188,13 +210,18 @@ class OwnState:
             return False  # its states are comparable
         return not self.fails_probe(position.probes, position.iter_rng)
 
-    def _why_not_replayed(self, position: Position) -> str:
-        limit = f"Only the first {MAX_REPLAY_BATCHES} batches of an epoch are replayed instead"
-        if position.index > MAX_REPLAY_BATCHES:
+    def _why_not_replayed(self, position: Position, is_worth_its_time: Callable[[], bool]) -> str:
+        is_late = position.index > MAX_REPLAY_BATCHES
+        may_be_late = bool(check_directory()) and (length_of(self._loader) or inf) > MAX_REPLAY_BATCHES
+        if not (is_late or may_be_late) or is_worth_its_time():
+            return ""
+        limit = (
+            f"Only the first {MAX_REPLAY_BATCHES} batches of an epoch are replayed instead, and later ones if that "
+            'takes under a minute. To replay in any case, set baft_state = {"buffer": "replay"} on the dataset'
+        )
+        if is_late:
             return limit
-        if check_directory() and (length_of(self._loader) or inf) > MAX_REPLAY_BATCHES:
-            return f"{limit}. The check assumes a later batch, unless len() of the loader rules that out"
-        return ""
+        return f"{limit}. The check assumes a later batch, unless len() of the loader rules that out"
 
     def fails_probe(self, probes: Probes, iter_rng: RngState | None) -> bool:
         """Return True if the latest probe's state does not lead to its batch. This moves the loader."""

@@ -18,7 +18,7 @@ RngState = Mapping[str, Any]
 Probes = dict[str, dict[str, Any]]
 """The "first" and the "latest" recorded fetch of a pass. Each has the loader's encoded "state" and the "rng" state
 before the fetch, the digest of its "batch", and optionally the states of the "workers". Releases up to 0.5.0 did not
-save the batch's "index".
+save the batch's "index". After a pass that was left early, "cut" is its last probe, with the "remaining" batches.
 """
 
 
@@ -56,7 +56,9 @@ class Position:
     workers_running: bool = False
     """Persistent workers existed when the pass began."""
     loader: Any = None
-    """The loader's own `state_dict()`, which the front end reads when it saves."""
+    """The loader's own `state_dict()`, which the front end reads when it saves. It stays from a resume until the next
+    fetch, because a loader may report an outdated state until then.
+    """
     probes: Probes = field(default_factory=dict)
     seek: Mapping[str, Any] = field(default_factory=dict)
     """Empty up to release 0.4.0. Otherwise it has a "version", and those of these keys that apply to the loader:
@@ -67,6 +69,7 @@ class Position:
     - "rngs": the training process's RNG states before its latest fetches.
     - "start_counts", "next_counts": the stream's `pass_counts` before this pass and, between passes, before the next.
     - "new": between passes, whether the script may create a new loader for the next one.
+    - "split": the record of a `SplitWatch`, since release 0.7.0.
     """
 
     @property

@@ -241,8 +241,12 @@ class Recorder:
 
     def finish_pass(self) -> None:
         """Take the batches that persistent workers have loaded ahead, because the next pass begins after those."""
-        loader, iterator = self._loader(), self._iterator()
-        if not is_persistent(loader) or has_state(loader) or self.has_finished or iterator._shutdown:
+        if not has_state(self._loader()):  # that would change its state, so it waits for the next pass
+            self._drain()
+
+    def _drain(self) -> None:
+        iterator = self._iterator()
+        if not is_persistent(self._loader()) or self.has_finished or iterator._shutdown:
             return
         if self.thread in (0, threading.get_ident()):
             try:
@@ -305,9 +309,11 @@ class Recorder:
                 self._accept(loaded.record)
             return loaded.batch if loaded.record.has_batch else kind._next_data(reference())
 
-        def reset(*args: Any, **kwargs: Any) -> None:
+        def reset(loader: Any, first_iter: bool = False, **kwargs: Any) -> None:
+            if self.is_claimed and has_state(loader) and not first_iter and self._iterator is reference:
+                self._drain()
             self._begin_pass()
-            kind._reset(reference(), *args, **kwargs)
+            kind._reset(reference(), loader, first_iter, **kwargs)
 
         vars(iterator).update(_collate_fn=fetcher, _next_index=next_index, _process_data=process_data, _reset=reset)
 

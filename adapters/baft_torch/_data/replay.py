@@ -7,7 +7,7 @@ from typing import Any
 
 from baft_client.process._data_restore import restoring_data
 from baft_torch._data.digest import batch_digest
-from baft_torch._data.loader import components, inner_loader, is_map_style, workers_of
+from baft_torch._data.loader import components, is_map_style
 from baft_torch._data.position import RngState, Target
 from baft_torch._state import rng as _rng
 from baftd.checkpoint.serialization.state_tree import encode
@@ -36,11 +36,6 @@ class LoaderReplay:
         self._loader = loader
         self._warn = warn
         self._set_rng = set_rng
-
-    def check_order(self) -> None:
-        """Report a loader that yields batches in the order in which its workers finish them."""
-        if workers_of(self._loader) and not getattr(inner_loader(self._loader), "in_order", True):
-            self.inexact("the loader has in_order=False, so a resume may repeat or skip batches. Set it to True")
 
     def report_worker_rng(self) -> None:
         """Report that the workers do not continue with the random numbers of the saved run."""

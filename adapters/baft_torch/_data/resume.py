@@ -8,8 +8,6 @@ to *seek*, which skips the trained batches in the sampler.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
-from time import monotonic
 from typing import Any
 
 from baft_client.process._data_restore import restoring_data
@@ -33,9 +31,6 @@ from baft_torch._data.seek import Seeker
 from baft_torch._data.verdict import STATELESS, Verdict, Way, format_paths
 
 __all__ = ["resume_between_passes", "resume_pass"]
-
-TIMED_SHARE = 0.1
-"""A replay of unknown length runs for this share of the collectives' timeout before its total time is estimated."""
 
 _NEW_LOADER = (
     "the next epoch continues with the saved persistent workers. If the script creates a loader for each epoch, its "
@@ -70,8 +65,8 @@ def resume_pass(
         may_end_early: Whether the pass may have fewer batches than the position says.
     """
     check_version(saved.seek)
-    tracker.replay.check_order()
-    with restoring_data():
+    tracker.compare_split(saved.seek)
+    with tracker.job.ranks.restoring(), restoring_data():
         tracker.count_batches()
         verdict = read_verdict(tracker.loader, saved.seek)
         if tracker.can_load(saved.loader):
@@ -100,14 +95,17 @@ def resume_between_passes(
     *,
     exhausted: bool = True,
     may_be_reseeded: bool = False,
+    cut: Mapping[str, Any] | None = None,
 ) -> None:
     """Restore what the saved pass carries into the next: the workers, and the `state` of the stateful `owner`.
 
-    `may_be_reseeded` says that the script may already have prepared the dataset for the next pass.
+    `may_be_reseeded` says that the script may already have prepared the dataset for the next pass. `cut` is
+    the probe from `OwnState.probes_after_cut`, if there is one.
     """
     check_version(seek)
+    tracker.compare_split(seek)
     recorder, workers = tracker.recorder, seek.get("latest")
-    with restoring_data():
+    with tracker.job.ranks.restoring(), restoring_data():
         carried = read_verdict(tracker.loader, seek).select(lambda _, finding: finding.outlives_pass)
         report_lost(tracker, carried if state is None else tracker.own_state.omitted(carried))
         if recorder is not None and is_persistent(tracker.loader):
@@ -116,7 +114,9 @@ def resume_between_passes(
                 tracker.replay.report_worker_rng()
             elif seek.get("new"):
                 tracker.replay.inexact(_NEW_LOADER)
-        if state is not None:
+        if state is not None and cut is not None:
+            tracker.own_state.repeat_cut(cut)
+        elif state is not None:
             library_of(owner).end_pass(state, exhausted=exhausted)
         load_pass_counts(tracker.loader, seek.get("next_counts", {}))
         if recorder is not None:
@@ -134,13 +134,18 @@ def _resume_from_own_state(tracker: LoaderPass, target: Target, verdict: Verdict
     omitted = verdict_for_check(tracker.own_state.omitted(verdict), target.position, tracker.loader)
     if target.position.index <= SHORT_REPLAY_BATCHES:  # a load cannot be undone if the set-up turns out to differ
         omitted = omitted.distrusting_set_up()
-    way = tracker.own_state.worth_replaying(omitted).way(tracker.timeout, may_replay=tracker.may_replay)
-    tracker.iterator = tracker.own_state.resume(target, needs_replay=way is Way.REPLAY)
+    way = tracker.own_state.worth_replaying(omitted).way(may_replay=tracker.may_replay)
+
+    def is_worth_its_time() -> bool:
+        is_quick = tracker.own_state.is_quick(omitted)
+        return tracker.may_replay and (omitted.insists or tracker.job.ranks.agree("is_quick", is_quick))
+
+    tracker.iterator = tracker.own_state.resume(target, is_worth_its_time, needs_replay=way is Way.REPLAY)
     if tracker.own_state.has_replayed:
         is_repeatable = not tracker.replay.shared_rngs
         report_unverified(tracker, omitted.unconfirmed(tracker.verdict(), is_repeatable=is_repeatable))
     elif way is Way.FORCED_SEEK and omitted.unsaved:
-        report_forced_seek(tracker, omitted, may_replay=tracker.may_replay)
+        report_forced_seek(tracker, omitted)
     else:
         report_lost(tracker, omitted)
 
@@ -153,13 +158,13 @@ class _Resume:
         self._seeker = seeker
         self._target = target
         self._saved = target.position
-        self._verdict = verdict_for_check(verdict, target.position, tracker.loader)
+        self._verdict = verdict
         self._may_replay = exact and tracker.may_replay and tracker.is_indexed
         self._mark: Mark | None = self._saved.seek.get("mark") if exact and tracker.can_restart else None
 
     def run(self) -> None:
         """Leave the tracker's iterator at the target."""
-        way = self._verdict.way(self._tracker.timeout, may_replay=self._may_replay)
+        way = self._verdict.way(may_replay=self._may_replay)
         mark = self._mark if self._mark and self._seeker.skipped_for(self._mark) else None
         if "mark" in self._saved.seek and self._tracker.can_restart and way is not Way.REPLAY:
             report_to_check(is_too_early=mark is None)
@@ -170,7 +175,7 @@ class _Resume:
         elif way is Way.FORCED_SEEK:
             self._force_seek(mark)
         else:
-            self._replay_to(mark)
+            self._replay()
 
     def _resume_without_mark(self) -> None:
         if self._may_replay:
@@ -219,7 +224,7 @@ class _Resume:
             self._resume_without_mark()
             return
         if self._verdict.unsaved:
-            report_forced_seek(self._tracker, self._verdict, may_replay=self._may_replay)
+            report_forced_seek(self._tracker, self._verdict)
         elif not self._has_same_workers(mark):
             self._report(["num_workers has changed, so random transforms differ" if result.problem else ""])
         elif result.problem:
@@ -249,9 +254,6 @@ class _Resume:
         return bool(mark["workers"]["count"] == workers_of(self._tracker.loader))
 
     # ------------------------------------------------------------ replaying
-
-    def _replay_to(self, mark: Mark) -> None:
-        self._replay()
 
     def _replay(self) -> None:
         self._finish_replay(self._discard(self._seeker.restart()))
@@ -285,34 +287,12 @@ class _Resume:
         return found
 
 
-class _SlowReplay(Exception):
-    pass
-
-
 class _UnjudgedResume(_Resume):
-    """A resume from release 0.5.0, which saved neither what loading had changed nor how long it had taken."""
+    """A resume from release 0.5.0, which did not save what loading had changed."""
 
     def __init__(self, tracker: LoaderPass, seeker: Seeker, target: Target, epoch: int, *, exact: bool) -> None:
         super().__init__(tracker, seeker, target, guess_verdict(tracker.loader), exact=exact)
         self._is_first_pass = epoch == 0
-
-    def _replay_to(self, mark: Mark) -> None:
-        try:
-            self._finish_replay(self._discard(self._timed(self._seeker.restart(may_retry=True))))
-        except _SlowReplay:
-            self._force_seek(mark)
-
-    def _timed(self, batches: Iterator[Any]) -> Iterator[Any]:
-        timeout = self._tracker.timeout
-        began = None
-        for count, batch in enumerate(batches):
-            began = monotonic() if began is None else began  # the first batch waits for the workers to start
-            elapsed = monotonic() - began
-            if count and timeout is not None and elapsed > TIMED_SHARE * timeout:
-                self._verdict = replace(self._verdict, seconds=elapsed / count * self._saved.index)
-                if self._verdict.way(timeout, may_replay=True) is Way.FORCED_SEEK:
-                    raise _SlowReplay
-            yield batch
 
     def _find_changed_state(self, changed_early: frozenset[str]) -> str:
         return ""  # it seeks only if there is no writable state

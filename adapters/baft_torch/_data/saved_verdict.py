@@ -18,8 +18,10 @@ _UNJUDGED = {"the dataset or the collator": Finding("uncomparable", None, outliv
 
 def read_verdict(loader: Any, seek: Mapping[str, Any]) -> Verdict:
     """Return the verdict in a `Position.seek`, or an empty one if there is none."""
-    if "verdict" not in seek or not is_torch_loader(inner_loader(loader)):
+    if "verdict" not in seek:
         return Verdict()
+    if not is_torch_loader(inner_loader(loader)):
+        return Verdict(seconds=seek["verdict"]["seconds"])
     return _apply(declarations_of(loader), Verdict.from_state(seek["verdict"]))
 
 

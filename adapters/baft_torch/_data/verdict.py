@@ -47,10 +47,9 @@ class Verdict:
     seconds: float = 0.0
     """The time that a replay up to the position would take."""
 
-    def way(self, timeout: float | None, *, may_replay: bool) -> Way:
-        """Choose how to resume a loader that can skip. `timeout` is how long other ranks wait, if there are any."""
-        outlasts_timeout = timeout is not None and self.seconds > timeout
-        if not may_replay or (outlasts_timeout and not self.insists):
+    def way(self, *, may_replay: bool) -> Way:
+        """Choose how to resume a loader that can skip."""
+        if not may_replay:
             return Way.FORCED_SEEK
         return Way.REPLAY if self.unsaved else Way.SEEK
 
@@ -120,17 +119,9 @@ class Verdict:
             causes.append(f"baftd cannot tell whether loading changes {format_paths(uncomparable)}")
         return ", and ".join(causes)
 
-    def format_forecast(self, timeout: float | None) -> str:
+    def format_forecast(self) -> str:
         """Say during training why a resume would replay, and what to do about it."""
-        if self.insists:
-            return f"{self.format_cause()}. Allow for that time in the timeout of collectives"
-        text = f"{self.format_cause()}. {format_declaration(self.unsaved)}"
-        if timeout is None:
-            return text
-        return (
-            f'{text}. If it does, declare "replay" instead: otherwise a replay that would outlast the timeout of '
-            f"collectives ({timeout:g} s) becomes a seek, which loses that state"
-        )
+        return self.format_cause() if self.insists else f"{self.format_cause()}. {format_declaration(self.unsaved)}"
 
     def to_state(self) -> dict[str, Any]:
         """Return plain data for a checkpoint."""

@@ -20,10 +20,8 @@ TURN_SECONDS, RANKS_PER_NODE = 30.0, 8
 class ReplayEstimate:
     """Adds up the time that a resume would need to read batches again, and warns once if that is long."""
 
-    def __init__(self, warn: Callable[[str, str], None], timeout: float | None = None) -> None:
-        """The warning comes well before a replay would outlast `timeout`, that of the collectives."""
+    def __init__(self, warn: Callable[[str, str], None]) -> None:
         self._warn = warn
-        self._limit = SLOW_REPLAY if timeout is None else min(SLOW_REPLAY, timeout / 2)
         self._seconds = 0.0
         self._has_warned = False
 
@@ -35,13 +33,12 @@ class ReplayEstimate:
 
     def is_due(self, seconds: float) -> bool:
         """Return True if a replay of this length has yet to be reported."""
-        return seconds > self._limit and not self._has_warned
+        return seconds > SLOW_REPLAY and not self._has_warned
 
     def report(self, reason: str) -> None:
         """Log the warning."""
         self._has_warned = True
-        duration = "a minute" if self._limit == SLOW_REPLAY else f"{self._limit:g} s"
-        self._warn("slow_replay", f"a restart would now read trained batches again for over {duration}: {reason}")
+        self._warn("slow_replay", f"a restart would now read trained batches again for over a minute: {reason}")
 
     def reset(self) -> None:
         """Record that a resume would read none of the batches so far. The warning is not repeated."""

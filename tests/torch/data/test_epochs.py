@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
-from baftd.errors import UsageError
+from baftd.errors import NotResumable, UsageError
 from scripts.harness.daemon import Daemon
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
 
@@ -288,5 +288,7 @@ def test_loader_misuse_is_reported_in_the_first_run(daemon: Daemon, job: str, ca
     with attach(daemon, f"{job}-early", model, optimizer, dataloader=loader) as ckpt:
         ckpt.resume()
         ckpt.step()
-    assert "iterated before resume()" in caplog.text
+        ckpt.step()
+        with pytest.raises(NotResumable, match=r"iterated before resume\(\)"):
+            ckpt.step()
     assert "WeightedRandomSampler has no state_dict()" in caplog.text

@@ -5,12 +5,8 @@ from __future__ import annotations
 import sys
 
 import pytest
-from torch.utils.data import DataLoader, Dataset
 
-from baft_torch._data import loader_pass
-from baftd.settings.isolation import CHECK_VARIABLE
 from tests.support.check import assert_exact
-from tests.support.loader_attempts import make_batches_slow, resume, train
 
 SCRIPT = """
 import baft_torch, torch
@@ -26,31 +22,6 @@ with baft_torch.attach(model, optimizer, job="job") as ckpt:
         optimizer.zero_grad()
         ckpt.step()
 """
-
-
-class Remembering(Dataset):
-    def __init__(self, length):
-        self.length = length
-        self.history = []
-
-    def __len__(self):
-        return self.length
-
-    def __getitem__(self, index):
-        self.history.append(index)
-        return {"x": sum(self.history)}
-
-
-@pytest.mark.parametrize(("length", "is_too_long"), [(12, False), (1000, True)])
-def test_a_check_seeks_if_replaying_the_whole_epoch_would_time_out(monkeypatch, length, is_too_long):
-    def make():
-        return DataLoader(Remembering(length))
-
-    make_batches_slow(monkeypatch)
-    monkeypatch.setattr(loader_pass, "collective_timeout", lambda: 500.0)
-    resume(make, 7, 10)
-    monkeypatch.setenv(CHECK_VARIABLE, "check")
-    assert ("dataloader_inexact" in train(make, 10, train(make, 7).saved).warnings) == is_too_long
 
 
 @pytest.mark.full

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from itertools import islice
 from typing import Any
 
@@ -18,6 +19,7 @@ from baft_torch._data.loader import is_data_source
 from baft_torch._state import rng as _rng
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.settings.isolation import CHECK_VARIABLE
+from tests.support.loader_attempts import make_batches_slow
 
 SIZE = 150
 
@@ -68,6 +70,16 @@ class FastForwarding:
         list(islice(self, state["count"]))
 
 
+_unclosed = ExitStack()
+
+
+@pytest.fixture(autouse=True)
+def close_runs() -> Iterator[None]:
+    """An open run would leave its patches of DataLoader to later tests."""
+    with _unclosed:
+        yield
+
+
 class Run:
     """One attempt's data position, without a model or a daemon."""
 
@@ -75,6 +87,7 @@ class Run:
         warnings: list[str] = []
         self.loader, self.attached, self.warnings = loader, attached, warnings
         self.data = DataState(loader if attached else None, lambda event, text: warnings.append(f"{event} {text}"))
+        _unclosed.callback(self.data.close)
         if saved is not None:
             self.data.load(saved, lambda: _rng.restore(saved["rng"], {}))
 
@@ -122,7 +135,37 @@ def test_a_state_that_drops_samples_is_replayed(buffered_from: int, stops: list[
     assert (seen, run.warnings) == (Run(make()).train(), [])
 
 
+class Wrapping:
+    """A loader that is no DataLoader."""
+
+    def __init__(self) -> None:
+        stream = self.stream = Stream(0)
+        self.state_dict, self.load_state_dict = stream.state_dict, stream.load_state_dict
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.stream)
+
+
+def declared() -> Any:
+    stream = Stream(0)
+    stream.baft_state = {"buffer": "replay", "reads": "cache"}
+    return StatefulDataLoader(stream)
+
+
+@pytest.mark.parametrize(
+    ("make", "is_slow"), [(lambda: StatefulDataLoader(Stream(0)), False), (Wrapping, False), (declared, True)]
+)
+def test_a_quick_or_declared_replay_has_no_limit(make: Any, is_slow: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(own_state, "MAX_REPLAY_BATCHES", 105)
+    if is_slow:
+        make_batches_slow(monkeypatch)
+    seen, run = interrupted(make, 110, 10, epochs=1)
+    assert seen == Run(make()).train(epochs=1)
+    assert not any("dataloader_inexact" in warning for warning in run.warnings)
+
+
 def test_a_position_that_is_too_far_to_replay_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    make_batches_slow(monkeypatch)
     monkeypatch.setattr(own_state, "MAX_REPLAY_BATCHES", 105)
     seen, run = interrupted(lambda: StatefulDataLoader(Stream(0)), 110, epochs=1)
     assert len(set(seen)) == len(seen) == SIZE - 7
@@ -134,6 +177,7 @@ def test_a_position_that_is_too_far_to_replay_is_reported(monkeypatch: pytest.Mo
 @pytest.mark.parametrize("length", [SIZE, 20_000, None])
 def test_a_check_replays_only_if_every_resume_would(length: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CHECK_VARIABLE, "check")
+    make_batches_slow(monkeypatch)
     monkeypatch.setattr(Stream, "__len__", lambda _: length, raising=False)
     seen, run = interrupted(lambda: StatefulDataLoader(Stream(0)), 5, epochs=1)
     assert len(seen) == (SIZE if length == SIZE else SIZE - 7)

@@ -16,7 +16,6 @@ from collections import OrderedDict, deque
 from contextlib import ExitStack, closing
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import timedelta
 from pathlib import Path
 
 import numpy as np
@@ -33,8 +32,7 @@ from torch.utils.data import (
 )
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from baft_torch._data import loader_pass, wrappers
-from baft_torch._data import resume as resume_module
+from baft_torch._data import wrappers
 from baft_torch._data.changes import inventory, watch
 from baft_torch._data.data import DataState
 from baftd.checkpoint.serialization.state_tree import decode
@@ -148,10 +146,8 @@ def rare(kind, declared=None, **options):
 
 
 @pytest.fixture
-def timeout(monkeypatch):
-    """Let collectives time out after ten batches."""
+def slow_batches(monkeypatch):
     make_batches_slow(monkeypatch)
-    monkeypatch.setattr(loader_pass, "collective_timeout", lambda: 100.0)
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.full)])
@@ -206,14 +202,11 @@ class SavesTooLittle(AddsToLargeArray):
         pass
 
 
-def test_attribute_that_a_state_dict_never_names_is_rebuilt_unless_that_times_out(request):
+def test_attribute_that_a_state_dict_never_names_is_rebuilt(slow_batches):
     def make():
         return StatefulDataLoader(SavesTooLittle(lambda index: index == WRITTEN_AT), 2)
 
     assert resume(make, 20, 24).reads > 20
-    request.getfixturevalue("timeout")
-    warnings = train(make, 21, train(make, 20).saved).warnings
-    assert re.match(r"dataloader_inexact: .*after 100 s.*dataset.array", warnings)
 
 
 class LibraryStream(IterableDataset):
@@ -256,7 +249,7 @@ def test_only_what_a_script_adds_to_a_library_stream_is_watched(stream, omitted)
     assert re.findall("checkpoints omit (.*?), which", train(make, 7, train(make, 6).saved).warnings) == omitted
 
 
-def test_state_beyond_the_limit_counts_as_changed(monkeypatch, timeout):
+def test_state_beyond_the_limit_counts_as_changed(monkeypatch, slow_batches):
     monkeypatch.setattr(inventory, "MAX_BYTES", 1 << 20)
     assert "cannot tell whether loading changes dataset.state" in train(rare("large_array"), 8).warnings
     assert resume(rare("large_array"), 8, 24).reads == 9
@@ -397,7 +390,7 @@ def test_large_state_that_the_script_resets_after_the_first_fetch_is_reported_as
     assert "checkpoints omit dataset.state" in train(make, 21, saved).warnings
 
 
-def test_declared_cache_seeks_even_if_it_is_declared_after_the_failure(timeout):
+def test_declared_cache_seeks_even_if_it_is_declared_after_the_failure(slow_batches):
     for name in ("state", "state.label", "dataset.state.label"):
         make = rare("attribute", {name: "cache"})
         assert train(make, 24).warnings == ""
@@ -405,33 +398,18 @@ def test_declared_cache_seeks_even_if_it_is_declared_after_the_failure(timeout):
         assert (resumed.reads <= 8, resumed.warnings) == (True, "")
 
 
-def test_replay_that_would_outlast_the_timeout_becomes_a_seek(timeout):
-    first = train(rare("attribute"), 20)
-    assert re.match(r"slow_replay: .*loading changes dataset.state.label.*\(100 s\) becomes a seek", first.warnings)
-    resumed = train(rare("attribute"), 21, first.saved)
-    assert resumed.reads <= 8
-    assert re.match(r"dataloader_inexact: .*take 200 s.*after 100 s.*dataset.state.label", resumed.warnings)
+def test_a_slow_replay_is_announced_and_never_becomes_a_seek(slow_batches):
+    assert re.match(r"slow_replay: .*loading changes dataset.state.label", train(rare("attribute"), 20).warnings)
+    assert resume(rare("attribute"), steps=24).reads > 20
 
 
-def test_timeout_is_that_of_the_default_group(monkeypatch):
-    dist = torch.distributed
-    assert loader_pass.collective_timeout() is None
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timedelta(seconds=77))
-    try:
-        assert loader_pass.collective_timeout() is None
-        monkeypatch.setattr(dist, "get_world_size", lambda: 2)
-        assert loader_pass.collective_timeout() == 77
-    finally:
-        dist.destroy_process_group()
-
-
-def test_declaration_insists_on_the_replay(timeout):
+def test_declaration_insists_on_the_replay(slow_batches):
     make = rare("attribute", {"state": "replay"})
-    assert "becomes a seek" not in resume(make, steps=24).warnings
+    assert resume(make, steps=24).reads > 20
     assert train(make, 24, train(rare("attribute"), 20).saved).seen == without_baftd(make, 24)[20:]
 
 
-def test_declaration_insists_on_state_that_cannot_be_compared(timeout):
+def test_declaration_insists_on_state_that_cannot_be_compared(slow_batches):
     assert "baft_state asks for a replay" in train(rare("writable_map", {"state": "replay"}), 20).warnings
 
 
@@ -635,19 +613,11 @@ def test_position_without_a_verdict_is_compared_with_its_latest_batch():
     assert "did not reproduce its latest batch" in resumed.warnings
 
 
-def test_position_without_a_verdict_respects_the_timeout(timeout, monkeypatch):
-    monkeypatch.setattr(resume_module, "monotonic", itertools.count(0, 10).__next__)
-    resumed = train(rare("attribute"), 21, as_version_1(train(rare("attribute"), 20).saved))
-    assert (resumed.reads <= 8, resumed.warnings.startswith("dataloader_inexact")) == (True, True)
-
-
-def test_version_2_loads(request):
+def test_version_2_loads():
     make = rare("attribute")
     resumed = train(make, 24, decode(GOLDEN.read_bytes()))
     assert resumed.seen == without_baftd(make, 24)[20:]
     assert [line.partition(":")[0] for line in resumed.warnings.splitlines()] == ["slow_replay"]
-    request.getfixturevalue("timeout")
-    assert "take 200 s" in train(make, 21, decode(GOLDEN.read_bytes())).warnings
 
 
 def persistent(level):

@@ -11,6 +11,7 @@ from copy import deepcopy
 from math import ceil, inf
 from typing import Any
 
+from baft_torch._data.job import DataJob
 from baft_torch._data.length import length_of
 from baft_torch._data.libraries import is_elastic, library_of
 from baft_torch._data.loader import (
@@ -143,6 +144,7 @@ class TrainingData:
         self._warn = warn
         self._extra_generators: dict[str, Any] = {}
         """The generators in `extra`. The dataset may draw from them, so a replay must not leave them advanced."""
+        self._job = DataJob()
         self._loaders: list[TrackedLoader] = []
         self._created: dict[str, Any] | None = None
         """The epoch and RNG state with which `train_dataloader()` was called."""
@@ -172,10 +174,11 @@ class TrainingData:
             self._waits = None
             self._watch()
 
-    def use_generators(self, generators: dict[str, Any]) -> None:
-        """Rewind the generators in `extra` with each pass."""
-        self._extra_generators = generators
-        for tracked in self._loaders:
+    def join(self, job: DataJob, generators: dict[str, Any]) -> None:
+        """Make the loaders the job's, and rewind the generators in `extra` with each pass."""
+        self._job, self._extra_generators = job, generators
+        for index, tracked in enumerate(self._loaders):
+            tracked.tracker.join(job, index, self._created["rng"] if self._created else None)
             tracked.tracker.extra_generators = generators
             tracked.tracker.find_generators()
 
@@ -265,6 +268,9 @@ class TrainingData:
         self._restore_validation(saved)
         position = saved["position"]
         if mid_epoch:
+            # After `reset()`, Lightning's teardown would replace the error with one of its own.
+            for tracked, state in zip(self._loaders, position["loaders"], strict=True):
+                tracked.tracker.compare_split(state.get("seek", {}))
             combined, fetcher = self._loop._combined_loader, self._loop._data_fetcher
             combined.reset()  # stops persistent workers, which have the wrong seed
             for tracked, state in zip(self._loaders, position["loaders"], strict=True):
@@ -333,7 +339,7 @@ class TrainingData:
         self._loaders = [
             TrackedLoader(loader, self._warn, is_restoring=self._is_restoring) for loader in combined.flattened
         ]
-        self.use_generators(self._extra_generators)
+        self.join(self._job, self._extra_generators)
 
         class TrackedCombinedLoader(base):  # type: ignore[misc]
             def __iter__(self) -> Any:

@@ -8,6 +8,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 from transformers import Trainer
 
+from baft_torch._data.job import DataJob
 from baft_torch._data.loader import is_map_style, is_persistent, workers_of
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.other_loaders import keep_workers, restart_workers
@@ -51,6 +52,10 @@ class DataPosition:
     def batches(self) -> int:
         """Return the number of batches of this epoch that Trainer has fetched."""
         return self._pass.position.index
+
+    def join(self, job: DataJob) -> None:
+        """Make the loader one of the job's."""
+        self._pass.join(job, "trainer")
 
     def close(self) -> None:
         """Stop following the loader, and release the iterator."""
@@ -136,7 +141,8 @@ class DataPosition:
                 loader.set_epoch(self.epoch)
             return loader
         # Without a record, only workers need a replay, and only if Trainer's own resume has not restarted them.
-        is_known = bool(position.seek) or (bool(workers_of(loader)) and position.first_batch is not None)
+        has_record = bool(position.seek.keys() - {"version", "split"})
+        is_known = has_record or (bool(workers_of(loader)) and position.first_batch is not None)
         exact = self._same_batches and is_known
         resume_pass(
             tracker,
