@@ -115,6 +115,10 @@ class Case:
     failures: tuple[Failure, ...] = ()
     on_demand: bool = False
     """The setting of that name, with which baftd reads the loader's position at every step."""
+    fails_again: bool = False
+    """Whether each resumed run fails after its first step. With `endless`, that step takes no batch."""
+    endless: bool = False
+    """Whether the front end "batches" uses `iterate()` instead."""
 
     def __str__(self) -> str:
         words = []
@@ -211,6 +215,8 @@ def draw_case(seed: int) -> Case:
         model_draws=rng.random() < 0.6,
         failures=tuple(Failure(epoch, pick(MOMENTS)) for epoch in failure_epochs),
         on_demand=rng.random() < 0.2,
+        fails_again=rng.random() < 0.4,
+        endless=front_end == "batches" and rng.random() < 0.6,
     )
 
 

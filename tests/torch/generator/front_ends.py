@@ -83,7 +83,9 @@ def own_loop(run, script, pipeline):
 
     with closing(ckpt):
         ckpt.resume()
-        if front_end == "batches":
+        if run.case.endless and front_end == "batches":
+            _count_steps(run, ckpt, ckpt.iterate(loader, name="named" if run.case.seed % 2 else None), optimizer)
+        elif front_end == "batches":
             train(ckpt.batches(loader, epochs))
         elif front_end == "attached":
             for epoch in range(progress["epoch"], epochs):
@@ -93,6 +95,19 @@ def own_loop(run, script, pipeline):
             for epoch in range(ckpt.epoch, epochs):
                 begin_epoch(epoch)
                 train(ckpt.batches(loader, epoch + 1))
+
+
+def _count_steps(run, ckpt, batches, optimizer):
+    """Train from an endless iterator. A run that begins at its stop takes one step without a batch."""
+    end = run.total if run.stop is None else run.stop
+    for has_batch in [True] * (end - len(run.history.steps)) or [False]:
+        if has_batch:
+            run.record(next(batches))
+        optimizer.step()
+        ckpt.step()
+    if run.stop is not None:
+        ckpt.save(durable=False)
+        raise Failed
 
 
 def _then_count_epoch(loader, progress):

@@ -19,6 +19,14 @@ REGRESSIONS = [
     _case(source="counting_stream", failures=_BETWEEN_EPOCHS),
     # A generator that baftd cannot save, and that the compared batches do not use.
     _case(source="stream", transforms=(Part("own_noise", "module", is_rare=True),), failures=(Failure(1, "early"),)),
+    # A batch that a seek discards draws from a generator that the saved run had not used yet.
+    Case(
+        82092,
+        batches=23,
+        sampler="lazy_global",
+        transforms=(Part("own_noise", is_rare=True), Part("global_noise")),
+        failures=(Failure(0, "early"),),
+    ),
     # State that the loader's own state_dict() omits.
     _case(stateful_loader=True, workers=1, transforms=_RARE_COUNTER, failures=_LATE),
     _case(front_end="attached", transforms=_RARE_COUNTER, failures=_LATE),

@@ -57,6 +57,8 @@ class Run:
     job: str = ""
     stop: int | None = None
     stops_after_epoch: bool = False
+    total: int = 0
+    """The number of steps of the run without baftd."""
     epoch: int = 0
     has_trained: bool = False
 
@@ -120,7 +122,7 @@ class Runner(ExitStack):
         job = uuid4().hex
         try:
             for stop, after_epoch in [*_stops(case, reference.epochs), (None, False)]:
-                if not Run(case, self._directory, history, job, stop, after_epoch).execute():
+                if not Run(case, self._directory, history, job, stop, after_epoch, len(reference.steps)).execute():
                     break
                 history.resumes.append(len(history.steps))
         except Exception:  # noqa: BLE001  the verdict reports it
@@ -156,7 +158,12 @@ def _stops(case: Case, epochs: list[int]) -> list[tuple[int, bool]]:
             stops[step] = failure.moment == "after"
         else:
             stops[step - 1] = False
-    return sorted(stops.items())
+    if not case.fails_again:
+        return sorted(stops.items())
+    if case.endless:
+        return sorted([*stops.items(), *stops.items()])
+    inside = [step + 1 for step in stops if step + 1 < len(epochs) and epochs[step] == epochs[step + 1]]
+    return sorted((dict.fromkeys(inside, False) | stops).items())
 
 
 def _seeks(history: History, epochs: list[int]) -> Iterator[bool]:
