@@ -13,6 +13,7 @@ import mindspore as ms
 from mindspore.train import Callback, RunContext
 
 from baft_client.adapter.overrides import NOT_SAVED
+from baft_client.policy import Finding
 from baft_client.process import sigterm
 from baft_client.session import Session
 from baft_client.source import Counters, DeviceCounters
@@ -485,7 +486,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
             hint = "Create the BaftCallback before calling model.build()."
             if start + done != int(dataset.get_init_step()):
                 raise UsageError(f"cannot resume the data at batch {start + done}: {reason}.", hint=hint)
-            self._log.warning("dataset_started", note=f"a restart will fail because {reason}. {hint}")
+            finding = Finding("loader_not_saved", "dataset", f"a restart will fail because {reason}", hint[:-1])
+            if self.ckpt._policy.judge(finding):
+                self._log.warning("dataset_started", note=f"{finding.problem}. {hint}")
         self._call_begin = self.ckpt.data.trained - done
         self._on_first_batch = self.ckpt.data.seek(dataset, start, done, steps, sinks=sinks, ahead=ahead)
 

@@ -294,6 +294,7 @@ class Checkpointer(LoopCheckpointer):
         self._start_over = StartOverCheck(
             self._policy, self._warn_once, lambda: host_rates(self._optimizers), self._search.find_saved
         )
+        self._data.job.begin(self._session)
         step = super().resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
@@ -597,6 +598,7 @@ class Checkpointer(LoopCheckpointer):
         holders = [self._data, self._extra, *self._custom.self_saving(), *self._optional_modules.values()]
         holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
         holders += [*self._generators.values(), *self._extra.nested.values(), *self._extra.ddp.saved_objects()]
+        holders += self._data.cursors  # the search looks only a few levels into a holder
         holders += [*self._containers, *self._state.models.table_holders()]
         for other in _RESUMED - {self}:  # further jobs of this process
             holders += [*other._state.models.given, *other._given, other._data, other._extra]

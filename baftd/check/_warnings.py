@@ -43,6 +43,8 @@ RESUME_WARNINGS = {
     "late_write": Meaning(Effect.DIFFERS, "saved_value"),
     "rng_used_after_step": Meaning(Effect.DIFFERS, "rng"),
     "loader_not_saved": Meaning(Effect.DIFFERS, "data_position"),
+    "unseeded_split": Meaning(Effect.DIFFERS, "data_position"),
+    "other_samples": Meaning(Effect.DIFFERS, "data_position"),
     "dataloader_not_resumable": Meaning(Effect.DIFFERS, "data_position"),
     "dataset_started": Meaning(Effect.DIFFERS, "data_position"),
     "epoch_not_finished": Meaning(Effect.DIFFERS, "epoch_loop"),

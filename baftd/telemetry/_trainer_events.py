@@ -166,6 +166,14 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "A `DataLoader` feeds training, but its position is not saved.",
             "Take its batches from `ckpt.iterate(loader)` or `ckpt.batches(loader, epochs)`.",
         ),
+        "unseeded_split": Entry(
+            "The training samples were drawn without a seed, so a restart would draw others.",
+            "[Seed the split](pytorch.md#random-splits).",
+        ),
+        "other_samples": Entry(
+            "The loader selects another set of samples than the checkpoint was trained on.",
+            "[Get the split back](pytorch.md#random-splits) as the message says.",
+        ),
         "dataloader_not_resumable": Entry(
             "A loader's position would not survive a restart.", "Iterate with `ckpt.batches(loader, epochs)`."
         ),
@@ -179,8 +187,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "slow_replay": Entry(
             "A restart would spend a long time reading trained batches again, or a seek has just failed.",
-            "Remove or [declare](pytorch.md#state-that-loading-changes) the cause that the message names, or allow for "
-            "the time in the timeout of collectives.",
+            "Remove or [declare](pytorch.md#state-that-loading-changes) the cause that the message names.",
         ),
         "replay_progress": Entry(
             "A resume is reading trained batches again. Ranks take turns to log how much is left.",

@@ -576,7 +576,7 @@ def loader_in_extra(job: str, edit: str) -> object:
 
 @CASES.add("dataloader_inexact", "Set it to True")
 def unordered_workers(job: str, edit: str) -> object:
-    return train(job, *build(), loader=DataLoader(DATA, 2, num_workers=1, in_order=bool(edit)))
+    return train(job, *build(), loader=DataLoader(DATA, 2, num_workers=2, in_order=bool(edit)))
 
 
 @CASES.add("dataloader_inexact", "Derive such state from the set_epoch()", at_resume=True)

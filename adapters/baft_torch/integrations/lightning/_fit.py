@@ -136,7 +136,7 @@ class FitHooks:
         self.checkpointer._session.run_specific += RUN_SPECIFIC
         self.checkpointer._positions_data = True
         self.checkpointer._saved_elsewhere(self._state.saved_objects)
-        self._data.use_generators(self.checkpointer._extra.generators())
+        self._data.join(self.checkpointer._data.job, self.checkpointer._extra.generators())
         hooks.enter_context(self._data.watched(self.checkpointer.waits))
 
     def _detach(self, *error: Any) -> None:

@@ -212,6 +212,7 @@ class TrainingRun:
         }
         self.checkpointer = self._session.enter_context(self._attach(trainer.model_wrapped))
         self.checkpointer._positions_data = True
+        self._data.join(self.checkpointer._data.job)
         self.checkpointer._saved_elsewhere(lambda: [self._data, *self._state.saved_objects()])
         additions = Additions(trainer, options.extra, lambda *_: None)  # reported after `on_train_begin`
         self._models = OtherModels(trainer, options.extra, additions)
