@@ -352,8 +352,9 @@ class Checkpointer(LoopCheckpointer):
         self._raise_pending()
         if self._start_over.is_active:
             self._start_over.on_step(self.steps)
-        self._epoch_work.forget()
-        if self._body.defer(count):
+        is_deferred = self._body.defer(count)
+        self._epoch_calls.note_step(hides_break=is_deferred and not self._body.sees_exit)
+        if is_deferred:
             self._search.on_deferred_step(self._since_resume + 1)
             # Only the first weight is sure to be the model's. The rest of the body may update an average.
             self._weights_at_step = None if self._body.sees_exit else WeightSamples(self._state.sampled_weights[:1])
@@ -672,7 +673,7 @@ class Checkpointer(LoopCheckpointer):
         is_late = reason is BodyEnd.LEFT_EARLIER
         is_ambiguous = (is_late or reason is BodyEnd.LEFT) and not self._epoch_calls.note_break()
         if is_late:
-            self._epoch_calls.end_cut_epoch()
+            self._epoch_calls.end_cut_epoch(is_late=True)
         self._run_boundary(count, ends_body=reason is not BodyEnd.EARLY, is_withheld=is_late or is_ambiguous)
         if is_late and weights is not None:  # the code after the loop may have loaded other weights
             self._newest_step.weights_differ, self._newest_step.was_paused = weights.differ, True

@@ -53,6 +53,12 @@ class EpochCalls:
         """Whether the next call would end the current epoch by asking for a later one."""
         return self._open_epochs == self._cursor.epoch + 1 and not self._cursor.at_epoch_start
 
+    def note_step(self, *, hides_break: bool) -> None:
+        """Note a call of `step()`. `hides_break` is True if the script could now leave its loop unnoticed."""
+        self._work.forget()
+        if hides_break and (self._cursor.at_previous_cut or self._cursor.at_last_batch):
+            self._work.expect_unnoticed_break()
+
     def note_break(self) -> bool:
         """Note that the script has left its loop at a step that has no snapshot yet. Return whether it may get one."""
         if not (self._could_end_epoch and self._call.is_one_epoch):
@@ -93,10 +99,10 @@ class EpochCalls:
             self._report(Finding("epoch_not_finished", "break", problem, remedy))
         cursor.cut_epoch()
 
-    def end_cut_epoch(self) -> None:
+    def end_cut_epoch(self, *, is_late: bool = False) -> None:
         """Close the epoch if the script has left the loop after `ckpt.end_epoch()`."""
         if self._cursor.end_cut_epoch():
-            self._close_call()
+            self._close_call(is_late=is_late)
 
     def end_epoch_before(self, epochs: int) -> None:
         """End the epoch that the script has left, if it now asks for a later one."""
@@ -135,7 +141,7 @@ class EpochCalls:
         yield from self._checks.watch(batches, epochs, already_trained=call.is_finished)
         self._close_call()
 
-    def _close_call(self) -> None:
+    def _close_call(self, *, is_late: bool = False) -> None:
         self._open_epochs = None
         self._checks.record_end()
-        self._work.leave(self._call)
+        self._work.leave(self._call, is_late=is_late)

@@ -78,6 +78,7 @@ class EpochWork:
         self._resumed: dict[str, Part] = {}
         """The checkpoint's values, until the script has reached its epoch."""
         self._before: dict[str, Part] | None = None
+        self._at_step: dict[str, Part] | None = None
         self._has_begun_loop = False
         self._place: Literal["new job", "resume", "finished epoch", "epoch"] = "epoch"
         """What has preceded the code that is running."""
@@ -105,12 +106,18 @@ class EpochWork:
 
     def forget(self) -> None:
         """Note a training step. The changes up to the next call are not those between two epochs."""
-        self._before, self._resumed = None, {}
+        self._before, self._at_step, self._resumed = None, None, {}
 
-    def leave(self, call: Call) -> None:
-        """Note that `call` has no further batch."""
-        self._before = self._read()
+    def expect_unnoticed_break(self) -> None:
+        """Note that the script may leave its loop after this step, and do the work that follows before that shows."""
+        self._at_step = self._read()
+
+    def leave(self, call: Call, *, is_late: bool) -> None:
+        """Note that `call` has no further batch. If `is_late`, the script has run on since it left that call."""
+        self._before = self._at_step if is_late and self._at_step is not None else self._read()
         self._place = "finished epoch" if call.is_finished else "epoch"
+        if is_late:  # the step's boundary is yet to come, and will include that work
+            self.prepare_save()
 
     def prepare_save(self) -> None:
         """Add to the record what a checkpoint at this point has of the work between two epochs."""
@@ -146,8 +153,15 @@ class EpochWork:
         elif call.is_finished:
             repeated |= {name for name in changes if before[name].kind == "generator"}
         if not (call.is_finished or call.reenters):  # the work at the start of this epoch has not run before
-            repeated &= set(self._record.closing if self._place == "finished epoch" else ())
+            repeated &= self._closing_parts(before) if self._place == "finished epoch" else set()
         return [name for name in changes if name in repeated]
+
+    def _closing_parts(self, parts: Mapping[str, Part]) -> set[str]:
+        """Return what the work at the end of an epoch changes. A scheduler changes the rates only in some epochs."""
+        closing = set(self._record.closing) & parts.keys()
+        has_scheduler = any(parts[name].kind == "scheduler" for name in closing)
+        rates = {name for name, part in parts.items() if part.kind == "option" and name.endswith(".lr")}
+        return closing | rates if has_scheduler else closing
 
     def _is_reset(self, name: str, part: Part) -> bool:
         """Return whether a part is back at its value from the start of the epoch, which the script had assigned then.

@@ -145,19 +145,27 @@ def test_saving_before_the_work_at_the_end_warns(daemon, caplog):
     assert "[changed_after_save]" in caplog.text
 
 
-def test_a_loop_from_zero_may_save_after_finished_epochs(daemon, caplog):
+@pytest.mark.parametrize("ending", ["save", "unnoticed break"])
+def test_a_loop_from_zero_resumes_between_epochs(daemon, ending, caplog):
+    """The scheduler leaves the rate alone after the third epoch, but its repeated step halves it."""
     job = uuid4().hex
-    for epochs in (2, 3):
+    for epochs in (3, 4):
         script = Script()
+        script.scheduler = torch.optim.lr_scheduler.StepLR(script.optimizer, 2, 0.5)
         with script.attach(daemon, job) as ckpt:
             ckpt.resume()
             for epoch in range(epochs):
-                for batch in ckpt.batches(script.loader, epoch + 1):
+                held = enumerate(ckpt.batches(script.loader, epoch + 1))
+                for index, batch in held:
+                    script.rates.append(script.group["lr"])
                     update(script.model, script.optimizer, batch)
                     ckpt.step()
+                    if ending != "save" and index == 1:
+                        break
                 script.scheduler.step()
-                ckpt.save(durable=False)
-    assert script.scheduler.last_epoch == 3
+                if ending == "save":
+                    ckpt.save(durable=False)
+    assert (script.scheduler.last_epoch, set(script.rates)) == (4, {0.05})
     assert "[changed_after_save]" not in caplog.text
 
 
