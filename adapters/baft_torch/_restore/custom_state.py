@@ -29,6 +29,7 @@ from baft_torch._restore.model_entries import ModelEntries, differing_keys
 from baft_torch._restore.restore import preserve_containers, undo_casts
 from baft_torch._state.attributes import TensorTrace
 from baft_torch._state.aux_state import from_tree, to_tree, walk_values
+from baft_torch._state.changed_attributes import ChangedAttributes
 from baft_torch._state.optimizer_attributes import fill_tensor
 from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.state import LARGE_BUFFER, TrainingState
@@ -73,6 +74,20 @@ class CustomState:
         self._registered: set[int] = set()
         self._owners: dict[str, bool] | None = None
         """For each object with custom entries, whether they include tensors. None before the first `check()`."""
+        self._was_checked = False
+        """Whether `check()` has run since the last `add_attributes()`."""
+
+    def record_attributes(self, others: Iterable[object]) -> None:
+        """Take the attributes' current values as the script's. `others` are the objects that are saved separately."""
+        self.attributes = ChangedAttributes(self._state, list(self._wrappers.values()), others, self._warn)
+
+    def add_attributes(self, aux_state: dict[str, Any], reads: DeviceReads | None) -> None:
+        """Add the attributes that training has changed to an auxiliary state. After `check()`, it looks thoroughly."""
+        was_checked, self._was_checked = self._was_checked, False
+        self.attributes.add_to(aux_state, reads, thorough=was_checked)
+        for name, tree in self._trees.items() if was_checked else ():
+            if not (self._owners or {}).get(name):
+                self._report_attributes(name, tree)
 
     def _index_objects(self) -> None:
         self._models = self._state.models.roots  # integrations can add modules
@@ -105,6 +120,7 @@ class CustomState:
                 f"saved by baft_torch.attach(). {USE_DEEPSPEED_ATTACH.rstrip('.')}{NEW_JOB_NAME}",
             )
         self._skipped_keys, self._owners = {}, {}
+        self._was_checked = True
         for name in self._objects:
             if name in self._models:
                 self._check_model(name)
@@ -117,8 +133,6 @@ class CustomState:
             if omitted or (name in self._trees and entries and set(entries) != _STANDARD_KEYS):
                 self._skipped_keys[name] = set(entries) - set(omitted)
                 self._owners[name] = any(_tensors(entries[key]) for key in omitted)
-            if name in self._trees and not self._owners.get(name):
-                self._report_attributes(self._trees[name])
 
     def _check_conversion(self, name: str, entries: Mapping[Any, Any], omitted: list[Any]) -> list[Any]:
         """Record whether an optimizer's `state_dict()` converts its state, and return the keys that are left to save.
@@ -135,8 +149,10 @@ class CustomState:
             self._converting[name] = {"entries": {}}
         return omitted
 
-    def _report_attributes(self, tree: OptimizerTree) -> None:
+    def _report_attributes(self, name: str, tree: OptimizerTree) -> None:
         for attribute, reason in tree.attributes.report_unsaved():
+            if self.attributes.has_saved(name, attribute):
+                continue
             self._warn(
                 "state_not_saved",
                 f"the attribute `{attribute}` of {tree.kind} is not saved: {reason}. A resume is exact only if it is "

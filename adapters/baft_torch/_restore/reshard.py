@@ -26,7 +26,7 @@ from baft_torch._restore.shared_state import SharedState, select_shared_state
 from baft_torch._restore.subclasses import load_context, wrapper_differences
 from baft_torch._restore.targets import Target
 from baft_torch._state.aux_state import from_tree
-from baft_torch._state.ddp import DDP_STATE
+from baft_torch._state.extra import OWN_VALUES
 from baft_torch._state.state import TensorItem, TrainingState
 from baft_torch._state.subclasses import FlatTensor
 from baftd.checkpoint.planning.reshard import find_reads
@@ -324,7 +324,7 @@ def _plan_aux_state(
     loader: bool,
 ) -> list[str]:
     problems: list[str] = []
-    saved = {name for aux in aux_states.values() for name in aux.get("extra", {})} - {DDP_STATE}
+    saved = {name for aux in aux_states.values() for name in aux.get("extra", {})} - OWN_VALUES
     problems += [f"extra {name} was saved but is not attached" for name in sorted(saved - set(extra))]
     problems += [f"extra {name} is attached but was not saved" for name in sorted(set(extra) - saved)]
     had = any("loader" in aux for aux in aux_states.values())

@@ -1,8 +1,8 @@
 """Keep a pipeline's shape inference from changing restored state.
 
 In its first step, a torch.distributed.pipelining schedule runs an additional forward pass to learn the shapes of its
-transfers. That pass updates buffers, and older releases such as 2.7 and 2.9 also let it advance the RNGs. A checkpoint
-already has these effects from the job's first run, so a resumed run must not add them again.
+transfers. That pass updates buffers and attributes, and older releases such as 2.9 also let it advance the RNGs. A
+checkpoint already has these effects from the job's first run, so a resumed run must not add them again.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import torch
 
 from baft_torch._device.tensors import unwrap_dtensor
 from baft_torch._state import rng
+from baft_torch._state.changed_attributes import ChangedAttributes
 from baft_torch._state.models import ModelTree
 from baft_torch._util.patching import MethodHooks
 
@@ -25,14 +26,19 @@ _INITIALIZERS = ("_initialize_stage", "_initialize_stages")
 """The private methods that infer shapes, in schedules with one and with several stages per rank."""
 
 
-def isolate_shape_inference(schedule: Any, models: ModelTree, generators: dict[str, torch.Generator]) -> MethodHooks:
+def isolate_shape_inference(
+    schedule: Any, models: ModelTree, generators: dict[str, torch.Generator], attributes: ChangedAttributes
+) -> MethodHooks:
     """Undo the side effects of the schedule's next initialization. The hooks remove themselves when it runs."""
     hooks = MethodHooks()
 
     def initialize(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         hooks.close()
+        restore_attributes = attributes.back_up()
         with rng.preserved(generators), _preserved_modules(models):
-            return original(*args, **kwargs)
+            result = original(*args, **kwargs)
+        restore_attributes()
+        return result
 
     for name in _INITIALIZERS:
         if hasattr(schedule, name):

@@ -15,6 +15,7 @@ from typing import Any
 from baft_client.restore.checkpoint_reader import split_aux_state
 from baft_torch._data.data import saved_positions
 from baft_torch._data.libraries import is_elastic
+from baft_torch._state.extra import ATTRIBUTE_TENSORS
 from baftd.checkpoint.serialization.state_tree import all_equal
 
 __all__ = ["SharedState", "select_shared_state"]
@@ -70,7 +71,10 @@ def select_shared_state(
         shared.reasons.update({f"{kind}.{name}": _DIFFERS for name in lost})
         return carried
 
-    shared.extra = carry("extra", {rank: each.get("extra", {}) for rank, each in aux_states.items()})
+    extra = {rank: dict(each.get("extra", {})) for rank, each in aux_states.items()}
+    for values in extra.values():
+        values.pop(ATTRIBUTE_TENSORS, None)  # `select_attributes` decides by object
+    shared.extra = carry("extra", extra)
     shared.custom = carry("custom", {rank: each.get("custom", {}) for rank, each in aux_states.items()})
     wanted = {rank: {k: v for k, v in items.items() if k in modules} for rank, items in saved_modules.items()}
     shared.modules = {modules[name]: state for name, state in carry("modules", wanted).items()}

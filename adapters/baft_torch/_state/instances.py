@@ -14,7 +14,7 @@ from torch.serialization import get_safe_globals
 
 from baftd.errors import ModelMismatch, StateTreeError
 
-__all__ = ["is_plain_instance", "rebuild_instance", "registered_name"]
+__all__ = ["is_allowed", "is_plain_instance", "rebuild_instance", "registered_name"]
 
 _HIDES_STATE = ("__slots__", "__getstate__", "__setstate__", "__reduce__", "__reduce_ex__", "__del__", "__call__")
 
@@ -27,10 +27,15 @@ def is_plain_instance(value: object) -> bool:
     return not any(name in vars(base) for base in kind.__mro__[:-1] for name in _HIDES_STATE)
 
 
+def is_allowed(kind: type) -> bool:
+    """Return whether the script has passed a class to `add_safe_globals()`."""
+    return _allowed_classes().get(_name_of(kind)) is kind
+
+
 def registered_name(value: object, path: str) -> str:
     """Return the name under which a plain instance's class is stored. Raise StateTreeError if it is not allowed."""
     kind = type(value)
-    if _allowed_classes().get(_name_of(kind)) is not kind:
+    if not is_allowed(kind):
         raise StateTreeError(
             f"{path or 'the value'}: {_name_of(kind)} is not plain data.",
             hint=f"To save its attributes, first call torch.serialization.add_safe_globals([{kind.__name__}]).",

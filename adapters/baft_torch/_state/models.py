@@ -112,6 +112,8 @@ class ModelTree:
         self._pretrained: dict[str, bytes] = {}
         self._pretrained_version: int | None = None
         self._pretrained_shapes: list[tuple[str, torch.Size, bool]] | None = None
+        self.walks = 0
+        """Number of calls of `walk()`."""
         self.reshard_fsdp()
         self.set_extra_modules(extra or {})
         self.walk()
@@ -160,6 +162,7 @@ class ModelTree:
 
     def walk(self) -> None:
         """Rescan the modules. Call this outside the forward pass, when `changed()` returns True."""
+        self.walks += 1
         before, self._parameters = self._parameters, {}
         self._holders, self._slots, self._extra, self._buffers = [], [], list(self._added_extra), []
         self.tables = {}
@@ -278,6 +281,14 @@ class ModelTree:
         """Return the attached modules by name, without DDP and compile wrappers."""
         return {root.prefix.rstrip("."): root.module for root in self._roots}
 
+    def named_modules(self) -> Iterator[tuple[str, nn.Module]]:
+        """Yield each module once, without the wrappers that a restart may add or drop."""
+        seen: set[nn.Module] = set()
+        for root in self._roots:
+            for path, module in root.module.named_modules(seen, root.prefix.rstrip(".")):
+                if not any(wrapper in module._modules for wrapper in _WRAPPERS):
+                    yield ".".join(part for part in path.split(".") if part not in _WRAPPERS), module
+
     def ddp_wrappers(self) -> Iterator[tuple[str, nn.Module]]:
         """Yield the name and the wrapper of each module or submodule that is wrapped in DistributedDataParallel."""
         seen: set[nn.Module] = set()
@@ -332,9 +343,9 @@ class ModelTree:
 
     def set_extra_states(self, states: Mapping[str, Any]) -> list[str]:
         """Call `set_extra_state()` on the modules. Return the names in `states` that match no module."""
-        for name, module in self._extra:
-            if name in states:
-                module.set_extra_state(states[name])
+        # A module has several names if it is shared, or is also in `extra`.
+        for name, module in {id(module): (name, module) for name, module in self._extra if name in states}.values():
+            module.set_extra_state(states[name])
         return sorted(set(states) - {name for name, _ in self._extra})
 
     def pretrained_state(self, version: int) -> dict[str, bytes]:

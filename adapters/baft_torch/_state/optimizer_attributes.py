@@ -5,8 +5,8 @@ with placeholders for whatever depends on the parameter: "@param_groups_master/#
 belongs to a parameter is saved and resharded like that parameter's state under this key. The keys are part of the
 checkpoint format.
 
-Nothing tells state from scratch memory, and restoring the latter is harmless, so both are saved. Numbers are saved only
-from a container of tensors. Other attributes may be configuration, or flags of a set-up that a restart must repeat.
+Nothing tells state from scratch memory, and restoring the latter is harmless, so both are saved.
+`changed_attributes` saves the other attributes that training changes.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ class OptimizerAttributes:
     """The attributes of one optimizer. Create it before the first update, and call `walk()`."""
 
     def __init__(self, optimizer: Any, *, enabled: bool = True) -> None:
-        self._optimizer = optimizer
+        self.optimizer = optimizer
         self._vars: dict[str, Any] = vars(optimizer) if enabled else {}
         self._initial = {name for name, value in self._vars.items() if not _is_blank(value)}
         """Attributes that the constructor has set up, and that a restart therefore has too."""
@@ -144,13 +144,13 @@ class OptimizerAttributes:
                 yield name, value
 
     def _positions(self) -> list[_Position]:
-        groups = self._optimizer.param_groups
+        groups = self.optimizer.param_groups
         places = [(param, g, i) for g, group in enumerate(groups) for i, param in enumerate(group["params"])]
         return [_Position(param, number, g, i) for number, (param, g, i) in enumerate(places)]
 
     def _leaves(self, name: str) -> list[_Leaf]:
         """Return the leaves of an attribute, or none if it has more than any optimizer's state would."""
-        limit = 1024 + 16 * sum(len(group["params"]) for group in self._optimizer.param_groups)
+        limit = 1024 + 16 * sum(len(group["params"]) for group in self.optimizer.param_groups)
         found = list(islice(_leaves(self._vars[name], ((self._vars, name),)), limit + 1))
         return found if len(found) <= limit else []
 
@@ -171,7 +171,7 @@ class OptimizerAttributes:
                 scan.watched += [leaf for leaf in leaves if len(leaf.path) > 1]
         if not holding or not (positions := self._positions()):
             return scan
-        optimizer = self._optimizer
+        optimizer = self.optimizer
         options = [value for group in optimizer.param_groups for key, value in group.items() if key != "params"]
         known = _storages([[each.param for each in positions], options, list(optimizer.state.values())])
         grads = _storages([each.param.grad for each in positions if each.param.is_leaf])
@@ -193,7 +193,7 @@ class OptimizerAttributes:
     def _locate(self, leaves: list[_Leaf], positions: list[_Position]) -> list[tuple[torch.Tensor | None, list[Any]]]:
         """Return each leaf's parameter and steps, or nothing unless every tensor belongs to a parameter."""
         by_id = {id(position.param): position.param for position in positions}
-        groups = [group["params"] for group in self._optimizer.param_groups]
+        groups = [group["params"] for group in self.optimizer.param_groups]
         found: list[tuple[torch.Tensor | None, list[Any]]] = []
         for leaf in leaves:
             steps = _steps_to(leaf)
@@ -272,13 +272,15 @@ class OptimizerAttributes:
         return ""
 
     def _shares_memory_with_state(self, tensors: list[torch.Tensor]) -> bool:
-        return not _storages(list(self._optimizer.state.values())).isdisjoint(_storages(tensors))
+        return not _storages(list(self.optimizer.state.values())).isdisjoint(_storages(tensors))
 
     def _watch(self) -> None:
         """Index `found` for `changed()` and `get()`."""
         slots = [(h, key) for path, _ in self.found.watched for h, key in path if type(h[key]) not in _SCALARS[1:]]
         containers = {id(h[key]): h[key] for h, key in slots if type(h[key]) in _CONTAINERS}
         self._slots = SlotWatch(slots, containers.values())
+        self.per_tensor_names = {attribute_of(each.key) for each in (*self.found.tensors, *self.found.values)}
+        """The attributes that are saved with the state of the parameters."""
         self._registered = {(id(each.param), each.key): each.value for each in self.found.tensors}
         self._empty = [name for name, value in self._candidates() if type(value) in _CONTAINERS and not value]
         self._types: list[type] | None = list(map(type, self._vars.values()))
@@ -372,7 +374,7 @@ class OptimizerAttributes:
         """Return `live`, or a replacement for it, with `value` at the end of `steps`."""
         if not steps:
             return fill_tensor(live, value)
-        step, rest, groups = steps[0], steps[1:], self._optimizer.param_groups
+        step, rest, groups = steps[0], steps[1:], self.optimizer.param_groups
         if step in (_PARAM, _ID) or not step.startswith("#"):
             key = at.param if step == _PARAM else id(at.param) if step == _ID else _dict_key(step)
             mapping = live if isinstance(live, dict) else {}

@@ -295,6 +295,11 @@ class TrainingState:
     def _index_sources(self) -> None:
         self._sources = SourceTable([item.source for item in self.items])
         self._storages = {id(source.keep) for source in self._sources[: self._stable_count]}
+        self._volatile_storages = {id(source.keep) for source in self._sources[self._stable_count :]}
+
+    def saves(self, storage: torch.UntypedStorage) -> bool:
+        """Return True if `storage` is that of a registered tensor."""
+        return id(storage) in self._storages or id(storage) in self._volatile_storages
 
     def reads(self, storage: torch.UntypedStorage) -> bool:
         """Return True if snapshots read `storage` after the step boundary."""

@@ -26,11 +26,14 @@ class Stateful(nn.Module):
         self.layers = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(0.5))
         self.register_buffer("replaced", torch.zeros(()))
         self.calls = torch.zeros(())
+        self.turn, self.sizes = 0, []
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.replaced = self.replaced + random.random()
         self.calls += 1
-        return self.layers(x)
+        self.turn = (self.turn + 1) % 5
+        self.sizes.append(len(x))
+        return self.layers(x) * (self.turn + len(self.sizes))
 
     def get_extra_state(self) -> torch.Tensor:
         return self.calls

@@ -1,4 +1,4 @@
-"""Tensors that training resizes, computes once or offloads resume exactly, or the job is told that they will not."""
+"""Tensors that training resizes or offloads resume exactly, or the job is told that they will not."""
 
 from __future__ import annotations
 
@@ -57,40 +57,6 @@ def test_a_module_that_refuses_another_buffer_shape_is_a_mismatch(daemon):
     mismatch = pytest.raises(ModelMismatch, match=r"running_mean was saved with shape \[3\]")
     with attach(daemon, job, nn.BatchNorm1d(4, affine=False), []) as ckpt, mismatch:
         ckpt.resume()
-
-
-class Lazy(nn.Module):
-    def __init__(self, key, *, once):
-        super().__init__()
-        self.key, self.once = key, once
-
-    def forward(self, x):
-        if not self.once or not hasattr(self, self.key):
-            setattr(self, self.key, x.detach().abs().max())
-        return x / getattr(self, self.key)
-
-
-@pytest.mark.parametrize(
-    ("key", "once", "before_attach", "warns"),
-    [
-        ("scale", True, False, True),
-        ("scale", True, True, False),
-        ("scale", False, False, False),
-        ("scale_cached", True, False, False),
-        ("mask", True, False, False),
-    ],
-)
-def test_a_calibration_that_is_computed_once_is_reported(daemon, key, once, before_attach, warns, caplog):
-    model = nn.Sequential(Lazy(key, once=once), make_model(0))
-    optimizer = torch.optim.Adam(model.parameters())
-    if before_attach:
-        update(model, optimizer)
-    with attach(daemon, uuid4().hex, model, optimizer) as ckpt:
-        ckpt.resume()
-        train(ckpt, model, optimizer, 1)
-        train(ckpt, model, optimizer, 16)
-    assert ("calibration_not_saved" in caplog.text) == warns
-    assert (f"model.0.{key}" in caplog.text) == warns
 
 
 def offloadable(model, optimizer, keys):
