@@ -20,15 +20,17 @@ from baft_torch._data.loader import is_data_source
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import base_name
 from baft_torch._restore.buffers import resize_buffers
+from baft_torch._restore.changed_attributes import select_attributes
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.optimizer_attributes import load_attributes
 from baft_torch._restore.reshard import plan_reshard
 from baft_torch._restore.restore import find_mismatches, load
 from baft_torch._restore.shared_state import SharedState
+from baft_torch._restore.single_load import SingleLoads
 from baft_torch._restore.subclasses import inner_tensors_as_saved
 from baft_torch._state import rng as _rng
-from baft_torch._state.ddp import DDP_STATE
-from baft_torch._state.extra import ExtraState
+from baft_torch._state.changed_attributes import saved_objects
+from baft_torch._state.extra import OWN_VALUES, ExtraState
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unwrap import merges_states
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -76,10 +78,13 @@ class CheckpointLoader:
     """The rank's logger."""
     warn: Callable[[str, str], None]
     """Called with an event name and a message."""
+    is_superseded: bool = False
+    """Whether the framework loads a newer checkpoint of its own next, which older attributes would not match."""
     hyperparameters: bytes | None = field(default=None, init=False)
     """The script's hyperparameters in the saved run, if they apply to this rank's optimizers."""
     not_carried: tuple[str, ...] = field(default=(), init=False)
     """What resharding could not restore."""
+    _loads: SingleLoads = field(default_factory=SingleLoads, init=False)
 
     def load(self, resumed: Resumed) -> None:
         """Load the checkpoint. If it has all ranks' shards, call this on every rank.
@@ -88,6 +93,12 @@ class CheckpointLoader:
             ModelMismatch: The checkpoint does not match the live objects.
             FormatError: The auxiliary state is malformed or has an unsupported version.
         """
+        parts = [part for part in self.extra.parts() if not isinstance(part, torch.nn.Module | torch.optim.Optimizer)]
+        with self._loads.following(parts):
+            self._load(resumed)
+        self.data.cursor.parts.loaded = self._loads.positions
+
+    def _load(self, resumed: Resumed) -> None:
         shards = resumed.shards
         if shards is None:
             if resumed.image is not None:
@@ -178,10 +189,13 @@ class CheckpointLoader:
         self._load_attributes([aux_state])
         self.state.requires_grad.restore(decode_changes(aux_state.get("requires_grad")))
         self.custom.load(aux_state.get("custom", {}))
+        objects = {} if self.is_superseded else saved_objects(aux_state)
+        for name in self.custom.attributes.load(objects, self.extra.saved_tensors.read):
+            self.warn("state_not_loaded", f"the saved attributes of {name} do not fit it, so it keeps its current ones")
         self.hyperparameters = aux_state.get("hyperparameters")
         self.data.load_other_loaders(aux_state)
         self._report_added_extra([aux_state])
-        self.extra.load(aux_state.get("extra", {}), allow_missing=True)
+        self._load_extra(aux_state.get("extra", {}))
         self.data.load(aux_state, partial(self._restore_rng, aux_state["rng"]))
         image.verify_rest()
 
@@ -210,6 +224,8 @@ class CheckpointLoader:
         self._load_attributes(list(aux_states.values()))
         self._reshard_requires_grad([aux_states[rank] for rank in ranks])
         self.custom.load(plan.common.custom)
+        if not self.is_superseded:
+            self._reshard_changed_attributes(aux_states, plan.common)
         nearest = aux_states[self.rank % shards.world]
         if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self.state.optimizers]:
             self.hyperparameters = nearest.get("hyperparameters")
@@ -221,6 +237,15 @@ class CheckpointLoader:
             self.warn("reshard", message)
         self._load_common(plan.common)
         self._log_not_carried(shards, plan.common)
+
+    def _load_extra(self, saved: Mapping[str, Any]) -> None:
+        """Load `extra`, whose values may hold the models and optimizers, which are restored already."""
+        models = self.state.models
+        restored = [module for root in (*models.given, *models.extra_modules.values()) for module in root.modules()]
+        restored += [*self.given_optimizers, *(tree.optimizer for tree in self.state.optimizers)]
+        held = set(map(id, [*self.extra.parts(), *self.extra.nested.values()]))
+        with self._loads.following((value for value in restored if id(value) in held), are_loaded=True):
+            self.extra.load(saved, allow_missing=True)
 
     def _report_added_extra(self, aux_states: Sequence[Mapping[str, Any]]) -> set[str]:
         """Return the names that `extra` has gained. Raise ModelMismatch if an integration's own state is among them."""
@@ -249,6 +274,13 @@ class CheckpointLoader:
             for message in load_attributes(tree, saved):
                 self.warn("state_not_loaded", message)
 
+    def _reshard_changed_attributes(self, aux_states: Mapping[int, Mapping[str, Any]], common: SharedState) -> None:
+        attributes = self.custom.attributes
+        carried, reasons = select_attributes(aux_states, attributes.names, self.state.stages, attributes.is_separable)
+        skipped = attributes.load(carried, self.extra.saved_tensors.read)
+        reasons |= dict.fromkeys(skipped, "the object's attributes have other sizes now")
+        common.reasons |= {f"attributes.{name}": reason for name, reason in reasons.items()}
+
     def _reshard_requires_grad(self, aux_states: Sequence[Mapping[str, Any]]) -> None:
         """Restore the flags of this rank's parameters, whichever ranks and stages have saved them."""
         records = dict.fromkeys((each.get("requires_grad"), tuple(each.get("stages", ()))) for each in aux_states)
@@ -263,13 +295,13 @@ class CheckpointLoader:
         self.state.rebuild()
         return (
             self.data.matches(aux_state)
-            and set(aux_state.get("extra", {})) - {*self.extra.modules, DDP_STATE} <= self.extra.names
+            and set(aux_state.get("extra", {})) - {*self.extra.modules, *OWN_VALUES} <= self.extra.names
             and not find_mismatches(image, self.state, aux_state)
         )
 
     def _load_common(self, common: SharedState) -> None:
         """Load the auxiliary state that was identical on all saved ranks."""
-        self.extra.load(common.extra, allow_missing=True)
+        self._load_extra(common.extra)
 
         def restore_rng() -> None:
             # Generators that are not restored keep their current state.
@@ -288,7 +320,7 @@ class CheckpointLoader:
             reasons[common.reasons[name]].append(name)
         for why, names in reasons.items():
             # Every rank finds the same items, so only rank 0 warns. Module states are the exception: they vary by rank.
-            shared = self.rank != 0 and not any(name.startswith("modules.") for name in names)
+            shared = self.rank != 0 and not any(name.startswith(("modules.", "attributes.")) for name in names)
             (self.log.info if shared else self.log.warning)(
                 "not_carried",
                 step=shards.step,

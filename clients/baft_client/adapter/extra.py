@@ -158,11 +158,18 @@ class ExtraState:
             missing = [f"{name} was saved and is not attached" for name in sorted(set(saved) - attached)]
             added = [f"{name} is attached and was not saved" for name in sorted(attached - set(saved))]
             raise ModelMismatch(f"extra differs from the checkpoint's: {'; '.join(missing + added)}.")
+        self._find_nested([name for name in saved if self._nested[name]])
+        loaded: dict[int, object] = {}
+        dicts = {id(value) for name, value in self._values.items() if name in saved and isinstance(value, dict)}
         for name, state in saved.items():
-            if self._nested[name]:
-                self.borrow(only=[name])  # the script may have replaced an object since attach()
-            self._loader(name).load_state(self._values[name], state)
+            walker = self._loader(name)
+            walker.loaded, walker.attached = loaded, dicts
+            walker.load_state(self._values[name], state)
         self._counters.start(saved)
+
+    def _find_nested(self, names: Iterable[str]) -> None:
+        """Look up the stateful objects inside some values again, because the script may have replaced one."""
+        self.borrow(only=names)
 
     def _loader(self, name: str) -> Walker:
         walker = self._walker()
