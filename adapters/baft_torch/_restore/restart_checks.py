@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import copy
 import inspect
-import re
-import weakref
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from enum import Enum
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -16,19 +15,21 @@ import torch
 
 from baft_client.adapter._large_tensors import MAX_KEPT_BYTES, LiveState
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
+from baft_client.policy import Finding, subject_of
 from baft_torch._device.tensors import is_dtensor
 from baft_torch._restore.buffers import resizable_buffers
 from baft_torch._restore.restore import model_items
 from baft_torch._state.aux_state import TorchWalker, keeps_factory, walk_values
+from baft_torch._state.comparison import is_same_state
 from baft_torch._state.state import LARGE_BUFFER, TrainingState
 from baftd.checkpoint.serialization.state_tree import decode, encode
 
 __all__ = ["RestartChecks"]
 
+_EVENT = "extra_not_restorable"
+_MAX_ITEMS = 4096
+"""The most items of a dict in `extra` that each of a new job's first steps looks at."""
 _DATA = (type(None), int, float, str, bytes, dict, list, tuple, set, deque, Enum, np.ndarray, np.generic, torch.Tensor)
-
-_CALIBRATION = re.compile(r"(?!.*cache)(.*_)?(scales?|zero_points?|amax|absmax|mean|std|var|min|max)(_.*)?")
-"""Names of values that are computed from weights or data. Only its name tells such a value from a mask or a table."""
 
 
 class RestartChecks:
@@ -39,9 +40,15 @@ class RestartChecks:
         self._extra = extra
         self._modules = set(state.models.extra_modules)
         self._structure = self._read_structure()
-        self._initial = set(self._calibrations())
-        self._computed: dict[str, weakref.ref[torch.Tensor]] = {}
         self._probes = {name: probe for name, value in extra.items() if (probe := _isolated_copy(value)) is not None}
+        self._initial = {path: type(item) for path, item in self._items(None) if _type_change(path, item)}
+        """The items of dicts whose type a restart takes from its own script."""
+        self._reported: set[str] = set()
+
+    def _items(self, limit: int | None) -> Iterator[tuple[str, object]]:
+        for name, value in self._extra.items():
+            if isinstance(value, dict):
+                yield from islice(walk_values(dict(value), f"extra.{name}"), limit)
 
     def _read_structure(self) -> dict[str, str]:
         found: dict[str, str] = {}
@@ -56,16 +63,6 @@ class RestartChecks:
             for g, names in enumerate(tree.group_param_names):
                 found[f"{tree.prefix}param_groups[{g}]"] = f"{len(names)} parameters"
         return found
-
-    def _calibrations(self) -> dict[str, torch.Tensor]:
-        """Return the tensors in the modules' plain attributes that are named like a calibration and are not saved."""
-        return {
-            f"{path}.{key}": value
-            for name, root in self._state.models.roots.items()
-            for path, module in root.named_modules(prefix=name)
-            for key, value in vars(module).items()
-            if type(value) is torch.Tensor and _CALIBRATION.fullmatch(key) and not _saves_attributes(module)
-        }
 
     def structure(self) -> Iterator[tuple[str, str]]:
         """Yield (event, message) if tensors or parameter groups were added, removed or resized since `resume()`."""
@@ -84,63 +81,78 @@ class RestartChecks:
                 "script builds the same structure before attach(). Create these tensors and groups up front, and "
                 "register caches with persistent=False" + NEW_JOB_NAME,
             )
-        yield from self._computed_once()
 
-    def _computed_once(self) -> Iterator[tuple[str, str]]:
-        """Report the calibrations that appeared after `resume()` and have not been replaced since the last check."""
-        found = {name: tensor for name, tensor in self._calibrations().items() if name not in self._initial}
-        kept = [name for name, before in self._computed.items() if name in found and before() is found[name]]
-        self._computed = {name: weakref.ref(tensor) for name, tensor in found.items()}
-        if kept:
-            yield (
-                "calibration_not_saved",
-                f"training computed {len(kept)} tensors once ({', '.join(kept[:3])}), and they are not in the model's "
-                "state_dict(). A restart computes them again from later weights and data. Compute them before "
-                "attach(), for example with a forward pass on a fixed batch, or keep them in buffers that exist from "
-                "the start" + NEW_JOB_NAME,
-            )
-
-    def extras(self, saved: Mapping[str, Any], nested: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-        """Yield (event, message) for values in `extra` that would not be restored from `saved` as they are now.
+    def types(self, nested: Mapping[str, Any], limit: int | None = _MAX_ITEMS) -> Iterator[Finding]:
+        """Yield each item of a dict in `extra` that would be restored with another type, once.
 
         The `nested` objects are restored in place.
         """
         in_place = set(map(id, nested.values()))
+        for path, item in self._items(limit):
+            finding = None if id(item) in in_place or path in self._reported else _type_change(path, item)
+            if finding is not None and not self._keeps_type(path, item):
+                self._reported.add(path)
+                yield finding
+
+    def _keeps_type(self, path: str, item: object) -> bool:
+        """Return True if `Walker.restore_like` finds an item like this one."""
+        if isinstance(item, defaultdict):  # the factory of an outer one creates it
+            outer = (f"{name}." for name, kind in self._initial.items() if kind is defaultdict)
+            attached = (f"extra.{name}." for name, value in self._extra.items() if isinstance(value, defaultdict))
+            if path.startswith((*outer, *attached)):
+                return True
+        is_restorable = isinstance(item, Enum) or type(item) in (defaultdict, torch.nn.Parameter)
+        return is_restorable and self._initial.get(path) is type(item)
+
+    def extras(self, saved: Mapping[str, Any], nested: Mapping[str, Any]) -> Iterator[Finding]:
+        """Yield each value in `extra` that would not be restored from `saved` as it is now, once."""
+        yield from self.types(nested, None)
         if isinstance(saved, LiveState):
             self._probes = {k: probe for k, probe in self._probes.items() if saved.sizes.get(k, 0) <= MAX_KEPT_BYTES}
         for name, value in self._extra.items():
-            if isinstance(value, dict):
-                for path, item in walk_values(dict(value), f"extra.{name}"):
-                    if id(item) not in in_place and (change := _type_change(item)):
-                        yield "extra_not_restorable", f"{path} {change}"
-            elif hasattr(value, "load_state_dict") and (problem := self._try_load(name, saved[name])):
-                yield (
-                    "extra_not_restorable",
-                    f"extra.{name} would not survive a restart: {type(value).__name__}.load_state_dict() {problem}. "
+            if isinstance(value, dict) or not hasattr(value, "load_state_dict") or name in self._reported:
+                continue
+            problem, is_evidence = self._try_load(name, saved[name])
+            if problem:
+                self._reported.add(name)
+                yield Finding(
+                    _EVENT,
+                    subject_of(name),
+                    f"extra.{name} would not survive a restart: {type(value).__name__}.load_state_dict() {problem}",
                     "It must restore the result of state_dict() into a newly constructed object",
+                    is_evidence,
                 )
 
-    def _try_load(self, name: str, saved: Any) -> str:
-        """Load `saved` into a copy of the object as it was at `resume()`. Return the problem, if any."""
+    def _try_load(self, name: str, saved: Any) -> tuple[str, bool]:
+        """Load `saved` into a copy of the object as it was at `resume()`. Return any problem, and if it is evidence."""
         try:
             load = self._extra[name].load_state_dict
             if inspect.ismethod(load):
                 inspect.signature(load).bind(saved)
-            if name not in self._probes:
-                return ""
+        except TypeError as error:
+            return f"raises {error!r}", True
+        if name not in self._probes:
+            return "", False
+        try:
             probe = _isolated_copy(self._probes[name])
             walker = TorchWalker()
             walker.nested = {}
             data = encode(walker.pack(saved))  # copies the large tensors
             walker.load_state(probe, decode(data))
-            return "" if encode(walker.pack_state(probe, name)) == data else "does not restore the saved values"
+            loaded = encode(walker.pack_state(probe, name))
+            if loaded == data:
+                return "", False
+            is_steady = loaded == encode(walker.pack_state(probe, name))  # unlike a state that has the time
         except Exception as error:  # noqa: BLE001  user code; the caller reports it
-            return f"raises {error!r}"
+            return f"raises {error!r}", False  # the script may complete the object before a real load
+        is_evidence = is_steady and _has_forgotten(vars(probe), vars(self._probes[name]), vars(self._extra[name]))
+        return "does not restore the saved values", is_evidence
 
 
-def _saves_attributes(module: torch.nn.Module) -> bool:
-    methods = ("state_dict", "_save_to_state_dict", "get_extra_state")
-    return any(getattr(type(module), name) is not getattr(torch.nn.Module, name) for name in methods)
+def _has_forgotten(loaded: Mapping[str, Any], initial: Mapping[str, Any], live: Mapping[str, Any]) -> bool:
+    """Return True if a load has skipped some attributes, and has not put their values aside to apply them later."""
+    differing = [key for key in {*loaded, *live} if not is_same_state(loaded.get(key), live.get(key))]
+    return bool(differing) and all(is_same_state(loaded.get(key), initial.get(key)) for key in differing)
 
 
 def _isolated_copy(value: Any) -> Any:
@@ -168,23 +180,23 @@ def _is_special_tensor(value: object) -> bool:
     )
 
 
-def _type_change(value: object) -> str:
-    """Describe how a value in an `extra` dict differs after a resume, and what to do about it."""
+def _type_change(path: str, value: object) -> Finding | None:
+    """Describe how an item of a dict in `extra` differs after a resume, if the restarted script has none like it."""
+    is_evidence = True
     if isinstance(value, torch.Generator):
-        return (
-            "is a Generator that was added after attach(), and is restored as a tensor. Create it before attach()"
-            + NEW_JOB_NAME
-        )
-    if isinstance(value, Enum):
-        return "is an Enum member and is restored as its value. Store member.value instead"
-    if isinstance(value, defaultdict) and not keeps_factory(value):
-        return (
-            "is a defaultdict and is restored as a dict. Pass it directly: extra={'name': the_defaultdict}"
-            + NEW_JOB_NAME
-        )
-    if isinstance(value, torch.nn.Parameter) or is_dtensor(value):
-        return (
-            f"is a {type(value).__name__} and is restored as a new plain tensor. Register it in an attached module"
-            + NEW_JOB_NAME
-        )
-    return ""
+        problem = "is a Generator that was added after attach(), and is restored as a tensor"
+        remedy = "Create it before attach()" + NEW_JOB_NAME
+    elif isinstance(value, Enum):
+        problem = "is an Enum member and is restored as its value"
+        remedy = "Give it a member as its initial value, or store member.value instead"
+        is_evidence = value != value.value
+    elif isinstance(value, defaultdict) and not keeps_factory(value):
+        problem = "is a defaultdict that was added after resume(), and is restored as a dict"
+        remedy = "Create it before attach()"
+    elif isinstance(value, torch.nn.Parameter) or is_dtensor(value):
+        problem = f"is a {type(value).__name__} and is restored as a new plain tensor"
+        remedy = "Register it in an attached module" + NEW_JOB_NAME
+        is_evidence = False  # the script may copy the values back
+    else:
+        return None
+    return Finding(_EVENT, subject_of(path), f"{path} {problem}", remedy, is_evidence)

@@ -37,6 +37,7 @@ __all__ = [
     "check_data",
     "from_tree",
     "keeps_factory",
+    "present_device",
     "tensor_from_tree",
     "tensor_to_tree",
     "to_tree",
@@ -156,6 +157,14 @@ class TorchWalker(Walker):
         storage, itemsize = local.untyped_storage(), local.element_size()
         return Source(entry, local.data_ptr(), storage, itemsize, identity, device=not local.is_cpu)
 
+    def restore_like(self, live: Any, loaded: Any) -> Any:
+        """See `Walker`. A parameter is filled in place, because an optimizer or the script may refer to it."""
+        is_parameter = type(live) is torch.nn.Parameter and type(loaded) is torch.Tensor
+        if is_parameter and (live.shape, live.layout) == (loaded.shape, loaded.layout):
+            live.detach().copy_(loaded)
+            return live
+        return super().restore_like(live, loaded)
+
     def unpack_tensor(self, tensor: TreeTensor) -> torch.Tensor:
         """See `Walker`."""
         return tensor_from_tree(tensor)
@@ -176,7 +185,7 @@ class TorchWalker(Walker):
         if kind == "device":
             return torch.device(str(inner))
         if kind in ("tensor_on", "generator") and isinstance(tensor := self.unpack(inner), torch.Tensor):
-            return tensor.to(_present_device(tree.get("device", "cpu")))
+            return tensor.to(present_device(tree.get("device", "cpu")))
         if kind == "ordered" and inner is not None:
             return OrderedDict(self.unpack(inner))
         return super().unpack_tagged(kind, tree)
@@ -192,7 +201,7 @@ def _device_name(device: torch.device) -> str:
     return device.type if device == current_device(device.type) else str(device)
 
 
-def _present_device(name: str) -> torch.device:
+def present_device(name: str) -> torch.device:
     """Return the device for a saved name: the current one if the index is missing or invalid, or else the CPU."""
     kind, _, index = name.partition(":")
     if kind == "cpu" or not is_available(kind):

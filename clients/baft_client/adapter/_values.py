@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Mapping
+from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -73,6 +74,10 @@ class Walker:
     """The stateful objects by path, which `pack` adds and `unpack` loads. None refuses such objects."""
     restorable: Container[str] | None = None
     """The paths at which a restart has a stateful object. None accepts all."""
+    loaded: dict[int, object] | None = None
+    """The objects that `load_state` has restored and does not restore again, by `id()`. None keeps no record."""
+    attached: Container[int] = ()
+    """The `id()` of the dicts that are loaded under names of their own, and stay the items of other dicts."""
     borrows = False
     """Whether `pack` returns a `LiveTensor` in place of the copy of a large tensor."""
     borrowed_bytes = 0
@@ -191,8 +196,37 @@ class Walker:
 
     def load_state(self, value: Any, tree: Any) -> None:
         """Load the result of `pack_state` into a dict or a stateful object."""
+        if self.loaded is not None:
+            if id(value) in self.loaded:
+                return
+            self.loaded[id(value)] = value
         loaded = self.unpack(tree)
         if found := self.accessors(value):
             found.write(loaded)
-        elif not restore_in_place(value, loaded):
+        elif isinstance(value, dict) and isinstance(loaded, dict):
+            restore_in_place(value, self._restore_items(value, loaded))
+        else:
             raise ModelMismatch(f"a dict in extra was saved as a {type(loaded).__name__}.")
+
+    def _restore_items(self, live: dict[Any, Any], loaded: dict[Any, Any]) -> dict[Any, Any]:
+        factory = live.default_factory if isinstance(live, defaultdict) else None
+        for key, item in loaded.items():
+            if key in live:
+                loaded[key] = self.restore_like(live[key], item)
+            elif factory is not None and type(item) is dict:
+                loaded[key] = self.restore_like(factory(), item)
+        return loaded
+
+    def restore_like(self, live: Any, loaded: Any) -> Any:
+        """Return a loaded item of a dict with what the tree does not store, taken from the item that it replaces."""
+        if isinstance(live, Enum):
+            similar = (member for member in type(live) if type(member.value) is type(loaded))
+            return next((member for member in similar if member.value == loaded), loaded)
+        if type(live) in (list, tuple) and type(loaded) is type(live):
+            return type(live)([*map(self.restore_like, live, loaded), *loaded[len(live) :]])
+        if live is loaded or not (isinstance(live, dict) and isinstance(loaded, dict)):
+            return loaded
+        if id(live) in self.attached:
+            return live
+        items = self._restore_items(live, loaded)
+        return _dict_like(live, items) if type(live) is defaultdict and type(items) is dict else items
