@@ -50,7 +50,7 @@ from baft_torch._dist.collective_errors import CollectiveMonitor
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._dist.flight_recorder import read_queue
 from baft_torch._loop.epoch_calls import EpochCalls
-from baft_torch._loop.epoch_parts import read_options, read_parts
+from baft_torch._loop.epoch_parts import read_attributes, read_options, read_parts
 from baft_torch._observe.backward_updates import BackwardUpdates, find_unsavable_optimizer
 from baft_torch._observe.early_writes import EarlyWrites
 from baft_torch._observe.hooks import UpdateHooks
@@ -163,6 +163,7 @@ class Checkpointer(LoopCheckpointer):
         self._register_extra(extra)
         self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
         self._data.cursor.extra_generators = extra.generators()
+        self._data.cursor.parts.find = extra.parts
         self._optimizers = optimizers.optimizers
         self._wrappers = optimizers.wrappers
         self._given = optimizers.given
@@ -286,6 +287,7 @@ class Checkpointer(LoopCheckpointer):
         schedulers = saved_schedulers({**extra, **nested}, optimizers)
         self._hyperparameters = Hyperparameters(owners, schedulers, extra, keep)
         self._state.requires_grad.mark_configured()
+        self._custom.record_attributes([*extra.values(), *nested.values()])
         self._checks = RestartChecks(self._state, extra)
         self._add_held_generators()
         _RESUMED.add(self)
@@ -305,7 +307,7 @@ class Checkpointer(LoopCheckpointer):
             self._session.run_reporter.empty_loop.has_ended = True
         if step and self._pipeline_schedule is not None:
             self._inference_hooks = isolate_shape_inference(
-                self._pipeline_schedule, self._state.models, self._generators
+                self._pipeline_schedule, self._state.models, self._generators, self._custom.attributes
             )
         self._watch_attributes()
         self._watch_epoch_start()
@@ -609,6 +611,10 @@ class Checkpointer(LoopCheckpointer):
         for event, message in findings:
             self._warn_once(event, message)
 
+    def _judge(self, findings: Iterable[Finding]) -> None:
+        for finding in filter(self._policy.judge, findings):
+            self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
+
     def _after_save(self) -> None:
         self._epoch_calls.record_save()
 
@@ -617,7 +623,8 @@ class Checkpointer(LoopCheckpointer):
             return {f"extra.{name}": value for name, value in self._extra.summary(only).items()}
 
     def _read_parts(self) -> dict[str, Part]:
-        return read_parts(self._optimizers, self._extra, self._generators)
+        parts = read_parts(self._optimizers, self._extra, self._generators)
+        return parts | read_attributes(self._custom.attributes.numbers())
 
     def _end_of_epoch_state(self) -> dict[str, object]:
         """Return the state that code between two `batches()` calls may change, by name."""
@@ -733,6 +740,9 @@ class Checkpointer(LoopCheckpointer):
         if self._unpositioned is not None:
             for finding in self._unpositioned.end_step():
                 self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
+        if self._policy.is_new:
+            self._judge(self._checks.types(self._extra.nested))
+            self._judge(self._custom.attributes.find_unsaved_helpers(self._since_resume + 1, self._policy))
         problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
         # If no attached optimizer has run, the snapshots are skipped, and that raises its own error.
         if problem is not None and self._session.strict and self._hooks.updates:
@@ -941,9 +951,10 @@ class Checkpointer(LoopCheckpointer):
             aux_state["extra"] = self._extra.borrow(TorchWalker(reads, self._state.copied_devices))
             if self._check_extras:
                 self._check_extras = False
-                self._report(self._checks.extras(aux_state["extra"], self._extra.nested))
+                self._judge(self._checks.extras(aux_state["extra"], self._extra.nested))
             if custom := self._custom.state(reads):
                 aux_state["custom"] = custom
+            self._custom.add_attributes(aux_state, reads)
         finally:
             _rng.restore(rng, self._generators)
         aux_state["hyperparameters"] = self._hyperparameters.record
@@ -986,6 +997,7 @@ class Checkpointer(LoopCheckpointer):
             view_shard=self._view_shard,
             log=self._log,
             warn=self._warn_once,
+            is_superseded=self._session._own_checkpoint.choice == "own",
         )
         loader.load(resumed)
         self._saved_epoch_work = self._saved_aux_state(resumed).get(EPOCH_WORK)

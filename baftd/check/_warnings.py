@@ -33,8 +33,6 @@ RESUME_WARNINGS = {
     "scheduler_not_saved": Meaning(Effect.DIFFERS, "unsaved_state"),
     "schedule_starts_over": Meaning(Effect.DIFFERS, "schedule"),
     "optimizer_not_saved": Meaning(Effect.DIFFERS, "unsaved_state"),
-    "calibration_not_saved": Meaning(Effect.DIFFERS, "unsaved_state"),
-    "metric_not_restored": Meaning(Effect.DIFFERS, "unsaved_state"),
     "nested_parameter": Meaning(Effect.DIFFERS, "unsaved_state"),
     "state_not_loaded": Meaning(Effect.DIFFERS, "unsaved_state"),
     "begins_anew": Meaning(Effect.DIFFERS, "unsaved_state"),

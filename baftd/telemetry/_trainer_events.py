@@ -51,21 +51,13 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Run `baftd check` to test the resume.",
             logs_remedy=True,
         ),
-        "calibration_not_saved": Entry(
-            "Training computed tensors once, and they are not in the model's `state_dict()`.",
-            "Compute them before training starts, or keep them in buffers that exist from the start.",
-        ),
         "extra_not_restorable": Entry(
             "An item of `extra` would come back from a restart with another type or value.",
             "Store it as plain data, or correct its `load_state_dict()`.",
         ),
         "nested_parameter": Entry(
-            "A MindSpore `Parameter` is inside plain data, so a restart would replace it with a `Tensor`.",
-            "Give it its own entry in `extra=`.",
-        ),
-        "metric_not_restored": Entry(
-            "A Lightning metric keeps a list or a large state, so its first value after a restart is incomplete.",
-            "Pass `thresholds` to curve metrics such as AUROC.",
+            "A MindSpore `Parameter` was added to plain data, so a restart would replace it with a `Tensor`.",
+            "Create it before `attach()`.",
         ),
         "structure_changed": Entry(
             "The PyTorch model or optimizer gained, lost or reshaped tensors after `resume()`.",

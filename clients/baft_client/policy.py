@@ -22,7 +22,7 @@ from typing import NamedTuple
 from baftd.check._warnings import RESUME_WARNINGS, Effect
 from baftd.errors import NotResumable, SettingsError
 
-__all__ = ["ACCEPTABLE", "FIRST_STEPS", "MARK", "Finding", "ResumePolicy", "subject_of"]
+__all__ = ["ACCEPTABLE", "EARLIEST_STOP", "FIRST_STEPS", "MARK", "Finding", "ResumePolicy", "subject_of"]
 
 FIRST_STEPS = 32
 """The number of step boundaries of one launch after which a job is no longer new."""
@@ -32,6 +32,7 @@ STOP_A_NEW_JOB = (
     "loader_not_saved",
     "scheduler_not_saved",
     "unsaved_state",
+    "extra_not_restorable",
     "unseeded_split",
     "changed_after_save",
     "epoch_not_finished",

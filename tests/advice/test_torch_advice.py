@@ -34,6 +34,7 @@ from tests.support.torch_jobs import make_model, update, weights
 
 DATA = torch.arange(24.0).view(8, 3) / 24
 CASES = Table()
+Phase = enum.Enum("Phase", "WARMUP DECAY")
 
 
 def build(kind: Any = torch.optim.Adam) -> tuple[Any, Any]:
@@ -234,27 +235,23 @@ def cache(job: str, edit: str) -> object:
     return train(job, model, optimizer, lambda _: model.register_buffer("mask", torch.ones(2), persistent=not edit))
 
 
-@CASES.add("calibration_not_saved", "a forward pass on a fixed batch", "buffers that exist from the start", stop=20)
-def calibration(job: str, edit: str) -> object:
-    class Scale(nn.Module):
-        scale: Any
+@CASES.add("state_not_saved", "in the constructor", stop=20)
+def late_helper(job: str, edit: str) -> object:
+    class Meter:
+        total = 0.0
 
+    class Average(nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            if "buffers" in edit:
-                self.register_buffer("scale", torch.zeros(()))
-            else:
-                self.scale = None
+            self.meter = Meter() if edit else None
 
         def forward(self, x: torch.Tensor) -> torch.Tensor:
-            if not self.scale:
-                self.scale = x.detach().abs().max()
-            return x / self.scale
+            self.meter = self.meter or Meter()
+            self.meter.total += x.mean().item()
+            return x - self.meter.total
 
     model, optimizer = build()
-    model.append(Scale())
-    if "forward" in edit:
-        model(DATA)
+    model.append(Average())
     return train(job, model, optimizer, loader=DataLoader(DATA, 1, shuffle=True))
 
 
@@ -269,10 +266,14 @@ def broken_load(job: str, edit: str) -> object:
     return counter.count
 
 
-@CASES.add("extra_not_restorable", "Pass it directly")
+@CASES.add("extra_not_restorable", "Create it before attach()")
 def nested_defaultdict(job: str, edit: str) -> object:
-    values: dict[str, Any] = {"seen": defaultdict(lambda: [0])}
-    train(job, *build(), lambda ckpt: values["seen"][ckpt.steps].append(1), extra=values if edit else {"v": values})
+    values: dict[str, Any] = {"seen": defaultdict(lambda: [0])} if edit else {}
+
+    def note(ckpt: Any) -> None:
+        values.setdefault("seen", defaultdict(lambda: [0]))[ckpt.steps].append(1)
+
+    train(job, *build(), note, extra={"values": values})
     return values
 
 
@@ -287,11 +288,11 @@ def late_generator(job: str, edit: str) -> object:
     return draw(None)
 
 
-@CASES.add("extra_not_restorable", "Store member.value")
+@CASES.add("extra_not_restorable", "a member as its initial value", "store member.value")
 def nested_enum(job: str, edit: str) -> object:
-    phase: Any = enum.Enum("Phase", "WARMUP")["WARMUP"]
-    values = {"phase": phase.value if edit else phase}
-    return train(job, *build(), extra={"values": values}), values
+    values = {"phase": Phase.WARMUP if "initial" in edit else None}
+    decay = Phase.DECAY.value if "store" in edit else Phase.DECAY
+    return train(job, *build(), lambda ckpt: ckpt.steps or values.update(phase=decay), extra={"values": values}), values
 
 
 @CASES.add("extra_not_restorable", "Register it in an attached module")
@@ -300,7 +301,9 @@ def nested_parameter(job: str, edit: str) -> object:
     temperature = nn.Parameter(torch.ones(()))
     if edit:
         model.temperature = temperature
-    train(job, model, optimizer, lambda _: temperature.data.mul_(0.5), extra={} if edit else {"v": {"t": temperature}})
+    values: dict[str, Any] = {}
+    extra = {} if edit else {"values": values}
+    train(job, model, optimizer, lambda _: values.setdefault("t", temperature).data.mul_(0.5), extra=extra)
     return temperature.item()
 
 

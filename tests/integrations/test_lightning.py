@@ -100,6 +100,7 @@ VARIANTS: dict[str, tuple[list[int], dict[str, Any]]] = {
     "workers": ([6], {"workers": 1}),
     "persistent_workers": ([4, 6], {"workers": 1, "persistent": True, "trainer": {"num_sanity_val_steps": 0}}),
     "two_optimizers": ([14, 20], {"optimization": "manual"}),
+    "attributes": ([2, 4, 6], {"features": ["attributes"]}),
     "grad_scaler": ([5], {"features": ["scaler"]}),
     "hooks_change_weights": ([4, 10], {"features": ["mutating_hooks", "teacher"]}),
     "hooks_change_entries": ([6], {"features": ["nested_entries", "teacher_in_hook"]}),
@@ -192,12 +193,6 @@ def test_more_epochs_extend_a_finished_job(jobs: Jobs) -> None:
     jobs.run(job="gpt", trainer={"max_epochs": 1}).check()
     assert "no steps remain" in jobs.run(job="gpt", trainer={"max_epochs": 1}).check().output
     assert_resumed(jobs.run(job="gpt"), reference(jobs), 4)
-
-
-@pytest.mark.full
-def test_the_first_run_warns_of_a_metric_that_is_not_saved(jobs: Jobs) -> None:
-    run = jobs.run(job="gpt", features=["list_metric"], trainer={"max_epochs": 1}).check()
-    assert run.output.count("the metric 'losses' keeps a list") == 1
 
 
 @pytest.mark.full

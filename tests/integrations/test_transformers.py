@@ -123,6 +123,7 @@ def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Traine
             [3, 7], {"collator": "seeded", "model_init": True}, id="seeded-collator-and-model-init", marks=FULL
         ),
         pytest.param([2, 5], {"end_epoch": 2}, id="epoch-ended-by-callback"),
+        pytest.param([2, 4, 6], {"annealing": True}, id="attributes-of-the-model"),
         pytest.param([5], {"scaler": True}, id="grad-scaler", marks=FULL),
         pytest.param(
             [6],

@@ -7,7 +7,6 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
-from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.walk import StateWalk
 from baft_mindspore._util.values import MindSporeWalker, from_tree, to_tree
@@ -47,6 +46,7 @@ class StateRegistry:
         self._optimizers = optimizers
         self._extra = extra
         self._by_value = by_value
+        self._initial_nested = self._nested_parameters()
         self._register = register
         self._roots = {f"optimizer{number}": optimizer for number, optimizer in enumerate(optimizers)}
         self._roots |= {"network": network} | {f"extra.{name}": value for name, value in extra.items()}
@@ -90,15 +90,18 @@ class StateRegistry:
 
     def find_misuse(self) -> Iterator[tuple[str, str]]:
         """Yield a log event and a message for each thing that a restart would not restore."""
-        dicts = {f"extra.{name}": value for name, value in self._by_value.items() if isinstance(value, dict)}
-        for path in StateWalk(dicts).parameters:
+        for path in sorted(self._nested_parameters() - self._initial_nested):
             yield (
                 "nested_parameter",
                 (
-                    f"{path} is a Parameter inside plain data, so a restart would replace it with a new Tensor. "
-                    "Give it its own entry in extra= to restore it in place" + NEW_JOB_NAME
+                    f"{path} is a Parameter that was added to plain data after attach(), so a restart would replace it "
+                    "with a new Tensor. Create it before attach()"
                 ),
             )
+
+    def _nested_parameters(self) -> set[str]:
+        dicts = {f"extra.{name}": value for name, value in self._by_value.items() if isinstance(value, dict)}
+        return set(StateWalk(dicts).parameters)
 
     def state_dict(self) -> dict[str, object]:
         """Return the part of the cells' `state_dict()` that is not in `parameters`, as plain data."""

@@ -57,6 +57,13 @@ class MindSporeWalker(Walker):
             raise StateTreeError(f"{path or 'the value'} is a Cell.", hint="Give it its own name in attach(extra=).")
         return super().pack_leaf(value, path)
 
+    def restore_like(self, live: Any, loaded: Any) -> Any:
+        """See `Walker`. A Parameter is filled in place, because a graph or the script may refer to it."""
+        if isinstance(live, ms.Parameter) and isinstance(loaded, ms.Tensor) and live.shape == loaded.shape:
+            live.set_data(loaded)
+            return live
+        return super().restore_like(live, loaded)
+
     def unpack_tensor(self, tensor: TreeTensor) -> Any:
         """See `Walker`."""
         dtype = ms.bool_ if tensor.dtype == "Bool" else getattr(ms, tensor.dtype.lower(), None)

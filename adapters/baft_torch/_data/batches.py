@@ -29,6 +29,7 @@ from baft_torch._data.loader import (
     unsaved_sampler,
 )
 from baft_torch._data.loader_pass import LoaderPass
+from baft_torch._data.parts import DataParts
 from baft_torch._data.position import Position, Probes
 from baft_torch._data.read_ahead import ReadAheadWatch
 from baft_torch._data.replay import END
@@ -70,6 +71,8 @@ class _Position:
     """This epoch uses the iterator that `accelerator.prepare()` created for a stateful loader."""
     previous_epoch: Any = None
     """The loader's own `state_dict()` at the end of the previous epoch."""
+    parts: dict[str, Any] | None = None
+    """The states of the loader's parts that `extra` has too, at the start of this epoch."""
     rng: dict[str, Any] | None = None
     """RNG state to continue with, where it differs from or adds to the checkpoint's."""
     current: Position = field(default_factory=Position)
@@ -90,6 +93,7 @@ class BatchCursor:
         """RNG state in the snapshot that the current pass through the loop body took, if any."""
         self.extra_generators: dict[str, torch.Generator] = {}
         """The generators in `extra`. The dataset may draw from them, so a replay must not leave them advanced."""
+        self.parts = DataParts()
         self.move_batch: Callable[[Any], Any] | None = None
         """Moves each batch to the device, in the place of Fabric's wrapper."""
         self._warn = warn
@@ -231,7 +235,7 @@ class BatchCursor:
         """Continue by the number of batches alone. `layout_change` says why the batches differ now, if they do."""
         position, current = self._position, self._position.current
         current.loader = _if_elastic(current.loader)
-        current.probes = {}
+        current.probes, position.parts = {}, None
         position.previous_epoch = _if_elastic(position.previous_epoch)
         if layout_change:
             position.batch_size = None  # so that a later resume rescales too, if this run never opens the loader
@@ -342,6 +346,7 @@ class BatchCursor:
                 tracker.begin(rng, seek=position.current.seek)
                 position.current, position.length = tracker.position, length_of(loader)
                 position.batch_size = _batch_size_of(loader)
+                position.parts = self.parts.read(loader)
                 set_epoch(loader, position.epoch)
                 with self._fetching():
                     tracker.open()
@@ -409,6 +414,7 @@ class BatchCursor:
         exhausted = was_read_to_end or bool(previous and previous.get("_iterator_finished"))
 
         def prepare() -> None:
+            self.parts.rewind(loader, position.parts)
             if previous is not None:
                 set_epoch(loader, position.epoch - 1)
                 library_of(stateful).end_pass(from_tree(deepcopy(previous)), exhausted=exhausted)
@@ -422,6 +428,7 @@ class BatchCursor:
             current.iter_rng = current.iter_rng or tracker.capture_rng()
             resume_pass(tracker, current, rng, prepare, epoch=position.epoch, exact=self._is_exact)
             position.current = tracker.position
+            self.parts.complete(loader, position.parts)
         elif position.epoch:
             if previous is not None:
                 set_epoch(loader, position.epoch - 1)

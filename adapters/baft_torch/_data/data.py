@@ -150,6 +150,7 @@ class DataState:
         if name not in self._named:
             self._named[name] = BatchCursor(self._warn, self.job)
             self._named[name].extra_generators = self.cursor.extra_generators
+            self._named[name].parts = self.cursor.parts
         return self._named[name]
 
     def _adopt(self, loader: Any, waits: WaitTracker) -> None:

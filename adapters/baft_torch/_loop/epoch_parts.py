@@ -6,7 +6,7 @@ Weights and large tensors are left out, because that would need a second copy of
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import Any, TypeGuard
@@ -21,10 +21,11 @@ from baft_client.adapter.epoch_work import Mark, Part
 from baft_torch._data.loader import is_data_source
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree
+from baft_torch._state.changed_attributes import Number
 from baft_torch._state.extra import ExtraState
 from baftd.checkpoint.serialization.state_tree import encode
 
-__all__ = ["read_options", "read_parts"]
+__all__ = ["read_attributes", "read_options", "read_parts"]
 
 MAX_ENTRIES = 64
 """A larger dict in `extra` is one part, so that the record in each checkpoint stays small."""
@@ -56,6 +57,16 @@ def read_options(optimizers: Sequence[Any]) -> dict[str, Part]:
                     saved = deepcopy(value.detach() if isinstance(value, torch.Tensor) else value)
                     part = Part("option", {"": _mark(float(saved))}, partial(_assign, group, key, saved))
                     parts[f"optim.{index}.group{number}.{key}"] = part
+    return parts
+
+
+def read_attributes(numbers: Iterable[Number]) -> dict[str, Part]:
+    """Return the parts that are numbers in the attributes of modules and optimizers."""
+    parts = {}
+    for owner, holder, key, initial in numbers:
+        value = holder[key]
+        saved, number = (value.clone(), value.item()) if isinstance(value, torch.Tensor) else (value, value)
+        parts[f"{owner}.{key}"] = Part("entry", {"": _mark(number)}, partial(_assign, holder, key, saved), initial)
     return parts
 
 

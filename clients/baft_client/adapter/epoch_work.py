@@ -39,6 +39,8 @@ class Part(NamedTuple):
     marks: Mapping[str, Mark]
     """A stateful object has one for each key of its state, and any other part has one in all."""
     put_back: Callable[[], None]
+    initial: Mark | None = None
+    """The mark that every launch begins with, which the record omits. A model may have thousands of such parts."""
 
 
 class Call(NamedTuple):
@@ -169,7 +171,7 @@ class EpochWork:
         In the first epoch, the reset of a sum changes nothing, so an entry needs no recorded change.
         """
         was_assigned = part.kind == "entry" or name in self._record.first or name in self._record.latest
-        return was_assigned and list(part.marks.values()) == [self._record.at_start.get(name)]
+        return was_assigned and list(part.marks.values()) == [self._record.at_start.get(name, part.initial)]
 
     def _record_start(self, changes: _Changes, now: Mapping[str, Part], call: Call) -> None:
         record = self._record
@@ -181,7 +183,9 @@ class EpochWork:
         elif self._has_begun_loop and (options := [name for name in changes if now[name].kind == "option"]):
             record.latest = {name: changes[name] for name in options}
         values = {name: part for name, part in now.items() if part.kind in ("option", "entry") and call.is_one_epoch}
-        record.at_start = {name: mark for name, part in values.items() for mark in part.marks.values()}
+        record.at_start = {
+            name: mark for name, part in values.items() for mark in part.marks.values() if mark != part.initial
+        }
         record.closing = []
         self._encode()
 

@@ -109,11 +109,16 @@ def second_optimizer(job: str, edit: str) -> object:
     return train(job, net, [first, second] if "list" in edit else first, lambda _: update(second), **extra)
 
 
-@CASES.add("nested_parameter", "Give it its own entry in extra=")
+@CASES.add("nested_parameter", "Create it before attach()")
 def nested_parameter(job: str, edit: str) -> object:
     total = ms.Parameter(ms.Tensor([0.0]), name="total")
-    extra = {"total": total, "values": {"n": 1}} if edit else {"values": {"sums": {"total": total}, "n": 1}}
-    train(job, *build(), lambda _: ops.assign(total, total + 1), **extra)
+    state: dict[str, Any] = {"sums": {"total": total} if edit else {}, "n": 1}
+
+    def count(_: object) -> None:
+        state["sums"].setdefault("total", total)
+        ops.assign(total, total + 1)
+
+    train(job, *build(), count, values=state)
     return values([total])
 
 

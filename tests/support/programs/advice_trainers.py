@@ -11,7 +11,6 @@ import transformers
 from accelerate import Accelerator, DataLoaderConfiguration
 from torch import nn
 from torch.utils.data import DataLoader
-from torchmetrics.classification import BinaryAUROC
 
 from baft_torch._state.state import LARGE_BUFFER
 from baft_torch.integrations.accelerate import attach
@@ -119,18 +118,6 @@ def large_callback_state(job: str, edit: str) -> object:
         module.bank = bank
     fit(job, module, Filling(), extra={"bank": bank} if "extra" in edit else {})
     return weights(module.net), bank.weight[:13].tolist()
-
-
-@CASES.add("metric_not_restored", "`thresholds`")
-def curve_metric(job: str, edit: str) -> object:
-    class Measuring(Module):
-        def training_step(self, batch: torch.Tensor) -> Any:
-            self.metric.update(torch.rand(4096), torch.randint(2, (4096,)))
-            return super().training_step(batch)
-
-    module = Measuring()
-    module.metric = BinaryAUROC(thresholds=10 if edit else None)
-    return fit(job, module), module.metric.compute().item()
 
 
 @CASES.add("no_global_step", "that self.optimizers() returns by default", saves=False)

@@ -195,9 +195,10 @@ class ModuleMixin:
         self.config = config
         self.net = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.3), nn.Tanh(), nn.Linear(16, 8))
         self.mean = torchmetrics.MeanMetric()
-        self.losses = torchmetrics.CatMetric() if "list_metric" in config.features else None
+        self.losses = torchmetrics.CatMetric() if "attributes" in config.features else None
         self.automatic_optimization = config.optimization == "automatic"
         self.scale = 1.0
+        self.is_warming_up = False
         self.counters = [Counter() for _ in NESTED_ENTRIES] if "nested_entries" in config.features else []
         self.teacher = [deepcopy(self.net)] if {"teacher", "teacher_in_hook"} & {*config.features} else None
         """In a list, so that it is no submodule."""
@@ -233,6 +234,10 @@ class ModuleMixin:
         self.mean(loss.detach())
         if self.losses is not None:
             self.losses.update(loss.detach())
+            self.batches += 1
+            self.batches_in_epoch += 1
+            self.is_warming_up = self.is_warming_up and self.batches < 2
+            loss = loss * (1 + self.losses.compute().mean() + self.is_warming_up + self.batches_in_epoch / self.batches)
         self.log("loss", loss, on_step=True, on_epoch=True, batch_size=4, sync_dist=True)
         self.log("mean", self.mean, on_step=False, on_epoch=True)
         if index == 0:
@@ -256,6 +261,7 @@ class ModuleMixin:
 
     def on_train_start(self) -> None:
         torch.rand(1)
+        self.batches, self.is_warming_up = 0, True
         if self.teacher is not None:
             self.teacher[0].load_state_dict(self.net.state_dict())
         if "teacher" in self.config.features:
@@ -266,6 +272,7 @@ class ModuleMixin:
 
     def on_train_epoch_start(self) -> None:
         torch.rand(1)
+        self.batches_in_epoch = 0
         if "mutating_hooks" in self.config.features:
             self.net[0].weight.data.mul_(0.9)
             self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.8

@@ -139,6 +139,20 @@ class Warmup(TrainerCallback):
         Path(args.output_dir, "weight").write_text(str(self.weight))
 
 
+class Annealing(TrainerCallback):
+    """Keeps its state in attributes of the model."""
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **kwargs: Any) -> None:
+        model.updates = 0
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, model: Any = None, **kwargs: Any) -> None:
+        model.transformer.drop.p *= 2
+
+    def on_step_end(self, args: Any, state: Any, control: Any, model: Any = None, **kwargs: Any) -> None:
+        model.updates += 1
+        model.transformer.h[0].mlp.dropout.p = 0.5 / model.updates
+
+
 class DistillingTrainer(Trainer):
     """Has a frozen teacher, an average of the model that it updates before the forward pass, and its own state."""
 
@@ -287,6 +301,8 @@ def build_trainer(config: dict[str, Any], script: Script) -> Any:
     if config.get("job"):
         extra = {"extra": {"teacher": trainer.frozen}} if config.get("enable", {}).pop("teacher", False) else {}
         script.baft = enable(trainer, job=config["job"], **config.get("enable", {}), **extra)
+    if config.get("annealing"):
+        trainer.add_callback(Annealing())
     trainer.add_callback(script)
     return trainer
 

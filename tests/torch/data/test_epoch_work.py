@@ -32,6 +32,7 @@ class Script:
     def __init__(self, top=nothing, end=nothing, setup=nothing, from_zero=False):
         self.top, self.end, self.setup, self.from_zero = top, end, setup, from_zero
         self.model = make_model()
+        self.model.noise, self.model.batches = torch.ones(()), 0
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.1)
         self.group = self.optimizer.param_groups[0]
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
@@ -53,7 +54,8 @@ class Script:
                 self.top(self)
                 for batch in ckpt.batches(self.loader, self.epoch + 1):
                     self.rates.append(self.group["lr"])
-                    update(self.model, self.optimizer, batch)
+                    self.model.batches += 1
+                    update(self.model, self.optimizer, batch + self.model.noise / self.model.batches)
                     self.state["sum"] += batch.sum().item() ** 2
                     ckpt.step()
                     if stop == ("step", ckpt.steps):
@@ -90,7 +92,20 @@ def validate(script):
     script.state["means"].append(script.state["sum"] + len(list(DataLoader(DATA))))
 
 
+def anneal(script):
+    script.model[1].p *= 0.9
+    script.model.noise.mul_(0.5)
+
+
+def assign_attributes(script):
+    script.model[1].p = 0.1 * script.epoch
+    script.model.batches = 0
+
+
 WORK = {
+    "attributes": (anneal, nothing),
+    "attributes at the end": (nothing, anneal),
+    "assigned attributes": (assign_attributes, nothing),
     "decay": (decay, nothing),
     "decay in one epoch": (decay_once, validate),
     "assignment": (assign, validate),

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+from baft_torch._state.attribute_code import DECLARATIONS as ATTRIBUTE
 from baftd.errors import UsageError
 
 __all__ = ["ATTRIBUTE", "Declarations"]
-
-ATTRIBUTE = "baft_state"
 
 
 class Declarations:

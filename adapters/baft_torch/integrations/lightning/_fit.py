@@ -101,6 +101,7 @@ class FitHooks:
                 return
             self._resumed = self._resume()
             self._previous_global_step = trainer.global_step
+            hooks.wrap(loop, "on_run_start", self._configure)
             hooks.wrap(loop, "on_run_start", self._on_train_start)
             hooks.wrap(loop, "on_advance_end", self._on_epoch_end)
             hooks.wrap(loop.epoch_loop, "on_run_start", self._on_epoch_start)
@@ -182,7 +183,8 @@ class FitHooks:
                     f"resuming from baftd's checkpoint (step {step}) instead of {path} (step {file_step}). To go back "
                     "to the file, use a new job name or BaftCallback(fresh=True)",
                 )
-            self._state.begin_restore(self._options.extra, self.checkpointer._data.nearest_extra)
+            attributes = self.checkpointer._custom.attributes
+            self._state.begin_restore(self._options.extra, self.checkpointer._data.nearest_extra, attributes)
             return True
         self._data.ensure_tracked()
         return False
@@ -193,6 +195,12 @@ class FitHooks:
         set_up = _set_up_or_raise if self._resumed else self._set_up
         set_up(partial(self._state.check_savable, resumed=self._resumed), self._abandon)
         self._has_epoch_start_hooks = overrides(self._trainer, "on_train_epoch_start")
+
+    def _configure(self, on_run_start: Callable[[], None]) -> None:
+        """Let a value that `on_train_start` assigns, such as the number of steps, follow the script."""
+        assert self.checkpointer is not None
+        with self.checkpointer._custom.attributes.configuring():
+            on_run_start()
 
     def _on_epoch_start(self, on_run_start: Callable[[Any], None], fetcher: Any) -> None:
         with self._state.starting_epoch():

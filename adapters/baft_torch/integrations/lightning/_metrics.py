@@ -10,12 +10,11 @@ from typing import Any
 import torch
 
 from baft_torch._util.patching import MethodHooks
-from baft_torch.integrations.lightning._support import Warn
 
 __all__ = ["MetricState"]
 
 MAX_METRIC_BYTES = 1 << 20
-"""Size above which a TorchMetrics state is not saved, because training waits while it is copied."""
+"""Size above which a TorchMetrics state is left to `ChangedAttributes`, as lists are."""
 
 _LATEST = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
 _LOG_OPTIONS = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "add_dataloader_idx", "metric_attribute")
@@ -24,10 +23,9 @@ _LOG_OPTIONS = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "add_
 class MetricState:
     """The latest logged values, the running sums of `self.log(on_epoch=True)`, and TorchMetrics states."""
 
-    def __init__(self, trainer: Any, hooks: MethodHooks, warn: Warn) -> None:
+    def __init__(self, trainer: Any, hooks: MethodHooks) -> None:
         self._trainer = trainer
         self._hooks = hooks
-        self._warn = warn
         self._results = trainer.fit_loop.epoch_loop._results
         metric_type = import_module("torchmetrics").Metric
         modules = trainer.lightning_module.named_modules()
@@ -39,21 +37,11 @@ class MetricState:
         """Return the metrics as plain data and tensors."""
         running = {key: each for key, each in self._results.items() if each.meta.on_epoch and not each.has_reset}
         metrics = {name: _metric_state(each) for name, each in self._metrics.items() if each.update_called}
-        self._warn_if_not_saved(metrics)
         return {
             "latest": {name: getattr(self._trainer._logger_connector, name) for name in _LATEST},
             "results": {**self._pending, **{key: _result_state(each) for key, each in running.items()}},
             "torchmetrics": metrics,
         }
-
-    def _warn_if_not_saved(self, metrics: Mapping[str, Any]) -> None:
-        for name, state in metrics.items():
-            if state is None:
-                self._warn(
-                    "metric_not_restored",
-                    f"the metric {name!r} keeps a list or a large state, which is not saved. After a restart, its next "
-                    "value covers only the later batches. Curve metrics such as AUROC avoid this with `thresholds`",
-                )
 
     def load(self, saved: Mapping[str, Any], *, mid_epoch: bool) -> None:
         """Restore the result of `state()`."""
@@ -61,7 +49,6 @@ class MetricState:
             self._trainer._logger_connector._first_loop_iter = False
         for name, values in saved["latest"].items():
             setattr(self._trainer._logger_connector, name, dict(values))
-        self._warn_if_not_saved(saved["torchmetrics"])
         for name, state in saved["torchmetrics"].items():
             if state is not None and name in self._metrics:
                 for key, value in state.items():

@@ -11,14 +11,18 @@ import torch
 
 from baft_client.adapter.extra import TRAINING_RECORD
 from baft_torch._device.tensors import local_tensor, plain_tensors
+from baft_torch._state.changed_attributes import ChangedAttributes
 from baft_torch._state.extra import ExtraState
 from baft_torch.integrations.lightning._support import Warn
 
 __all__ = ["back_up"]
 
 
-def back_up(trainer: Any, averages: list[Any], user_extra: Mapping[str, Any], warn: Warn) -> Callable[[], None]:
-    """Copy the weights, optimizer options, scheduler states and `user_extra`. Return a function that puts them back."""
+def back_up(
+    trainer: Any, averages: list[Any], user_extra: Mapping[str, Any], attributes: ChangedAttributes, warn: Warn
+) -> Callable[[], None]:
+    """Copy the weights, attributes, options, schedulers and `user_extra`. Return a function that puts them back."""
+    restore_attributes = attributes.back_up()
     extra = ExtraState({name: value for name, value in user_extra.items() if name != TRAINING_RECORD})
     values = extra.state()
     generators = [(each, each.get_state()) for each in extra.generators().values()]
@@ -29,6 +33,7 @@ def back_up(trainer: Any, averages: list[Any], user_extra: Mapping[str, Any], wa
     schedulers = [(each.scheduler, deepcopy(each.scheduler.state_dict())) for each in trainer.lr_scheduler_configs]
 
     def restore() -> None:
+        restore_attributes()
         extra.load(values)
         for generator, generator_state in generators:
             generator.set_state(generator_state)

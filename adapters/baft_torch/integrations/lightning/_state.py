@@ -17,6 +17,7 @@ from baft_client.adapter._requires_grad import RequiresGrad, decode_changes
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import check_data, to_tree, walk_values
+from baft_torch._state.changed_attributes import ChangedAttributes
 from baft_torch._state.state import LARGE_BUFFER
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._components import ComponentState
@@ -93,7 +94,7 @@ class TrainerState:
     def __init__(
         self, trainer: Any, data: TrainingData, hooks: MethodHooks, warn: Warn, checkpoint_hooks: bool
     ) -> None:
-        self.metrics = MetricState(trainer, hooks, warn)
+        self.metrics = MetricState(trainer, hooks)
         self._trainer = trainer
         self._loop = trainer.fit_loop
         self._averager = getattr(trainer.strategy, "_model_averager", None)
@@ -203,7 +204,9 @@ class TrainerState:
 
     # ------------------------------------------------------------ restore
 
-    def begin_restore(self, user_extra: Mapping[str, Any], nearest_extra: Mapping[str, Any]) -> None:
+    def begin_restore(
+        self, user_extra: Mapping[str, Any], nearest_extra: Mapping[str, Any], attributes: ChangedAttributes
+    ) -> None:
         """Apply the state that `resume()` has loaded, and position the loop at the start of the saved epoch.
 
         After resharding, `nearest_extra` has the `extra` of one saved rank.
@@ -241,7 +244,7 @@ class TrainerState:
         self._restoring = saved
         if overrides(trainer, "on_train_start", *(["on_train_epoch_start"] if self._restoring_mid_epoch else [])):
             averages = [each._average_model for each in self._components.averaging]
-            self._undo_start_hooks = back_up(trainer, averages, user_extra, self._warn)
+            self._undo_start_hooks = back_up(trainer, averages, user_extra, attributes, self._warn)
 
     def _adapt_position(self, saved: dict[str, Any], saved_data: Mapping[str, Any] | None) -> None:
         """Replace a data position in `saved` that does not apply to this run's loaders."""

@@ -223,9 +223,14 @@ class TrainingRun:
 
     def _on_train_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._start_time = time.time()
-        control = original(*args, **kwargs)
         if self.checkpointer is None:
-            return control
+            return original(*args, **kwargs)
+        attributes = self.checkpointer._custom.attributes
+        restore_attributes = attributes.back_up() if self._resuming else None
+        with attributes.configuring():
+            control = original(*args, **kwargs)
+        if restore_attributes is not None:
+            restore_attributes()
         self._state.additions = Additions(self._trainer, self._options.extra, self._report_unsaved)
         for name, module in self._state.additions.models.items():
             if not self._models.covers(module):
@@ -240,7 +245,12 @@ class TrainingRun:
         self._epoch = self._loop.epoch if self._epoch is None else self._epoch + 1
         if self._skips_epoch and not is_first:
             self._data.skip_epoch()  # before the callbacks, which may reseed the dataset
+        assert self.checkpointer is not None
+        reenters = is_first and self._resuming and self._loop.steps
+        restore_attributes = self.checkpointer._custom.attributes.back_up() if reenters else None
         trainer.control = original(*args, **kwargs)
+        if restore_attributes is not None:  # the checkpoint has what the callbacks did at the start of this epoch
+            restore_attributes()
         if is_first and self._resuming:
             self._resume_epoch()
         elif is_first:
