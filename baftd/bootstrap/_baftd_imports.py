@@ -42,7 +42,7 @@ PER_ATTEMPT_VARIABLES = frozenset(
     {
         "BAFT_RESTART_COUNT", "BAFT_RUN_DIR", "BAFTD_INCARNATION", "BAFT_AUTO_ATTACH_ATTEMPT", "MASTER_ADDR",
         "MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE",
-        "TORCHELASTIC_TIMER_FILE", "MS_SCHED_PORT", "BAFT_RESUME_JOB", "MS_BAFT_RUN_ID",
+        "TORCHELASTIC_TIMER_FILE", "MS_SCHED_PORT", "BAFT_RESUME_JOB", "MS_BAFT_RUN_ID", "BAFT_LAUNCHER",
     }
 )  # fmt: skip
 """These may differ between a parked process and the attempt that uses it, unless an import has read them."""

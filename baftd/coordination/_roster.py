@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from baftd.checkpoint.model._account import END, Exit
 from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, Incident, Request
 from baftd.checkpoint.model._roster import SAVING, Eviction, Roster, RunReport
-from baftd.coordination._roster_cache import plan_cache
+from baftd.coordination._roster_cache import identify_launch, plan_cache
 from baftd.coordination._roster_notifiers import name_notifiers
 from baftd.coordination._roster_size import growth, observe_size, reconsider_size, undo_resize
 from baftd.coordination._roster_spares import by_preference, update_availability
@@ -560,7 +560,9 @@ class _Turn:
         roster.host = roster.hosts[0]
         roster.port = reports[roster.members[0]].port
         roster.attempt_id = hashlib.sha256(f"{roster.tag}{self._seen.now}{roster.nodes}".encode()).hexdigest()[:32]
-        roster.cache = plan_cache(roster, {node: reports[node] for node in roster.members})
+        members = {node: reports[node] for node in roster.members}
+        roster.cache = plan_cache(roster, members)
+        roster.launch_id, roster.revision_id = identify_launch(roster, members)
         roster.request = None
         self._members = set(ranks)
         size = pluralize(len(ranks), "node")

@@ -1,4 +1,4 @@
-"""Decide for all members how an attempt uses the compile cache. This module has no I/O.
+"""Decide for all members which launch an attempt belongs to, and how it uses the compile cache. No I/O.
 
 If only some nodes compile, the others wait for them in a collective, and XLA's autotuner waits for the others.
 """
@@ -19,6 +19,17 @@ def plan_cache(roster: Roster, members: Mapping[str, RunReport]) -> CachePlan:
         if report.cache_problem:
             return CachePlan(run_id=run_id, problem=f"on node {node}, {report.cache_problem}")
     return CachePlan(run_id=run_id, problem="")
+
+
+def identify_launch(roster: Roster, members: Mapping[str, RunReport]) -> tuple[str, str]:
+    """Return `launch_id` and `revision_id` for the attempt that is starting. Call this together with `plan_cache`.
+
+    A node that replaces a preempted one gets a new cache, but continues the launch.
+    """
+    has_survivor = any(report.instance in roster.launch.members for report in members.values())
+    if not has_survivor and _is_new_launch(roster, members):
+        return roster.attempt_id, roster.attempt_id
+    return roster.launch_id, roster.attempt_id if _has_operator_acted(roster, members) else roster.revision_id
 
 
 def _is_new_launch(roster: Roster, members: Mapping[str, RunReport]) -> bool:

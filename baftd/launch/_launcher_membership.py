@@ -50,7 +50,7 @@ class LauncherMembership(Membership):
         self._settings, self._record, self._link, self._signals, self._report = settings, record, link, signals, report
         self._is_warm, self._notify = is_warm, notify
         self._history, self._account = History(), Account()
-        self._run_id = secrets.token_hex(16)
+        self._launch_id = self._run_id = secrets.token_hex(16)
         self._cancellation: Request | None = None
         self._incident: Incident | None = None
         self._attempts = self._failures = self._status = 0
@@ -92,7 +92,8 @@ class LauncherMembership(Membership):
         self._attempts += 1
         self.share(None)
         _account.complete_action(self._account, "restarted")
-        return Start(restarts, self._failures, CachePlan(run_id=self._run_id))
+        launcher = f"{self._launch_id}:{self._run_id}"
+        return Start(restarts, self._failures, CachePlan(run_id=self._run_id), launcher=launcher)
 
     def _take_request(self) -> Request | None:
         if (request := self._link.take_request()) is not None and request.kind == "cancel":

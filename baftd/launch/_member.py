@@ -171,7 +171,8 @@ class Member(Membership):
             hosts=roster.hosts,
             nodes=roster.members,
         )
-        return Start(roster.attempts - 1, roster.failures, roster.cache, assignment)
+        launcher = f"{roster.launch_id}:{roster.revision_id}"
+        return Start(roster.attempts - 1, roster.failures, roster.cache, assignment, launcher)
 
     def _offer(self, roster: Roster, check_cache: CheckCache) -> None:
         """Report this node's health, and that it is ready unless an attempt is running."""

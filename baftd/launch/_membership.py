@@ -35,6 +35,8 @@ class Start:
     failures: int
     cache: CachePlan
     assignment: Assignment | None = None
+    launcher: str = ""
+    """The value of `LAUNCHER_VARIABLE`."""
 
 
 class Membership(Protocol):

@@ -93,14 +93,8 @@ class RunRecord:
 
     def explain_not_resumed(self, job: str, ranks: Sequence[RankState], *, has_succeeded: bool) -> str:
         """Return what a restarted command has done instead of resuming `job`, with advice, or "" if it still may."""
-        if resumed := [rank for rank in ranks if rank.epoch and rank.job == job]:
-            # Other trainers ignore `fresh` after an operator's restart, or may not have saved a step yet.
-            if any(rank.resumed_step or not rank.reports_saves for rank in resumed):
-                return ""
-            return (
-                f"the restarted command began job {job} at step 0 instead of resuming it. Remove fresh=True, select a "
-                f"step from `baftd list` with `baftd restore --job {job} --step N`, and launch again"
-            )
+        if any(rank.epoch and rank.job == job for rank in ranks):
+            return ""
         if new := {rank.job for rank in ranks if rank.step > rank.resumed_step} - self._earlier_jobs:
             return (
                 f"the restarted command trained job {min(new)} instead of resuming job {job}. Launch it again with "

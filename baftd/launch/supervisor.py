@@ -55,7 +55,7 @@ from baftd.launch.warm._exchange import RecipeExchange
 from baftd.launch.warm.pool import WarmPool
 from baftd.settings import Settings, format_duration
 from baftd.supervision._account import format_positions
-from baftd.supervision._environment import RESTART_VARIABLE, RESUME_VARIABLE, STARTED_VARIABLE
+from baftd.supervision._environment import LAUNCHER_VARIABLE, RESTART_VARIABLE, RESUME_VARIABLE, STARTED_VARIABLE
 from baftd.supervision._last_steps import read_last_step
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from baftd.supervision.rank_state import RankState
@@ -294,6 +294,7 @@ class Supervisor:
         """Return the arguments, the environment and the ignored signals of an attempt."""
         restarts, assignment = start.restarts, start.assignment
         environment = {**self._environment, RESTART_VARIABLE: str(restarts), STARTED_VARIABLE: str(self._started)}
+        environment[LAUNCHER_VARIABLE] = start.launcher
         if job := self._membership.history.interrupted:
             environment[RESUME_VARIABLE] = job
         if self._compile_cache is not None:

@@ -2,6 +2,8 @@
 
 RESTART_VARIABLE = "BAFT_RESTART_COUNT"
 """The number of earlier attempts in this run."""
+LAUNCHER_VARIABLE = "BAFT_LAUNCHER"
+"""The ID of the launch, a colon, and an ID that changes with each restart or rollback by an operator."""
 STARTED_VARIABLE = "BAFT_RUN_STARTED"
 """The Unix time at which this node's `baftd run` started."""
 RESUME_VARIABLE = "BAFT_RESUME_JOB"

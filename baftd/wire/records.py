@@ -105,6 +105,7 @@ class _Epoch(_EpochFields, total=False):
     divergences: list[tuple[Count, Count | None, Rank, Text, _Checkpoint | None]]
     rollback: _Rollback
     initial_step: Count
+    launch: Text
 
 
 class _Plan(TypedDict):

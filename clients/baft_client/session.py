@@ -23,6 +23,7 @@ from __future__ import annotations
 import os
 import secrets
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic, Literal, TypeVar, cast
@@ -45,7 +46,7 @@ from baft_client.process import fork_hooks, sigterm
 from baft_client.process._nodes import next_attempt_id
 from baft_client.process.check_probe import CheckProbe
 from baft_client.process.exit_reason import current_error, describe_error, is_interrupted
-from baft_client.process.launcher import find_attempt_id, find_rank
+from baft_client.process.launcher import find_attempt_id, find_launch, find_rank
 from baft_client.process.run_reporter import RunReporter
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
 from baft_client.snapshot.clock_windows import ClockWindows
@@ -66,7 +67,6 @@ from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import BaftError, UsageError
 from baftd.settings import Settings, load_settings
 from baftd.settings.isolation import isolate
-from baftd.supervision._environment import RESUME_VARIABLE
 from baftd.supervision.rank_file import RankIdentity, Reporting
 from baftd.supervision.rank_state import Phase
 from baftd.system.procfs import start_time
@@ -80,6 +80,8 @@ _T = TypeVar("_T")
 
 _OUTAGE_RETRIES = 3
 """The most outages that one forced snapshot waits out. A daemon that keeps crashing must not block it forever."""
+_stages: Counter[str] = Counter()
+"""How often this process has begun to train each job."""
 
 
 class _RankField(Generic[_T]):
@@ -321,7 +323,7 @@ class Session:
 
         Args:
             fresh: Start at step 0 and ignore existing checkpoints. If no daemon is running, start without one and join
-                it when it appears.
+                it when it appears. A restart of this launch resumes instead.
             takeover: Fence a previous run of the job that is still alive instead of waiting for it.
             reshard: Allow a world size or layout that differs from the checkpoint's. `Resumed.shards` then provides the
                 shards of all ranks. If one rank passes it, it applies to all.
@@ -351,9 +353,7 @@ class Session:
         initial_step = to_count(initial_step, "resume(initial_step=)")
         if self._reporting is Reporting.STEPS:  # a script may still open an explicit session to save its state
             sigterm._refuse_next_training(self.job)
-            if fresh and os.environ.get(RESUME_VARIABLE) == self.job:
-                self._log.warning("fresh_ignored", why="an operator has restarted the job", hint="Remove fresh=True.")
-                fresh = False
+        self._state.launch = find_launch(os.environ, _stages[self.job])
         resumed = self._handshake.resume(
             fresh=fresh,
             takeover=takeover,
@@ -375,12 +375,19 @@ class Session:
             self._start_training()
         return resumed
 
+    @property
+    def _is_restart(self) -> bool:
+        """See `ResumePlan.is_restart`."""
+        plan = self._handshake.plan
+        return plan is not None and plan.is_restart
+
     def _resume_early(self, **options: Any) -> Resumed:
         """Learn which checkpoint wins before a framework loads its own. The next `resume` returns the same result."""
         self._early_resume = self.resume(follows_rollback=True, **options)
         return self._early_resume
 
     def _start_training(self) -> None:
+        _stages[self.job] += 1
         self._state.phase = "training"
         self.run_reporter.set_phase(Phase.TRAINING)
 

@@ -6,7 +6,6 @@ from baftd.checkpoint.model._account import Account, Entry
 from baftd.checkpoint.model._incident import Progress
 from baftd.launch import _hook
 from baftd.launch._last_step import ExpectedStep
-from baftd.launch._run_record import RunRecord
 from baftd.supervision._account import MAX_ENTRIES, add_entry, on_attempt_end, on_progress
 from baftd.supervision.rank_state import RankState
 from tests.launch.roster_run import LEASE, Run
@@ -92,9 +91,3 @@ def test_a_canceled_node_may_be_one_step_ahead_of_the_others():
     for world, is_canceled, needed in [(2, True, 33), (1, True, 34), (2, False, 34)]:
         expected = ExpectedStep([RankState("j", "", 0, world, 1, step=34, epoch=1)], is_canceled=is_canceled)
         assert next(filter(expected.is_met_by, range(40))) == needed
-
-
-def test_a_restart_that_starts_over_is_explained():
-    for resumed, reports_saves, stops in [(0, True, True), (7, True, False), (0, False, False)]:
-        ranks = [RankState("j", "", 0, 1, 1, step=resumed, resumed_step=resumed, epoch=2, reports_saves=reports_saves)]
-        assert ("fresh=True" in RunRecord().explain_not_resumed("j", ranks, has_succeeded=False)) == stops

@@ -97,6 +97,28 @@ def test_graphs_are_shared_until_the_user_expects_an_edit_to_apply(nodes, event,
 
 
 @pytest.mark.parametrize(
+    ("nodes", "event", "origin"),
+    [
+        ("ab", crash, "restart"),
+        ("abcd", lose_all_members, "restart"),
+        ("ab", replace_a_node, "restart"),
+        ("ab", launch_one_node_again, "restart"),
+        ("ab", restart, "operator"),
+        ("ab", roll_back_between_attempts, "operator"),
+        ("ab", launch_again, "launch"),
+        ("abc", launch_again, "launch"),
+    ],
+)
+def test_a_launch_lasts_while_any_of_its_members_does(nodes, event, origin):
+    run = running(nodes, 2)
+    launch_id, revision_id = run.roster.launch_id, run.roster.revision_id
+    event(run)
+    assert run.start(LEASE)
+    assert (run.roster.launch_id != launch_id) == (origin == "launch")
+    assert (run.roster.revision_id == revision_id) == (origin == "restart")
+
+
+@pytest.mark.parametrize(
     ("problems", "expected"),
     [
         ({"a": "", "b": "", "c": "it is hung"}, ""),

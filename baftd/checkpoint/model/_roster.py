@@ -193,6 +193,9 @@ class Roster(Struct, kw_only=True):
     """How the newest attempt uses the compile cache."""
     worked_at: float = 0.0
     """The latest `Evidence.worked_at` of its members."""
+    launch_id: str = ""
+    revision_id: str = ""
+    """The `attempt_id` with which the present launch began, and the last one that followed an operator's command."""
 
     @property
     def is_canceled(self) -> bool:

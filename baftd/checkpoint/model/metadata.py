@@ -118,6 +118,7 @@ class EpochMetadata:
             later.
         rollback: An annotation, which daemons before 0.6.0 drop. Read `History.rollback` instead.
         initial_step: An annotation of an epoch without a parent: the step of the script's checkpoint at which it began.
+        launch: An annotation of an attempt that a launcher may restart: `LaunchRecord.to_text()`.
     """
 
     token: FencingToken
@@ -128,6 +129,7 @@ class EpochMetadata:
     divergences: tuple[Divergence, ...] = ()
     rollback: Rollback | None = None
     initial_step: int = 0
+    launch: str = ""
 
     def divergence(self, step: int) -> Divergence | None:
         """Return the divergence that covers a step of this epoch, if any."""
@@ -143,6 +145,7 @@ class EpochMetadata:
             divergences=divergences,
             rollback=merge_rollbacks(self.rollback, other.rollback),
             initial_step=max(self.initial_step, other.initial_step),
+            launch=max(self.launch, other.launch),
         )
 
     def checkpoint_at(self, step: int) -> CheckpointId:
@@ -169,6 +172,8 @@ class EpochMetadata:
             record["rollback"] = self.rollback.to_record()
         if self.initial_step:
             record["initial_step"] = self.initial_step
+        if self.launch:
+            record["launch"] = self.launch
         return record
 
     @staticmethod
@@ -187,6 +192,7 @@ class EpochMetadata:
                 ),
                 Rollback.from_record(record["rollback"]) if "rollback" in record else None,
                 int(record.get("initial_step", 0)),
+                str(record.get("launch", "")),
             )
         except (KeyError, TypeError, ValueError) as error:
             raise FormatError(f"malformed fencing epoch record: {error!r}") from error

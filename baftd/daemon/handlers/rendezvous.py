@@ -79,6 +79,7 @@ class RendezvousClient:
             False,
         )
         client.resume.options = (message.fresh, message.takeover, message.reshard)
+        client.resume.launch = message.launch
         self.update(job, client.attempt_id)
 
     def update(self, job: LocalJob, attempt_id: str) -> None:
@@ -343,6 +344,7 @@ def _rank_state(client: Client) -> RankPresence:
         fresh=fresh,
         takeover=takeover,
         reshard=reshard,
+        launch=client.resume.launch,
         initial_step=client.resume.initial_step,
         choice=client.resume.choice,
     )

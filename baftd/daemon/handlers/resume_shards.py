@@ -126,7 +126,7 @@ class ResumeShards:
             return LoadShardsReply(bad=bad, streamed=streamed)
 
         leader = message.node if message.is_subset else loaded.leader
-        self._loaded[job.name] = LoadResult(token, plan, images, message.reshard, leader)
+        self._loaded[job.name] = LoadResult(token, plan, images, message.reshard, leader, message.is_restart)
         accepts_subset = message.is_subset and self._can_all_ranks_read(job, token)
         return LoadShardsReply(streamed=streamed, accepts_subset=accepts_subset)
 
@@ -255,6 +255,7 @@ class ResumeShards:
             divided=plan.is_deduplicated and not loaded.reshard,
             lists_shards=lists_shards,
             rollback=job.machine.history.rollback,
+            is_restart=loaded.is_restart,
         )
         self._context.server.send(client.peer, reply)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from baftd.checkpoint.model.launch import Launch
+
 
 @dataclass(frozen=True)
 class RestoreSpec:
@@ -17,6 +19,8 @@ class RestoreSpec:
     fresh: bool = False
     takeover: bool = False
     reshard: bool = False
+    launches: tuple[Launch, ...] = ()
+    """The distinct ways in which the ranks were started, in rank order."""
     partially_loaded: bool = False
     """Some ranks already got their plan from a previous leader, so the others must resume from the same checkpoint."""
     step: int | None = None

@@ -454,6 +454,7 @@ class Rendezvous:
             fresh=any(member.fresh for member in members),
             takeover=any(member.takeover for member in members),
             reshard=any(member.reshard for member in members),
+            launches=tuple(dict.fromkeys(attempt.members[rank][1].launch for rank in sorted(attempt.members))),
             partially_loaded=attempt.count("loads", "loaded") > 0,
         )
 

@@ -41,7 +41,7 @@ def find_undone_rollback(job: LocalJob, message: Restored) -> UsageError | None:
         f"job {job.name} was rolled back and resumes from step {message.step}, but rank {message.rank} would continue "
         f"from the script's checkpoint of step {message.initial_step}.",
         hint="Do not load that checkpoint. A direct caller of Session.resume() must also pass follows_rollback=True. "
-        "To continue from that checkpoint on purpose, pass fresh=True for one launch.",
+        "To continue from that checkpoint on purpose, pass fresh=True.",
     )
 
 

@@ -2,7 +2,8 @@
 
 1. All ranks of an attempt arrive at the rendezvous (`leader`), which takes the job's restore lease. `baftd restore`
    uses these steps in another order (`_selection`), and a crash flush only fences (`replica_flush`).
-2. `_choose` surveys the nodes and the durable tier, and plans the checkpoint and the source of each shard.
+2. `_choose` surveys the nodes and the durable tier, and plans the checkpoint and the source of each shard. A restart
+   does not repeat a fresh start (`_launch`).
 3. `open_epoch` fences all older attempts, before any shard is fetched.
 4. `_read_with_fallback` has each node verify or fetch its shards (`shard_loader`, `sources`). If a shard is damaged, it
    is quarantined, the restore is planned again, and the epoch may get an older parent.
@@ -46,6 +47,7 @@ from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, ne
 from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._launch import LaunchDecision, decide_launch
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery._preserve import find_abandoned, preserve
 from baftd.daemon.recovery._rollback import with_rollback
@@ -64,6 +66,7 @@ from baftd.errors import (
     Unreachable,
     UsageError,
 )
+from baftd.storage.base._launch import launch_tag
 from baftd.storage.base._rollback import rollback_tag
 from baftd.storage.base.lineage import StoredLineage
 from baftd.storage.base.recovery import NO_INSTANCE_ID
@@ -99,6 +102,7 @@ class Restore:
         self._context = job.context
         self._job = job
         self._spec = spec
+        self._launch = LaunchDecision()
         self._planner = Restorer(job.context)
         self._streamed: set[int] = set()
         """The saved ranks whose shards are too large for their node's slots."""
@@ -132,6 +136,7 @@ class Restore:
             token = own.token if own is not None else await self.open_epoch(epoch)
             if own is not None and self.plan.checkpoint != own.parent:
                 await self._reparent(token, own.parent)
+            await self._record_launch(token)
         await self.load(token)
         return token
 
@@ -153,6 +158,8 @@ class Restore:
             self.highest_step = max(self.highest_step, self.survey.highest_step)
             history = await self._context.coordinator.history(name)
             self._branch_step = self._find_branch_step(history)
+            self._launch = decide_launch(spec, history, self.survey)
+            self._spec = replace(spec, fresh=self._launch.is_fresh)
             epoch, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt
             own = head if head is not None and head.token.incarnation == spec.attempt_id else None
             try:
@@ -249,6 +256,13 @@ class Restore:
             await job.annotate(replace(view.lineage[0], has_committed=False))
         return view.token
 
+    async def _record_launch(self, token: FencingToken) -> None:
+        if (record := self._launch.record) is None:
+            return
+        head = (await self._context.coordinator.history(self._job.name)).head
+        if head is not None and head.token == token and not head.launch:
+            await self._job.annotate(replace(head, launch=record.to_text()))
+
     async def _preserve_for_fresh_start(self) -> None:
         job = self._job
         newest = find_abandoned(await self._context.coordinator.history(job.name), self.survey, self.plan)
@@ -327,6 +341,7 @@ class Restore:
         request = LoadShardsRequest(
             node=context.node, job=job.name, token=wire_token(token), plan=b"", reshard=spec.reshard
         )
+        request.is_restart = self._launch.is_restart_from(plan.checkpoint)
         holders, nodes = assign_shards(plan, spec.rank_nodes), set(spec.rank_nodes.values())
         current = {rank: held.source.node for rank, held in plan.sources.items() if held.source.tier == "memory"}
         redundant = redundant_slots(plan, holders, survey.inventories)
@@ -494,7 +509,7 @@ class Restore:
         return ""
 
     async def _record_history(self, token: FencingToken) -> None:
-        """Write the tags of the lineage and of the rollback to every store. A provisional epoch changes neither."""
+        """Write the lineage, rollback and launch tags to every store. A provisional epoch changes none of them."""
         if token.is_provisional:
             return
         history = await self._context.coordinator.history(self._job.name)
@@ -508,6 +523,8 @@ class Restore:
             await self._store_tag(StoredLineage.from_history(history, saved_epochs).to_tag(time.time()))
         if history.rollback is not None:  # every restore writes it, and so repeats a failed write
             await self._store_tag(rollback_tag(history.rollback, time.time()))
+        if history.head is not None and history.head.launch:
+            await self._store_tag(launch_tag(history.head, time.time()))
 
     def _needs_lineage_tag(self, history: History) -> bool:
         """Return False if the newest stored checkpoint is the right one to resume from anyway."""

@@ -59,6 +59,8 @@ class LoadResult:
     """Whether the attempt may have a different world size or layout."""
     leader: str | None = None
     """Set if `plan` has only some of the shards. That node knows where the others are."""
+    is_restart: bool = False
+    """See `ResumePlan.is_restart`."""
     opening: asyncio.Lock = field(default_factory=asyncio.Lock, compare=False, repr=False)
     """Held while the others are added to `images`."""
 

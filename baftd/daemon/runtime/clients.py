@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.ids import FencingToken, WriterId
+from baftd.checkpoint.model.launch import Launch
 from baftd.errors import RankError
 from baftd.memory.processes import Liveness, watch
 from baftd.wire._duplicates import DuplicateFilter
@@ -50,6 +51,7 @@ class ResumeState:
     requested_at: float = 0.0
     options: tuple[bool, bool, bool] = (False, False, False)
     """The request's fresh, takeover and reshard."""
+    launch: Launch = field(default_factory=Launch)
     resume_id: int | None = None
     """The ID of its `Resume` request, until that is answered."""
     restored_id: int | None = None

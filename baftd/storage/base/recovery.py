@@ -12,6 +12,7 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
 from baftd.errors import FormatError
+from baftd.storage.base._launch import recover_launch
 from baftd.storage.base._rollback import read_rollback
 from baftd.storage.base.interface import DurableCheckpoint, Tier
 from baftd.storage.base.lineage import StoredLineage
@@ -106,9 +107,11 @@ class StoredJob:
         unknown = [tag for tag in self.tags if tag.kind == DIVERGED and not history.divergence(tag.checkpoint)]
         by_number = {epoch.token.epoch: epoch for epoch in (*inventory.epochs, *self.epochs)}
         epochs = [_with_marks(epoch, unknown) for epoch in by_number.values()]
+        is_launch_known = any(epoch.launch for epoch in history.epochs())
+        launch = [] if is_launch_known else recover_launch(self.tags, [*history.epochs(), *epochs])
         return replace(
             inventory,
-            epochs=(*epochs, *self._recover_rollback(history, epochs)),
+            epochs=(*epochs, *self._recover_rollback(history, epochs), *launch),
             highest_step=max([inventory.highest_step, *(checkpoint.step for checkpoint in self.unread)]),
             unread=tuple(self.unread),
         )

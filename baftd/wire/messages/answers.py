@@ -152,6 +152,8 @@ class ResumePlan(Message, tag="resume_plan"):
     """The rank may read other ranks' shards (`Resume.reshard` or `divided`). `ListShards` gives all."""
     rollback: Rollback | None = None
     """Which of the script's own checkpoints are abandoned."""
+    is_restart: bool = False
+    """Whether this attempt follows a failure, and nobody has launched or restarted the job since `step` was saved."""
 
 
 class SlotInfo(Struct, frozen=True):

@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 
 from baftd.checkpoint.model._overflows import OverflowReport
 from baftd.checkpoint.model._rollback import Choice
+from baftd.checkpoint.model.launch import Launch
 from baftd.wire.messages._equality import DeclaredFingerprints
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
 from baftd.wire.messages.pipeline import ScheduleInfo
@@ -64,13 +65,14 @@ class Resume(Message, tag="resume"):
     job: Job
     rank: Rank
     fresh: bool = False
-    """Start at step 0 and mark existing checkpoints as abandoned."""
+    """Start at step 0 and mark existing checkpoints as abandoned, unless `launch` shows that this is a restart."""
     takeover: bool = False
     """Fence a previous attempt that is still alive instead of waiting for it."""
     reshard: bool = False
     """Allow a world size or layout that differs from the checkpoint's. `ListShards` then gives the shards of all
     saving ranks. If one rank sets it, it applies to all.
     """
+    launch: Launch = Launch()
 
 
 class Restored(Message, tag="restored"):

@@ -94,14 +94,18 @@ class Handshake:
         identity = self._state.identity
         own = self.own_checkpoint
         own.step = initial_step or own.step
-        if not self._wait_for_daemon(FRESH_CONNECT_TIMEOUT if fresh and timeout is None else wait):
+        launch = self._state.launch
+        needs_daemon = not fresh or launch.may_repeat  # only the daemon knows whether a restart has a checkpoint
+        if not self._wait_for_daemon(wait if needs_daemon or timeout is not None else FRESH_CONNECT_TIMEOUT):
             error = self._state.rejection or self._link.unreachable(f"no answer within {wait:g} s")
-            if not fresh or not isinstance(error, Unreachable):
+            if needs_daemon or not isinstance(error, Unreachable):
                 raise error
             self._state.steps.initial = initial_step
             self._start_without_daemon()
             return Resumed(step=0, updates=0, epoch=0, image=None, initial_step=initial_step)
-        message = Resume(job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard)
+        message = Resume(
+            job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard, launch=launch
+        )
         with closing(_RestoreWait(self._log, self.waiting)) as progress:
             limit = self._rendezvous_timeout(wait)
             plan = request_reply(self._link, message, limit, ResumePlan, log=self._log, progress=progress)

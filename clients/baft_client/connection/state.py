@@ -26,6 +26,7 @@ from baft_client.policy import ResumePolicy
 from baftd import __version__
 from baftd.checkpoint.model import cadence as model
 from baftd.checkpoint.model._overflows import OverflowTracker
+from baftd.checkpoint.model.launch import Launch
 from baftd.errors import BaftError, Fenced
 from baftd.memory.processes import RecordLock
 from baftd.system.procfs import pid_namespace
@@ -167,6 +168,8 @@ class SessionState(ConnectionHandler):
         """The daemon's setting, or 0 if it is unknown."""
         self.started_without_daemon = False
         """Whether training started without a daemon (`fresh=True`) and should join one when it appears."""
+        self.launch = Launch()
+        """How this process was started, from `resume()` on."""
         self.link: IoThread | None = None
         self.outbox = Outbox(self._post)
         """The way to send Seal and Skip messages."""
@@ -676,7 +679,7 @@ class SessionState(ConnectionHandler):
             else:
                 self._log.warning("cannot_join", why=str(reply), note="training continues without snapshots")
 
-        link.request_async(Resume(job=identity.job, rank=identity.rank, fresh=True), on_plan)
+        link.request_async(Resume(job=identity.job, rank=identity.rank, fresh=True, launch=self.launch), on_plan)
 
 
 def _step_of(message: Message) -> int:

@@ -1,4 +1,4 @@
-"""Detection of this process's rank, world size and attempt ID from the launcher's environment.
+"""Detection of this process's rank, world size, attempt ID and launch from the launcher's environment.
 
 The variables of different launchers are cross-checked, and missing values are never guessed: a process that wrongly
 assumed rank 0 would overwrite another rank's checkpoint.
@@ -6,17 +6,31 @@ assumed rank 0 would overwrite another rank's checkpoint.
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from pathlib import PurePath
 
 from baft_client.process._nodes import check_spans_nodes, without_node_ranks
+from baftd.checkpoint.model import launch
 from baftd.checkpoint.model.ids import MAX_WORLD, check_incarnation
 from baftd.errors import RankError
+from baftd.supervision._environment import LAUNCHER_VARIABLE, RESTART_VARIABLE
 
-__all__ = ["INCARNATION_VARIABLE", "LAUNCHERS", "RankInfo", "find_attempt_id", "find_rank", "new_attempt_id"]
+__all__ = [
+    "INCARNATION_VARIABLE",
+    "LAUNCHERS",
+    "RankInfo",
+    "find_attempt_id",
+    "find_launch",
+    "find_rank",
+    "new_attempt_id",
+]
 
 INCARNATION_VARIABLE = "BAFTD_INCARNATION"
+LAUNCH_ID_VARIABLE = "BAFT_LAUNCH_ID"
+"""Identifies a launch whose scheduler gives no sign of a restart. In Kubernetes, it is the UID of the Job."""
 
 _SLURM_INTERACTIVE_STEP = "4294967290"
 """SLURM_STEP_ID of the shell that salloc opens."""
@@ -194,3 +208,31 @@ def find_attempt_id(
         hint=f"Set {INCARNATION_VARIABLE} to the output of `openssl rand -hex 16` on all ranks, with a new value for "
         "each run, or attach after the framework's process group is initialized.",
     )
+
+
+def find_launch(environ: Mapping[str, str], stage: int) -> launch.Launch:
+    """Return the launchers that may restart this process. See `baftd.checkpoint.model.launch`."""
+    counts = {
+        name: int(text) if (text := environ.get(name, "")).isdecimal() else 0
+        for name in ("TORCHELASTIC_RESTART_COUNT", RESTART_VARIABLE, "SLURM_RESTART_COUNT")
+    }
+    launchers = []
+    # torchrun does not count the restarts that other nodes cause, and its run ID is often a constant. But each agent
+    # has a directory with a random name: <directory>/attempt_<count>/<local rank>/error.json.
+    error_file = PurePath(environ.get("TORCHELASTIC_ERROR_FILE", ""))
+    if error_file.match("*/attempt_*/*/error.json"):
+        launchers.append(launch.Launcher(_short_id("agent", str(error_file.parents[2]))))
+    elif run_id := environ.get("TORCHELASTIC_RUN_ID"):
+        launchers.append(launch.Launcher(_short_id("torchrun", run_id), counts["TORCHELASTIC_RESTART_COUNT"]))
+    if supervisor := environ.get(LAUNCHER_VARIABLE):
+        launch_id, _, revision = supervisor.partition(":")
+        launchers.append(launch.Launcher(_short_id("baftd", launch_id), counts[RESTART_VARIABLE], _short_id(revision)))
+    if slurm_job := environ.get("SLURM_JOB_ID"):
+        launchers.append(launch.Launcher(_short_id("slurm", slurm_job), counts["SLURM_RESTART_COUNT"]))
+    if given := environ.get(LAUNCH_ID_VARIABLE):
+        launchers.append(launch.Launcher(_short_id("given", given)))
+    return launch.Launch(tuple(launchers), stage, may_repeat=any(counts.values()) or bool(given))
+
+
+def _short_id(*parts: str) -> str:
+    return hashlib.sha256(repr(parts).encode()).hexdigest()[:12]

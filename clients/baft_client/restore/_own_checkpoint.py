@@ -23,7 +23,7 @@ class OwnCheckpoint:
         """The framework's count of updates, which stands in for an unknown step if the job has no checkpoint."""
         self.saved_step = 0
         """The step of baftd's checkpoint, or 0."""
-        self.override = f"{USE_NEW_JOB}, or pass fresh=True for one launch if the script calls baftd itself"
+        self.override = f"{USE_NEW_JOB}, or pass fresh=True if the script calls baftd itself"
         """How the user can choose this checkpoint on purpose."""
         self._name = "the script's checkpoint"
         self._rollback: Rollback | None = None

@@ -66,6 +66,10 @@ spec:
           env:
             - {name: BAFTD_RUN_DIR, value: /run/baftd/run}
             - {name: BAFTD_SHM_DIR, value: /baftd/shm}
+            # Tells a replaced pod from a new Job, which alone repeats fresh=True and applies an edited learning rate.
+            - name: BAFT_LAUNCH_ID
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from baftd.checkpoint.model.launch import Launch
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.rendezvous import (
     LOAD_TIMEOUT,
@@ -54,7 +55,7 @@ def test_all_ranks_of_all_nodes_complete_it_once() -> None:
     assert not rendezvous.has_gathered
     rendezvous.report_ranks(A, 4, "m", members((2, 3), fresh=True), 1.0)
     assert rendezvous.has_gathered
-    completed = RestoreSpec(A, 4, {0: "n", 1: "n", 2: "m", 3: "m"}, fresh=True, takeover=False)
+    completed = RestoreSpec(A, 4, {0: "n", 1: "n", 2: "m", 3: "m"}, fresh=True, takeover=False, launches=(Launch(),))
     assert rendezvous.check(1.0, None) == (completed,)
     assert rendezvous.check(2.0, None) == ()
     assert rendezvous.phase(A, 2.0).kind == "waiting"

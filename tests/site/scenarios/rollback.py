@@ -128,8 +128,9 @@ def stall_daemon_at_exit(site, seconds):
     site.pause(seconds, site.nodes[0].daemon)
 
 
-@scenario(nodes=[1], **FLOATS, steps=4)
+@scenario(nodes=[1], **FLOATS, step_seconds=2.88, steps=4)
 def daemon_stalls_as_a_diverged_job_exits(site):
+    """With this step time, the daemon stalls before the run has noticed the exit."""
     site.inject("nan", every=3, once=True)
     site.wait_until(lambda: site.step >= 3, "the bad step")
     stall_daemon_at_exit(site, 80)  # longer than the run waits for an answer

@@ -7,6 +7,7 @@ from typing import Literal
 from msgspec import Struct
 
 from baftd.checkpoint.model._rollback import Choice
+from baftd.checkpoint.model.launch import Launch
 from baftd.wire.messages.answers import ErrorReply
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage
@@ -22,6 +23,7 @@ class RankPresence(Struct, frozen=True, kw_only=True):
     fresh: bool = False
     takeover: bool = False
     reshard: bool = False
+    launch: Launch = Launch()
     initial_step: Count | None = None
     """`Restored.initial_step`, or None if the daemon has not received it."""
     choice: Choice | None = None

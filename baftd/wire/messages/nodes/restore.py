@@ -20,6 +20,8 @@ class LoadShardsRequest(NodeMessage, tag="bring"):
     token: WireToken
     plan: bytes
     reshard: bool = False
+    is_restart: bool = False
+    """See `ResumePlan.is_restart`."""
     chunk_sources: bytes = b""
     """If set, shards that are not in the receiver's slots may be opened as partial shards. It is an inventory record
     with the sources of their chunks, best first.
