@@ -94,7 +94,7 @@ def main() -> None:
     model.train()
 
     with baft_torch.attach(model, optimizer, job=args.job, extra={"scheduler": scheduler}) as ckpt:
-        start = ckpt.resume(keep=("lr",))  # a changed --lr takes effect
+        start = ckpt.resume()
         for batch in ckpt.batches(loader, args.epochs):
             with accelerator.accumulate(model):
                 loss = model(batch, labels=batch).loss

@@ -196,6 +196,18 @@ def test_more_epochs_extend_a_finished_job(jobs: Jobs) -> None:
 
 
 @pytest.mark.full
+def test_an_edited_rate_needs_a_step_to_apply_to(jobs: Jobs) -> None:
+    edited: dict[str, Any] = {"features": ["half_rate"]}
+    jobs.run(job="gpt", trainer={"max_epochs": 1}).check()
+    stopped = jobs.run(job="gpt", trainer={"max_epochs": 1}, **edited)
+    assert stopped.codes == [1]
+    assert "another job name" in stopped.output
+    (report,) = jobs.run(job="gpt", **edited).check().reports
+    assert report["first_steps"] == [4]
+    assert report["rates"] == pytest.approx(reference(jobs, **edited).reports[0]["rates"])
+
+
+@pytest.mark.full
 def test_what_only_lightning_would_save_is_named_before_the_first_step(jobs: Jobs) -> None:
     run = jobs.run(job="gpt", features=["other_writers", "unread_entry"], stop_after=0).check_killed()
     assert "AnnotatingStrategy.optimizer_state(), AnnotatingIO.save_checkpoint()" in run.output

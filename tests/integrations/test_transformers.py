@@ -400,8 +400,18 @@ class TestDeferredLoads:
     def test_keeps_an_edited_rate_with_either_checkpoint(self, trainers: Trainers, daemon: Daemon, intact: int) -> None:
         args = self.CONFIG["args"] | {"lr_scheduler_type": "constant"}
         trainers.fall_back(daemon, intact, args=args)
-        report = trainers.finish(args=args | {"learning_rate": 0.002}, train=RESUME, enable={"keep": ["lr"]})
+        report = trainers.finish(args=args | {"learning_rate": 0.002}, train=RESUME)
         assert report["result"]["history"][-2]["learning_rate"] == 0.002
+
+
+@pytest.mark.full
+def test_an_edited_schedule_needs_a_step_to_apply_to(trainers: Trainers) -> None:
+    edited = {"max_steps": 8, "learning_rate": 0.002, "logging_steps": 1}
+    trainers.finish(args={"max_steps": 4})
+    assert "another job name" in trainers.finish(args=edited | {"max_steps": 4})["error"]
+    history = trainers.finish(args=edited)["result"]["history"]
+    expected = trainers.reference(args=edited)["history"]
+    assert [each["learning_rate"] for each in history[-5:-1]] == [each["learning_rate"] for each in expected[-5:-1]]
 
 
 @pytest.mark.full

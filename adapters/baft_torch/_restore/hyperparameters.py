@@ -1,55 +1,52 @@
-"""Report the hyperparameters that a checkpoint overrides, and apply `resume(keep=...)`.
+"""Apply the edits that were made to a script's rates and schedules since its previous launch.
 
-Every checkpoint records the values that the script configured before training. Comparing those, instead of the
-current values, separates an edited script from a learning rate that a schedule has advanced.
+Every checkpoint records the values that the script had configured before training. Comparing those, instead of the
+current values, separates an edit from a learning rate that a schedule has advanced. A restart after a failure leaves
+the record as it is, so an edit that it has not applied is still one at the next launch.
+
+A script that loads a checkpoint of its own shows that file's values instead of those in its code. They are compared
+with what it showed when it last loaded the same file. With a new file, only a value that no checkpoint of this job can
+have had is an edit.
 """
 
 from __future__ import annotations
 
-import inspect
-import warnings
-from bisect import bisect_right
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import copy
+from typing import Any, NamedTuple
 
-import numpy as np
 import torch
-from torch.optim import lr_scheduler
 
-from baftd.checkpoint.serialization.state_tree import decode, encode
+from baft_client.policy import Finding, ResumePolicy
+from baft_client.restore._own_checkpoint import OwnCheckpoint
+from baft_client.session import Session
+from baft_torch._restore.configuration import NO_FILE, UNKNOWN_FILE, Configuration
+from baft_torch._restore.data_description import describe_data, is_other_data, rng_position
+from baft_torch._restore.rates import recomputing_rates
+from baft_torch._restore.settings import Setting, assign, find_settings, parameter_groups, plain, same
 from baftd.errors import UsageError
 
 __all__ = ["Hyperparameters"]
 
-_LR_OPTIONS = ("initial_lr", "max_lr", "min_lr")
-"""Options that schedulers add to a parameter group. Keeping "lr" keeps them too."""
-_LR_LISTS = ("base_lrs", "max_lrs", "base_values")
-"""Scheduler attributes with one configured learning rate per parameter group."""
-_STATELESS = (
-    lr_scheduler.LambdaLR, lr_scheduler.CyclicLR, lr_scheduler.OneCycleLR, lr_scheduler.CosineAnnealingWarmRestarts,
-)  # fmt: skip
-"""Schedulers whose `get_lr()` does not depend on the previous learning rate."""
+_IMPLEMENTATION = ("fused", "foreach", "capturable", "differentiable")
+"""Options that must match where the optimizer's state is placed. Like numbers in `extra`, they need `keep`."""
+_NEEDED_STATE = {
+    "amsgrad": ("exp_avg_sq", "max_exp_avg_sq"),
+    "centered": ("square_avg", "grad_avg"),
+    "momentum": ("square_avg", "momentum_buffer"),
+}
+"""For options of Adam and RMSprop: state that identifies the optimizer, and state that it creates only at first."""
+_MAX_LISTED = 8
 
 
-@dataclass
-class _Setting:
+class _Change(NamedTuple):
     path: str
-    key: str
-    holder: dict[str, Any]
-    is_option: bool = False
-    """True if `holder` is a parameter group."""
-
-    @property
-    def value(self) -> Any:
-        """Return the value as plain data. For a scheduled learning rate, return its base value."""
-        key = "initial_lr" if self.key == "lr" and "initial_lr" in self.holder else self.key
-        return _plain(self.holder[key])
+    old: Any
+    new: Any
 
 
 class Hyperparameters:
-    """Optimizer options, scheduler arguments and scalars in `extra` dicts. Create it before loading a checkpoint."""
+    """The settings of one rank. Create it before loading a checkpoint."""
 
     def __init__(
         self, optimizers: Sequence[Any], schedulers: Mapping[str, Any], extra: Mapping[str, Any], keep: Iterable[str]
@@ -57,181 +54,330 @@ class Hyperparameters:
         """Record the script's values. Raises UsageError if `keep` has an unknown name."""
         self._optimizers = optimizers
         self._schedulers = schedulers
-        self._dicts = {f"extra.{name}": value for name, value in extra.items() if isinstance(value, dict)}
-        settings = list(self._settings())
-        self._configured = {each.path: each.value for each in settings}
-        self._originals = {each.path: each.holder[each.key] for each in settings}
-        self._lr_options = {
-            f"{path}.lr": {key: _plain(group[key]) for key in _LR_OPTIONS if key in group}
-            for path, group in self._groups()
-        }
-        self._scheduler_vars = [(each, dict(vars(each))) for each in schedulers.values()]
+        self._extra = extra
+        self._settings = find_settings(optimizers, schedulers, extra)
+        self._configured = {path: each.value for path, each in self._settings.items()}
+        self._originals = {path: each.holder[each.key] for path, each in self._settings.items()}
+        self._copies = {path: copy(value) for path, value in self._originals.items() if isinstance(value, list | dict)}
+        """A load may refill the originals."""
+        self._progress = _find_progress(optimizers, schedulers.values())
         self._keep = list(keep) if isinstance(keep, Iterable) and not isinstance(keep, str) else [keep]
-        known = sorted({each.key for each in settings})
+        known = sorted({name for each in self._settings.values() for name in each.names})
         if unknown := [name for name in self._keep if name not in known]:
             raise UsageError(
                 f"resume(keep=) has unknown hyperparameters: {unknown}.", hint=f"Choose from: {', '.join(known)}."
             )
-        self.kept: set[str] = set()
-        """The names in `keep` whose values the script has changed, after `reconcile`."""
-        self.record = encode(self._configured)
-        """The configuration in effect, encoded once because it is part of every snapshot."""
+        self._saved = Configuration()
+        self._current = Configuration(dict(self._configured))
+        self._encoded: bytes | None = None
+        self._world = 1
+        self._is_restart = False
+        self._can_be_other_experiment = False
+        self._edits: list[_Change] = []
+        self._applied: list[_Change] = []
+        self._bare_rates: list[tuple[dict[str, Any], Any]] = []
+        """The groups without a recorded base rate, each with the rate that it was configured with."""
+        self._resumed_rates: list[tuple[Setting, Any]] = []
+        """The rates without a recorded base, each with the value that a launch has resumed with."""
+        self._data: dict[str, str] = {}
+        self._rng_at_resume: object = None
+        self._compares_contents = False
 
-    def _groups(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        seen = set()
-        for i, optimizer in enumerate(self._optimizers):
-            for g, group in enumerate(optimizer.param_groups):
-                if id(group) not in seen:  # wrappers share groups with their inner optimizers
-                    seen.add(id(group))
-                    yield f"optim.{i}.group{g}", group
-
-    def _settings(self) -> Iterator[_Setting]:
-        found = []
-        for path, group in self._groups():
-            keys = [key for key in group if key not in ("params", "param_names", *_LR_OPTIONS)]
-            found += [_Setting(f"{path}.{key}", key, group, is_option=True) for key in keys]
-        for path, scheduler in self._schedulers.items():
-            keys = [key for key in inspect.signature(type(scheduler).__init__).parameters if key != "last_epoch"]
-            found += [_Setting(f"{path}.{key}", key, vars(scheduler)) for key in keys if key in vars(scheduler)]
-        for path, values in self._dicts.items():
-            found += [_Setting(f"{path}.{k}", k, values) for k, v in values.items() if type(v) in (int, float, bool)]
-        return (each for each in found if isinstance(each.key, str) and each.value is not NotImplemented)
+    @property
+    def record(self) -> bytes:
+        """The configuration in effect. It is part of every snapshot, so it is encoded only when it changes."""
+        for group, base in self._bare_rates:
+            if isinstance(group["lr"], torch.Tensor) or group["lr"] != base:  # reading a tensor may wait for a device
+                self._current.moves_rates, self._bare_rates, self._encoded = True, [], None
+                break
+        if self._encoded is None:
+            self._encoded = self._current.encode()
+        return self._encoded
 
     def current_options(self) -> dict[str, object]:
         """Return the options of all parameter groups as they are now, by path."""
-        return {each.path: _plain(each.holder[each.key]) for each in self._settings() if each.is_option}
+        return {path: plain(each.holder[each.key]) for path, each in find_settings(self._optimizers, {}, {}).items()}
 
-    def reconcile(self, record: bytes | None) -> Iterator[tuple[str, str]]:
-        """Compare the loaded state with the script's values and apply `keep`. Yield (event, message) pairs.
+    def leave_to(self, scheduler: Any, options: Collection[str]) -> None:
+        """Leave a scheduler and the options that it sets to a framework that has its own rules for edits."""
+        self._settings = {
+            path: each
+            for path, each in self._settings.items()
+            if each.scheduler is not scheduler and not (each.kind == "option" and each.key in options)
+        }
+
+    def resumed(self, record: bytes | None, session: Session) -> list[tuple[str, str]]:
+        """Call `reconcile` for a session that has resumed."""
+        self._world, self._rng_at_resume = session.world, rng_position()
+        stage = session._state.launch.stage
+        return self.reconcile(record, session._own_checkpoint, is_restart=session._is_restart, stage=stage)
+
+    def reconcile(
+        self, record: bytes | None, own: OwnCheckpoint, *, is_restart: bool, stage: int = 0
+    ) -> list[tuple[str, str]]:
+        """Apply the edits and `keep` to the loaded state. Return (event, message) pairs.
 
         Args:
-            record: the checkpoint's `record`, or None if it has none that applies to this layout.
+            record: The checkpoint's `record`, or None if it has none that applies to this layout.
+            own: The script's own checkpoint.
+            is_restart: See `ResumePlan.is_restart`.
+            stage: See `Launch.stage`.
         """
-        previous = decode(record) if record else {}
-        effective = dict(self._configured)
-        kept: list[_Setting] = []
-        messages: dict[bool, list[str]] = {True: [], False: []}
-        overridden: set[str] = set()
-        for setting in list(self._settings()):
-            if setting.path not in self._configured:
+        saved = self._saved = Configuration.decode(record)
+        self._is_restart = is_restart
+        self._can_be_other_experiment = not is_restart and stage >= saved.stage  # a later stage may have saved it
+        self._find_loaded_settings()
+        file = self._identify_file(own.step)
+        values = dict(self._configured)
+        seen = {}
+        postponed: list[_Change] = []
+        overridden: list[_Change] = []
+        for path, setting in self._settings.items():
+            change = _Change(path, saved.values.get(path, setting.value), self._configured[path])
+            if same(change.old, change.new):
                 continue
-            keep, new = setting.key in self._keep, self._configured[setting.path]
-            if setting.path not in previous and not keep and self._may_advance(setting):
+            is_edit = self._is_edit(setting, change, file, is_abandoned=own.choice == "rolled_back")
+            is_kept = not setting.names.isdisjoint(self._keep)
+            is_loaded = self._is_loaded(setting)
+            if is_edit:
+                self._edits.append(change)
+            if (is_edit or is_kept) and is_loaded and self._has_arrived(setting, change, file, is_edit=is_edit):
                 continue
-            old = previous.get(setting.path, setting.value)
-            if _same(old, new) or _same(setting.value, new):
-                continue
-            messages[keep].append(f"{setting.path} (script {new!r}, checkpoint {old!r})")
-            if keep:
-                self._apply(setting, old, new)
-                kept.append(setting)
-                self.kept.add(setting.key)
-            else:
-                effective[setting.path] = old
-                overridden.add(setting.key)
-        self._update_schedulers(kept)
-        self.record = encode(effective)
-        if kept:
-            yield "hyperparameters_kept", f"using the script's values for {_join(messages[True])}"
-        if overridden:
-            names = tuple(sorted({*overridden, *self._keep}))
-            yield (
-                "hyperparameters_overridden",
-                f"the checkpoint overrides {_join(messages[False])}. "
-                f"To use the script's values, pass keep={names!r} to resume(), enable() or BaftCallback",
-            )
+            if is_kept or (is_edit and (not is_restart or setting.kind == "code")):
+                self._applied.append(change)
+            elif is_edit:
+                postponed.append(change)
+                values[path] = change.old
+                if path in saved.seen.get(file, ()):
+                    seen[path] = saved.seen[file][path]
+                if not is_loaded:
+                    self._put_back(setting, change.old)
+            elif is_loaded and (path in saved.values or not self._may_advance(setting)):
+                values[path], seen[path] = change.old, change.new
+                if self._deserves_warning(setting, change, file):
+                    overridden.append(change)
+        self.reapply()
+        self._begin_record(values, file, seen, stage)
+        return self._describe(postponed, overridden)
 
-    def _may_advance(self, setting: _Setting) -> bool:
-        """Return True if training itself may have changed the loaded value."""
-        if not setting.is_option:
-            return any(setting.holder is each for each in self._dicts.values())
-        if setting.key == "lr":
-            return bool(self._schedulers) and "initial_lr" not in setting.holder
-        return setting.key in ("momentum", "betas") and "max_momentum" in setting.holder
+    def reapply(self) -> None:
+        """Apply the edits to the state that has been loaded. Call it again after a framework has loaded over them."""
+        if not self._applied:
+            return
+        self._find_loaded_settings()
+        changes = [(self._settings[each.path], each) for each in self._applied if each.path in self._settings]
+        bases = {
+            id(setting.holder): (setting.value if "initial_lr" in setting.holder else change.old, change.new)
+            for setting, change in changes
+            if setting.is_rate
+        }
+        affected = {id(setting.holder) for setting, _ in changes if setting.is_rate or setting.argument == "lr"}
+        affected |= {key for setting, _ in changes if setting.scheduler for key in _group_ids(setting.scheduler)}
+        schedulers = [each for each in self._schedulers.values() if affected & _group_ids(each)]
+        groups = {id(group): group for _, _, group in parameter_groups(self._optimizers) if id(group) in affected}
+        groups |= {id(group): group for each in schedulers for group in each.optimizer.param_groups}
+        with recomputing_rates(list(groups.values()), bases, schedulers):
+            for setting, change in changes:
+                self._set(setting, change.new)
+        _add_needed_state(self._optimizers, {setting.key for setting, _ in changes if setting.kind == "option"})
 
-    def _apply(self, setting: _Setting, old: Any, new: Any) -> None:
-        holder, key = setting.holder, setting.key
-        if setting.is_option and key == "lr":
-            scheduled = "initial_lr" in holder or any(_group_index(s, holder) >= 0 for s in self._schedulers.values())
-            _assign(holder, key, float(holder[key]) / old * new if scheduled and old else new)
-            if "initial_lr" in holder:
-                for option, value in {"initial_lr": new, **self._lr_options[setting.path]}.items():
-                    _assign(holder, option, value)
+    def end_first_step(self) -> None:
+        """Record the rates that the script has set since it was launched from a checkpoint."""
+        for setting, resumed in self._resumed_rates:
+            if not same(setting.value, resumed):
+                self._current.assigned[setting.path] = setting.value
+                self._encoded = None
+
+    # ------------------------------------------------------------ a job that has no step left
+
+    def note_loader(self, loader: Any, name: str | None = None) -> None:
+        """Record the data that the script trains on. `name` is that of `ckpt.iterate()`."""
+        name = str(name or "")
+        known = self._data.get(name)
+        if known == "":
+            return
+        if not self._data:  # data that is generated without a seed, or from a restored one, differs at every launch
+            self._compares_contents = self._rng_at_resume is not None and self._rng_at_resume == rng_position()
+        dataset = getattr(loader, "dataset", None)
+        description = describe_data(dataset, self._world, with_contents=self._compares_contents)
+        earlier = self._saved.data.get(name) if known is None and self._is_restart else known
+        varies = earlier is not None and (not earlier or is_other_data(earlier, description))
+        self._data[name] = "" if varies else description
+        if self._data[name] != known:
+            self._current.data[name], self._encoded = self._data[name], None
+
+    def judge_idle_launch(self, policy: ResumePolicy) -> None:
+        """Stop a launch that has trained nothing, if it would pass off another experiment's result as its own."""
+        differences = [self._format(self._edits)] if self._edits else []
+        if any(is_other_data(self._saved.data.get(name, ""), each) for name, each in self._data.items()):
+            differences.append("its data")
+        if differences and self._can_be_other_experiment:
+            self._can_be_other_experiment = False
+            listed = " and ".join(differences)
+            problem = f"The job has no step left, and this launch differs from its checkpoint in {listed}"
+            remedy = "To train another experiment, use another job name. To train this one further, raise its limit"
+            policy.judge(Finding("other_experiment", "job", problem, remedy))
+
+    # ------------------------------------------------------------ deciding
+
+    def _find_loaded_settings(self) -> None:
+        """Follow the settings to their present holders, which a load may have replaced."""
+        found = find_settings(self._optimizers, self._schedulers, self._extra)
+        self._settings = {
+            path: each if each.kind == "code" else found[path]
+            for path, each in self._settings.items()
+            if path in found or each.kind == "code"
+        }
+
+    def _identify_file(self, own_step: int) -> str:
+        """Return the key of `Configuration.seen` for the checkpoint that the script has loaded into its settings."""
+        if self._progress or (self._progress == 0 and self._schedulers):
+            return str(self._progress or NO_FILE)
+        if own_step:
+            return str(own_step)
+        return UNKNOWN_FILE if self._progress is None else NO_FILE
+
+    def _is_edit(self, setting: Setting, change: _Change, file: str, *, is_abandoned: bool) -> bool:
+        saved = self._saved
+        if change.path not in saved.values or not saved.seen or _needs_keep(setting):
+            return False
+        is_constant = same(setting.value, change.old) or not self._is_loaded(setting)
+        if file in saved.seen and file != UNKNOWN_FILE:
+            is_new = not same(saved.seen[file].get(change.path, change.old), change.new)
+            return is_new and (is_constant or bool(setting.argument))
+        if file == NO_FILE or is_abandoned or not setting.argument:
+            return False
+        is_moving = not is_constant or (_is_bare_rate(setting) and saved.moves_rates)
+        return not is_moving and change.new not in saved.replaced.get(change.path, ())
+
+    def _has_arrived(self, setting: Setting, change: _Change, file: str, *, is_edit: bool) -> bool:
+        """Return True if the job already has the new value, so that there is nothing to apply."""
+        if is_edit and file == NO_FILE and _is_bare_rate(setting):
+            # A decay may have reached the new base by chance. But a rate that was set after resume() has only moved.
+            return change.path in self._saved.assigned and same(self._saved.assigned[change.path], change.new)
+        return same(setting.value, change.new)
+
+    def _is_loaded(self, setting: Setting) -> bool:
+        """Return False for what a scheduler's `state_dict()` omits, so that it still has the script's value."""
+        if setting.kind in ("option", "extra"):
+            return True
+        is_untouched = setting.holder[setting.key] is self._originals[setting.path]
+        return not (is_untouched and same(setting.value, self._configured[setting.path]))
+
+    def _may_advance(self, setting: Setting) -> bool:
+        """Return True if training itself may have changed a loaded value that has no record."""
+        if setting.is_rate:
+            return bool(self._schedulers) and _is_bare_rate(setting)
+        return not setting.argument or (setting.key in ("momentum", "betas") and "max_momentum" in setting.holder)
+
+    def _deserves_warning(self, setting: Setting, change: _Change, file: str) -> bool:
+        """Return True if a difference that is no edit may have been meant as one."""
+        if same(setting.value, change.new):
+            return False
+        if _needs_keep(setting):
+            return True
+        was_reported = same(self._saved.seen.get(file, {}).get(change.path, change.old), change.new)
+        may_be_progress = not setting.argument or (file != NO_FILE and not same(setting.value, change.old))
+        return not (was_reported or may_be_progress)
+
+    # ------------------------------------------------------------ applying and recording
+
+    def _set(self, setting: Setting, value: Any) -> None:
+        original = self._originals[setting.path]
+        if setting.is_rate:
+            if "initial_lr" in setting.holder:
+                assign(setting.holder, "initial_lr", value)
+        elif isinstance(original, torch.Tensor):
+            assign(setting.holder, setting.key, value)
+        elif setting.path in self._copies:
+            setting.holder[setting.key] = copy(self._copies[setting.path])
         else:
-            original = self._originals[setting.path]
-            _assign(holder, key, new if isinstance(original, torch.Tensor) else original)
+            assign(setting.holder, setting.key, original)
 
-    def _update_schedulers(self, kept: Sequence[_Setting]) -> None:
-        """Continue each affected schedule from its saved position with the kept values."""
-        groups = [each.holder for each in kept if each.is_option and each.key == "lr"]
-        affected = []
-        for scheduler, original in self._scheduler_vars:
-            indices = [i for group in groups if (i := _group_index(scheduler, group)) >= 0]
-            for name in set(_LR_LISTS) & set(original):
-                for i in indices:
-                    getattr(scheduler, name)[i] = original[name][i]
-            edited = any(each.holder is vars(scheduler) for each in kept)
-            if edited and "_schedule_phases" in original:  # OneCycleLR derives them from total_steps
-                scheduler._schedule_phases = original["_schedule_phases"]
-            if indices or edited:
-                affected.append(scheduler)
-        active = _active(list(self._schedulers.values()))
-        for scheduler in affected:
-            if [each for each in active if each.optimizer is scheduler.optimizer] == [scheduler]:
-                _recompute_lr(scheduler)
-        for scheduler in affected:
-            if hasattr(scheduler, "_last_lr"):
-                scheduler._last_lr = [_plain(group["lr"]) for group in scheduler.optimizer.param_groups]
+    def _put_back(self, setting: Setting, old: Any) -> None:
+        """Undo an edit that the load has not replaced, unless the record has only a summary of the old value."""
+        original = self._originals[setting.path]
+        if type(original) in (list, tuple) and isinstance(old, list):
+            setting.holder[setting.key] = type(original)(old)
+        elif original is None or isinstance(original, int | float | str):
+            setting.holder[setting.key] = old
 
+    def _begin_record(self, values: dict[str, Any], file: str, seen: dict[str, Any], stage: int) -> None:
+        saved = self._saved
+        replaced = {path: list(each) for path, each in saved.replaced.items()}
+        for change in self._applied:
+            replaced[change.path] = [*replaced.get(change.path, ())[-_MAX_LISTED:], change.old]
+        files = {file: seen}
+        if file != NO_FILE and NO_FILE in saved.seen:  # the script may stop loading its files
+            without_file = saved.values | saved.seen[NO_FILE]
+            files[NO_FILE] = {path: each for path, each in without_file.items() if not same(each, values.get(path))}
+        assigned = {path: rate for path, rate in saved.assigned.items() if same(values.get(path), saved.values[path])}
+        self._current = Configuration(values, files, replaced, saved.moves_rates, dict(saved.data), stage, assigned)
+        self._encoded = None
+        rates = list(filter(_is_bare_rate, self._settings.values()))
+        if saved.values and not self._is_restart:
+            self._resumed_rates = [(setting, setting.value) for setting in rates]
+        self._bare_rates = [] if saved.moves_rates else [(each.holder, values[each.path]) for each in rates]
 
-def _active(schedulers: Sequence[Any]) -> list[Any]:
-    """Return the schedulers that set the learning rate at the current step."""
-    idle = []
-    for each in schedulers:
-        if isinstance(each, lr_scheduler.SequentialLR):
-            current = bisect_right(each._milestones, each.last_epoch)
-            idle += [child for i, child in enumerate(each._schedulers) if i != current]
-    return [each for each in schedulers if each not in idle and not hasattr(each, "_schedulers")]
+    def _describe(self, postponed: Sequence[_Change], overridden: Sequence[_Change]) -> list[tuple[str, str]]:
+        events = []
+        if self._applied:
+            groups = [group for _, _, group in parameter_groups(self._optimizers) if "lr" in group]
+            rates = ", ".join(str(plain(group["lr"])) for group in groups[:_MAX_LISTED])
+            message = f"using the script's values for {self._format(self._applied)}"
+            events.append(
+                ("hyperparameters_kept", f"{message}. The learning rate is now {rates}" if rates else message)
+            )
+        if postponed:
+            message = (
+                f"this restart follows a failure, so the checkpoint overrides {self._format(postponed)}. "
+                "The script's values apply after `baftd restart` or at the next launch"
+            )
+            events.append(("hyperparameters_overridden", message))
+        if overridden:
+            settings = [self._settings[each.path] for each in overridden]
+            names = tuple(sorted({*(each.argument or each.key for each in settings), *self._keep}))
+            message = (
+                f"the checkpoint overrides {self._format(overridden)}. "
+                f"To use the script's values, pass keep={names!r} to resume(), enable() or BaftCallback"
+            )
+            events.append(("hyperparameters_overridden", message))
+        return events
 
-
-def _recompute_lr(scheduler: Any) -> None:
-    """Evaluate schedules that have a closed form. Scaling alone is wrong for those with a fixed minimum."""
-    if type(scheduler) is lr_scheduler.CosineAnnealingLR:
-        rates = scheduler._get_closed_form_lr()
-    elif type(scheduler) in _STATELESS:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "To get the last learning rate")
-            rates = scheduler.get_lr()
-    else:
-        return
-    for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
-        _assign(group, "lr", rate)
-
-
-def _group_index(scheduler: Any, group: object) -> int:
-    return next((i for i, each in enumerate(scheduler.optimizer.param_groups) if each is group), -1)
-
-
-def _assign(holder: dict[str, Any], key: str, value: Any) -> None:
-    if isinstance(holder.get(key), torch.Tensor):  # compiled and captured steps hold on to the tensor
-        holder[key].detach().fill_(value)
-    else:
-        holder[key] = value
+    @staticmethod
+    def _format(changes: Sequence[_Change]) -> str:
+        listed = ", ".join(f"{path} (script {new!r}, checkpoint {old!r})" for path, old, new in changes[:_MAX_LISTED])
+        return listed + (f" and {len(changes) - _MAX_LISTED} more" if len(changes) > _MAX_LISTED else "")
 
 
-def _plain(value: Any) -> Any:
-    """Return a scalar or a list of scalars, or NotImplemented for anything else."""
-    if isinstance(value, np.number) or (isinstance(value, torch.Tensor) and value.numel() == 1):
-        return value.item()
-    if isinstance(value, list | tuple | Counter):
-        items = [_plain(item) for item in value]
-        return NotImplemented if NotImplemented in items else items
-    return value if value is None or type(value) in (bool, int, float, str) else NotImplemented
+def _needs_keep(setting: Setting) -> bool:
+    return setting.kind == "extra" or (setting.kind == "option" and setting.key in _IMPLEMENTATION)
 
 
-def _same(a: object, b: object) -> bool:
-    return a == b or repr(a) == repr(b)  # repr makes NaN equal to itself
+def _is_bare_rate(setting: Setting) -> bool:
+    """Return True for a learning rate whose group does not record its base."""
+    return setting.is_rate and "initial_lr" not in setting.holder
 
 
-def _join(items: Sequence[str]) -> str:
-    return ", ".join(items[:8]) + (f" and {len(items) - 8} more" if len(items) > 8 else "")
+def _group_ids(scheduler: Any) -> set[int]:
+    return set(map(id, scheduler.optimizer.param_groups))
+
+
+def _find_progress(optimizers: Sequence[Any], schedulers: Iterable[Any]) -> int | None:
+    """Return the highest step count in the objects, or None if an optimizer has state and nothing counts steps."""
+    states = [next(iter(getattr(each, "state", {}).values()), None) for each in optimizers]
+    counts = [state.get("step") for state in states if isinstance(state, dict)]
+    counts += [vars(each).get("last_epoch", vars(each).get("last_batch_iteration")) for each in schedulers]
+    numbers = [int(count) for count in map(plain, counts) if isinstance(count, int | float)]
+    has_state = any(isinstance(state, dict) and state for state in states)
+    return None if has_state and not numbers else max([0, *numbers])
+
+
+def _add_needed_state(optimizers: Sequence[Any], options: Collection[str]) -> None:
+    """Create the state that options need which an edit has turned on."""
+    for _, optimizer, group in parameter_groups(optimizers):
+        for option in _NEEDED_STATE.keys() & options:
+            present, needed = _NEEDED_STATE[option]
+            for state in (optimizer.state.get(param, {}) for param in group["params"]):
+                if group.get(option) and present in state and needed not in state:
+                    state[needed] = torch.zeros_like(state[present])

@@ -69,7 +69,7 @@ def rate_in_hook(job: str, edit: str) -> object:
         def on_train_start(self) -> None:
             self.trainer.optimizers[0].param_groups[0]["lr"] /= 2
 
-    return fit(job, Module(0.005), keep=("lr",)) if edit else fit(job, Lowering())
+    return fit(job, Module(0.005)) if edit else fit(job, Lowering())
 
 
 @CASES.add("state_not_saved", "store it as plain data under a key of its own")

@@ -211,7 +211,7 @@ class ModuleMixin:
     def configure_optimizers(self) -> Any:
         if not self.automatic_optimization:
             return [torch.optim.AdamW(self.net[i].parameters(), 0.01) for i in (0, 3)]
-        optimizer = torch.optim.AdamW(self.parameters(), 0.01)
+        optimizer = torch.optim.AdamW(self.parameters(), 0.005 if "half_rate" in self.config.features else 0.01)
         if "estimate_steps" in self.config.features:
             assert self.trainer.estimated_stepping_batches
         plateau = lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.5, factor=0.7)
@@ -390,7 +390,8 @@ class ProbeMixin:
         }
         if trainer.is_global_zero or "RANK" in os.environ:
             rows, version = vars(trainer.logger).get("rows"), PACKAGES[self.config.package].__version__
-            report(result=result, first_steps=self.first_steps, rows=rows, version=version)
+            rates = [optimizer.param_groups[0]["lr"] for optimizer in trainer.optimizers]
+            report(result=result, first_steps=self.first_steps, rows=rows, version=version, rates=rates)
 
 
 class OtherStrategy(lightning.pytorch.strategies.Strategy):

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from baft_client.adapter.epoch_work import EPOCH_WORK, Call, EpochWork
 from baft_client.policy import ResumePolicy
+from baft_client.restore._own_checkpoint import OwnCheckpoint
 from baft_torch._data.batches import BatchCursor
 from baft_torch._data.data import DataState
 from baft_torch._loop.epoch_parts import read_options
@@ -88,8 +89,9 @@ def test_optimizer_state() -> None:
     assert wrapper.count == 6
     hyperparameters = Hyperparameters([wrapper.inner], {}, {}, ())
     wrapper.inner.param_groups[0]["lr"] = 0.01
-    ((_, message),) = hyperparameters.reconcile(saved["hyperparameters"])
+    ((_, message),) = hyperparameters.reconcile(saved["hyperparameters"], OwnCheckpoint(), is_restart=False)
     assert "lr (script 0.5, checkpoint 0.1)" in message
+    assert wrapper.inner.param_groups[0]["lr"] == 0.01
 
 
 def test_the_additions_of_0_7() -> None:

@@ -57,8 +57,6 @@ class _AutoCallback(BaftCallback):
 
     def _claim(self, fit: FitHooks, trainer: Any, module: Any) -> None:
         claim_job(self._training, partial(self._describe, trainer, module), trainer.strategy.root_device)
-        if any("lr" in group for each in trainer.optimizers for group in each.param_groups):
-            self._options.resume["keep"] = self._training.keep
         fit.rename(self._training.job)
         fit.install()
 

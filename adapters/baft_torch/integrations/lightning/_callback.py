@@ -42,12 +42,12 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
         stable: Patterns for buffers that change only in optimizer updates. See `baft_torch.attach`.
         layout: Tensors whose replicas differ, such as `{"model.*": "own"}` for local SGD. See `baft_torch.attach`.
         settings: Settings to use instead of those from the environment and baftd.toml.
-        fresh: Ignore the job's checkpoints.
+        fresh: Ignore the job's checkpoints. A restart of the same launch resumes instead.
         takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
         reshard: Accept a checkpoint from a different number of ranks. The interrupted epoch then starts over,
             unless the loader is that of mosaicml-streaming or litdata.
         timeout: Seconds to wait for the daemon at the start. None uses the `connect_timeout` setting.
-        keep: Hyperparameters, such as `("lr",)`, for which a value changed in the script replaces the checkpoint's.
+        keep: Hyperparameters, such as `("lr",)`, for which an edit applies even at a restart after a failure.
 
     Raises:
         UsageError: From `fit()`, before the first step, if the Trainer's configuration is not supported. `fit()` also

@@ -111,7 +111,7 @@ class FitHooks:
                 self._warn(
                     "already_trained",
                     f"no steps remain: the job finished at step {trainer.global_step}. To train again, use a new job "
-                    "name or BaftCallback(fresh=True) once",
+                    "name or BaftCallback(fresh=True)",
                 )
                 # Lightning would skip on_train_end, where callbacks such as WeightAveraging set the final weights.
                 loop.reset()
@@ -189,8 +189,13 @@ class FitHooks:
         self._data.ensure_tracked()
         return False
 
+    def _note_data(self) -> None:
+        if self.checkpointer is not None:
+            self.checkpointer._hyperparameters.note_loader(self._trainer.train_dataloader)
+
     def _on_train_start(self, on_run_start: Callable[[], None]) -> None:
         on_run_start()
+        self._note_data()
         self._state.finish_restore(mid_epoch=False)
         set_up = _set_up_or_raise if self._resumed else self._set_up
         set_up(partial(self._state.check_savable, resumed=self._resumed), self._abandon)

@@ -45,7 +45,7 @@ def back_up(
                 warn(
                     "start_hook_undone",
                     "a start hook changed the learning rate after the resume, and the checkpoint's rate was put "
-                    "back. To change it, edit configure_optimizers() and pass BaftCallback(keep=('lr',))",
+                    "back. To change it, edit configure_optimizers()",
                 )
             group.update(saved)
         for scheduler, state in schedulers:

@@ -27,7 +27,7 @@ from baft_torch.integrations.megatron._iterators import OpenIterators
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._pipeline import ScheduleObserver, pause_evaluations
 from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState
-from baftd.checkpoint.serialization.state_tree import decode, encode, validate
+from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import BaftError, UsageError
 
 __all__ = ["MegatronCheckpointer"]
@@ -120,7 +120,7 @@ class MegatronCheckpointer(Checkpointer):
             takeover: Fence a previous run of the job that is still alive.
             reshard: Accept a checkpoint that was saved with different parallel sizes.
             timeout: Seconds to wait for the daemon.
-            keep: Hyperparameters for which a value changed in the script replaces the checkpoint's.
+            keep: Hyperparameters for which an edit applies even at a restart after a failure.
             initial_step: The iteration that the script has already loaded from one of Megatron's own checkpoints. If it
                 is newer than baftd's checkpoint and no rollback has abandoned it, the job continues from it.
             initial_position: Where `batches()` continues at that iteration.
@@ -152,7 +152,7 @@ class MegatronCheckpointer(Checkpointer):
             self._warn_once(
                 "newer_checkpoint",
                 f"Megatron's checkpoint is at iteration {iteration} and baftd's at {step}: continuing from the newer "
-                "one. To go back to an older Megatron checkpoint, call resume(fresh=True) once",
+                "one. To go back to an older Megatron checkpoint, call resume(fresh=True)",
             )
         return self._resume_step
 
@@ -250,11 +250,7 @@ class MegatronCheckpointer(Checkpointer):
             group.update({k: v for k, v in options.items() if k not in group or (override and k in _SCHEDULE_BOUNDS)})
         if self._scheduler is not None:
             self._scheduler.step(0)  # load_state_dict() computes the weight decay before it loads its bounds
-        if self._scheduler is not None and self._saved_hyperparameters and (override or self._iteration):
-            # The scheduled values were overridden or came from another checkpoint. Do not report them as ignored edits.
-            script = decode(self._hyperparameters.record)
-            kept = {path: value for path, value in script.items() if path.rpartition(".")[2] in _SCHEDULED_OPTIONS}
-            self._saved_hyperparameters = encode({**decode(self._saved_hyperparameters), **kept})
+            self._hyperparameters.leave_to(self._scheduler, (*_SCHEDULED_OPTIONS, *_SCHEDULE_BOUNDS))
         self._load_rng_tracker(resumed)
         self._loaded = True
 

@@ -59,7 +59,7 @@ def enable(
         takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
         reshard: Accept a checkpoint saved with a different world size.
         timeout: Seconds to wait for the daemon. None uses the `connect_timeout` setting.
-        keep: Hyperparameters, such as `("lr",)`, for which the script's value replaces the checkpoint's.
+        keep: Hyperparameters, such as `("lr",)`, for which an edit applies even at a restart after a failure.
         strict: If True, snapshot errors stop training instead of only being logged. None uses the setting.
         audit: Compare every N-th snapshot with the live tensors. None uses the setting.
         stable: Patterns for buffers that do not change between optimizer updates, as in `baft_torch.attach()`.

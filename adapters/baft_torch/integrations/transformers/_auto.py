@@ -22,7 +22,7 @@ _ENTRY_POINT = "transformers Trainer.train()"
 
 class _AutoCallback(BaftCallback):
     def __init__(self, trainer: Any, training: Training) -> None:
-        options = Options(extra=training.extra, replay_data=True, attach={}, resume={"keep": training.keep})
+        options = Options(extra=training.extra, replay_data=True, attach={}, resume={})
         super().__init__(trainer, training.job, options, fresh=False)
         self._training = training
 

@@ -149,6 +149,7 @@ class BaftCallback(TrainerCallback):  # type: ignore[misc]
                 result = self._run.execute(original, batch_size, **kwargs)
             except BatchSizeFoundError as found:
                 batch_size = found.batch_size
+                self._started_jobs.add(self.job)  # it has a checkpoint, which the retry must not abandon
             else:
                 self._completed_calls += 1
                 return result

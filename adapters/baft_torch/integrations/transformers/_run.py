@@ -180,6 +180,7 @@ class TrainingRun:
         initial_step = 0 if trainer.args.save_only_model else own.step
         checkpointer._loads_superseded = True  # Trainer's checkpoint lacks `extra`
         checkpointer.resume(fresh=self._fresh, initial_step=initial_step, **self._options.resume)
+        checkpointer._hyperparameters.note_loader(loader)
         missing = self._models.begin(checkpointer, change_early=self._state.shared.get("models_change_early", False))
         if self._prefer_snapshot(own.saved_step, checkpoint, own.choice):
             self._loads.discard()
@@ -367,7 +368,8 @@ class TrainingRun:
                 "unchanged, or set ignore_data_skip=True to continue from the start of an epoch.",
             )
         assert self.checkpointer is not None
-        self._state.restore_progress(keep_lr="lr" in self.checkpointer._hyperparameters.kept)
+        if self._state.restore_progress():
+            self.checkpointer._hyperparameters.reapply()
         step, epoch, steps = trainer.state.global_step, saved["epoch"], saved["epoch_steps"]
         if changes or (args.ignore_data_skip and steps != now["steps_per_epoch"]):
             epoch, steps = step // now["steps_per_epoch"] if now["steps_per_epoch"] else epoch, 0

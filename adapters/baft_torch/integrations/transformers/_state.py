@@ -115,8 +115,11 @@ class LoopState:
                 hint="Resume with the baftd version that wrote the checkpoint.",
             )
 
-    def restore_progress(self, *, keep_lr: bool) -> None:
-        """Restore `trainer.state`. Call this before `on_train_begin`, so that callbacks see the resumed step."""
+    def restore_progress(self) -> bool:
+        """Restore `trainer.state`, and return whether that has loaded the scheduler and the rates again.
+
+        Call this before `on_train_begin`, so that callbacks see the resumed step.
+        """
         trainer, state = self._trainer, self._trainer.state
         vars(state).update(self.shared["state"])
         trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
@@ -132,11 +135,12 @@ class LoopState:
         self._history.encode(state.log_history)
         if trainer.args.world_size > 1:
             self._shared_history.encode(state.log_history)
-        if "plateau" in self.shared and not keep_lr:
+        if "plateau" in self.shared:
             scheduler, rates = self.shared["plateau"]
             trainer.lr_scheduler.load_state_dict(copy.deepcopy(scheduler))
             for group, rate in zip(trainer.optimizer.param_groups, rates, strict=True):
                 group["lr"] = rate
+        return "plateau" in self.shared
 
     def restore_loop(self, *, same_batches: bool) -> None:
         """Restore the values that Trainer and callbacks reset when training begins.

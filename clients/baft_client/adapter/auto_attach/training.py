@@ -48,7 +48,7 @@ class Training:
     Attributes:
         job: The job name, which is final after `claim()`.
         extra: State to attach. `claim()` adds the record that ties the job's checkpoints to this training.
-        keep: The argument for `resume()`, after `claim()`. An unmodified script has no other way to change its rate.
+        keep: The argument for MindSpore's `resume()`, after `claim()`. Its scripts need it to change their rate.
     """
 
     def __init__(self) -> None:
