@@ -150,7 +150,7 @@ class Checkpointer(LoopCheckpointer):
         self._data = DataState(loader, self._warn_once)
         self._unpositioned: UnpositionedLoaders | None = None
         self._resumed_rng: dict[str, Any] | None = None
-        session.run_specific += (*RUN_SPECIFIC, EPOCH_WORK, f"{OPENING}*")
+        session.run_specific += (*RUN_SPECIFIC, EPOCH_WORK, f"{OPENING}*", "hyperparameters")
         session.fences_updates = True
         self._custom = CustomState(state, optimizers, self._warn_once)
         self._backward_updates = BackwardUpdates(state, self._before_update)
@@ -249,14 +249,15 @@ class Checkpointer(LoopCheckpointer):
         """Load the newest checkpoint that all ranks can restore. Call it once on every rank, before the loop.
 
         Args:
-            fresh: Start from step 0 even if the job has checkpoints or the daemon is not running yet.
+            fresh: Start from step 0 even if the job has checkpoints or the daemon is not running yet. A restart of the
+                same launch resumes instead.
             takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
             reshard: Accept a checkpoint saved with a different world size or layout, and reshard it. `not_carried` then
                 lists the per-rank state that was not restored. It has no effect if the layout is unchanged. Pass the
                 same value on all ranks.
             timeout: Seconds to wait for the daemon. None uses the `connect_timeout` setting.
-            keep: Hyperparameters, such as `("lr", "weight_decay")`, for which a value changed in the script replaces
-                the checkpoint's. A scheduler continues from its saved position with the new base rate.
+            keep: Hyperparameters, such as `("lr",)`, or keys of numbers in `extra`, for which a value changed in the
+                script always replaces the checkpoint's. Edited rates and schedules apply at a new launch without it.
             initial_step: Steps that the state has already completed, because the script loaded a checkpoint of its own.
                 If the job has no checkpoint, or only older ones, nothing is loaded and counting continues from here.
                 A step that a rollback has abandoned is ignored, with a warning. Pass the same value on all ranks.
@@ -301,7 +302,9 @@ class Checkpointer(LoopCheckpointer):
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
         self._extra.ddp.start(self._state.models, [*extra.values(), *nested.values()], self._warn_once)
-        self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
+        self._report(self._hyperparameters.resumed(self._saved_hyperparameters, self._session))
+        if self._data.attached is not None:
+            self._hyperparameters.note_loader(self._data.attached._loader)
         self._resume_step = self._data.resumed(step, position if step == initial_step else None)
         if isinstance(self._resume_step, ResumeStep):  # the attached loader is at its last step
             self._session.run_reporter.empty_loop.has_ended = True
@@ -417,6 +420,7 @@ class Checkpointer(LoopCheckpointer):
         """
         if self._step is None:
             raise UsageError("iterate() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
+        self._hyperparameters.note_loader(loader, name)
         return self._data.iterate(self._accept_loader(loader), name, self.waits)
 
     def _accept_loader(self, loader: Any) -> Any:
@@ -440,6 +444,7 @@ class Checkpointer(LoopCheckpointer):
         self._body.end_now()
         self._epoch_calls.end_epoch_before(epochs)
         batches = self._data.batches(self._accept_loader(loader), epochs, self.waits, pipeline)
+        self._hyperparameters.note_loader(loader)
         batches = self._epoch_calls.watch(batches, epochs)
         batches = self._watch_pass(batches, epochs, epoch_was_read=self._epoch_checks.epoch_was_read)
         return Batches(batches, self._body)
@@ -734,6 +739,7 @@ class Checkpointer(LoopCheckpointer):
         self._data.step()
         if not self._since_resume:
             self._data.check_extra(self._extra.objects)
+            self._hyperparameters.end_first_step()
         self._count_backward_updates()
         self._scaler_watch.end_step()
         self._writes.end_step(has_scaled=self._scaler_watch.attempted_last_step)
@@ -803,6 +809,8 @@ class Checkpointer(LoopCheckpointer):
         if self._writes.is_only_evaluated():
             self._fingerprint = self._state_fingerprint()
             self._newest_step.allow_writes()
+        if self._save_request == "finish" and not self._since_resume:
+            self._hyperparameters.judge_idle_launch(self._policy)
         super()._force_snapshot(timeout)
 
     def _check_device(self, error: Exception | None) -> None:
@@ -1019,8 +1027,7 @@ class Checkpointer(LoopCheckpointer):
         # A distributed load steps an empty optimizer to create its state.
         self._hooks.resumed(self._updates_at_boundary)
         self._hooks.forget()
-        if self._hyperparameters.kept:
-            self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
+        self._hyperparameters.reapply()
         self._watch_attributes()
 
     def _view_shard(self, shard: Any) -> Any:

@@ -284,11 +284,6 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Attach that state, or load an earlier file. To use the file on purpose, see "
             "[Checkpoints](checkpoints.md#rollbacks-and-your-own-checkpoints).",
         ),
-        "fresh_ignored": Entry(
-            "The script passes `fresh=True`, but `baftd restart` and a rollback always resume.",
-            "Remove `fresh=True`, or the next failure starts the job over.",
-            lead="fresh=True is ignored",
-        ),
         "not_started": Entry(
             "The script handled SIGTERM and went on to another training, so baftd ended it.",
             "Nothing. The next attempt first completes the interrupted training.",
@@ -304,14 +299,14 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "hyperparameters_overridden": Entry(
             "The checkpoint's hyperparameters or MindSpore loss scale replaced other values that the script had set.",
-            "To use the script's values, name them in `keep=`.",
+            "After a failure, run `baftd restart` to apply an edit. Otherwise name the values in `keep=`.",
         ),
         "hyperparameters_kept": Entry(
             "The script's hyperparameters replaced the checkpoint's.", "Nothing, if you changed them on purpose."
         ),
         "start_hook_undone": Entry(
             "A Lightning start hook changed the learning rate, and baftd restored the checkpoint's.",
-            'Set the rate in `configure_optimizers()`, and pass `keep=("lr",)`.',
+            "Set the rate in `configure_optimizers()`.",
         ),
         "put_back": Entry(
             "The script changed restored state before the first step, and baftd restored it again.",
@@ -392,7 +387,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "newer_checkpoint": Entry(
             "Megatron's checkpoint and baftd's are at different steps, and the newer one is used.",
-            "To go back to an older Megatron checkpoint, call `resume(fresh=True)` once.",
+            "To go back to an older Megatron checkpoint, call `resume(fresh=True)`.",
         ),
         "state_replaced": Entry(
             "baftd's checkpoint replaced the state that an Accelerate script had loaded.",

@@ -136,6 +136,7 @@ class EpochWork:
         changes = changed_parts(before, now)
         undone = {name: before[name] for name in self._find_repeated(changes, before, call)}
         if call.reenters and call.is_one_epoch:
+            undone = {name: part for name, part in undone.items() if not self._is_as_resumed(name, now[name])}
             differing = [*changed_parts(self._resumed, now), *(name for name in undone if name in self._resumed)]
             undone |= {name: self._resumed[name] for name in differing if self._is_reset(name, now[name])}
         for part in undone.values():
@@ -164,6 +165,13 @@ class EpochWork:
         has_scheduler = any(parts[name].kind == "scheduler" for name in closing)
         rates = {name for name, part in parts.items() if part.kind == "option" and name.endswith(".lr")}
         return closing | rates if has_scheduler else closing
+
+    def _is_as_resumed(self, name: str, part: Part) -> bool:
+        """Return whether the script has assigned the value that `resume()` gave an option, which an edit may scale."""
+        if part.kind != "option" or name not in self._resumed:
+            return False
+        value, resumed = part.marks[""], self._resumed[name].marks[""]
+        return isinstance(value, float) and isinstance(resumed, float) and math.isclose(value, resumed, rel_tol=1e-12)
 
     def _is_reset(self, name: str, part: Part) -> bool:
         """Return whether a part is back at its value from the start of the epoch, which the script had assigned then.
