@@ -29,6 +29,7 @@ class Configuration(msgspec.Struct):
         data: `describe_data` for each loader, or "" if it changes without an edit.
         stage: `Launch.stage`.
         assigned: The rates without a recorded base that the script has set right after resuming from a checkpoint.
+        seed: The world size and the rank's `chosen_seed` before `resume()`. Empty if it changes without an edit.
     """
 
     values: dict[str, Any] = {}
@@ -38,6 +39,7 @@ class Configuration(msgspec.Struct):
     data: dict[str, str] = {}
     stage: int = 0
     assigned: dict[str, Any] = {}
+    seed: list[int] = []
 
     def encode(self) -> bytes:
         """Return the item of the auxiliary state."""

@@ -21,7 +21,7 @@ from baft_client.policy import Finding, ResumePolicy
 from baft_client.restore._own_checkpoint import OwnCheckpoint
 from baft_client.session import Session
 from baft_torch._restore.configuration import NO_FILE, UNKNOWN_FILE, Configuration
-from baft_torch._restore.data_description import describe_data, is_other_data, rng_position
+from baft_torch._restore.data_description import chosen_seed, describe_data, is_other_data, rng_position
 from baft_torch._restore.rates import recomputing_rates
 from baft_torch._restore.settings import Setting, assign, find_settings, parameter_groups, plain, same
 from baftd.errors import UsageError
@@ -71,6 +71,7 @@ class Hyperparameters:
         self._current = Configuration(dict(self._configured))
         self._encoded: bytes | None = None
         self._world = 1
+        self._seed = chosen_seed()
         self._is_restart = False
         self._can_be_other_experiment = False
         self._edits: list[_Change] = []
@@ -211,6 +212,9 @@ class Hyperparameters:
         differences = [self._format(self._edits)] if self._edits else []
         if any(is_other_data(self._saved.data.get(name, ""), each) for name, each in self._data.items()):
             differences.append("its data")
+        saved_seed, seed = self._saved.seed, self._current.seed
+        if saved_seed and seed and saved_seed[0] == seed[0] and saved_seed != seed:
+            differences.append(f"its seed (script {seed[1]}, checkpoint {saved_seed[1]})")
         if differences and self._can_be_other_experiment:
             self._can_be_other_experiment = False
             listed = " and ".join(differences)
@@ -313,6 +317,10 @@ class Hyperparameters:
             files[NO_FILE] = {path: each for path, each in without_file.items() if not same(each, values.get(path))}
         assigned = {path: rate for path, rate in saved.assigned.items() if same(values.get(path), saved.values[path])}
         self._current = Configuration(values, files, replaced, saved.moves_rates, dict(saved.data), stage, assigned)
+        if self._seed is not None and file == NO_FILE:  # a script may derive its seed from its own checkpoint
+            seed = [self._world, self._seed]
+            varies = self._is_restart and bool(saved.values) and saved.seed != seed
+            self._current.seed = [] if varies else seed
         self._encoded = None
         rates = list(filter(_is_bare_rate, self._settings.values()))
         if saved.values and not self._is_restart:

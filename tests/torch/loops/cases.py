@@ -103,6 +103,7 @@ def draw_case(seed: int) -> Case:
         has_teacher=rng.random() < 0.2,
         validation=rng.choice(("absent", "pass", "before", "after")),
         saves=rng.choice(("absent", "absent", "steps")),
+        inner_state=rng.choice(("absent", "absent", "counter", "tensor")),
         forward_write=rng.choice(("absent", "absent", "absent", "max_norm", "data")),
     )
     if case.loader in ("batches", "epochs"):
@@ -112,6 +113,8 @@ def draw_case(seed: int) -> Case:
         case = replace(case, saves="absent" if case.scheduler == "late" else case.saves)
     if case.loader == "epochs":
         case = _draw_epochs(case, rng)
+    if case.epoch_work == "absent" and steps[-1] < STEPS - STEPS_PER_EPOCH and rng.random() < 0.3:
+        case = replace(case, edited_launch=rng.randint(1, len(steps)))
     failures = sorted((_draw_failure(case, step, rng) for step in steps), key=lambda failure: failure.step)
     # A launch with a lower limit must have a step left, or it would rightly be taken for another experiment.
     for index, failure in enumerate(failures):

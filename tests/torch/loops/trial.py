@@ -39,6 +39,8 @@ def run_trial(case: Case, directory: Path) -> str:
         version = Version(failure.step if has_lower_limit else STEPS, RATE / 2 if is_edited else RATE)
         source = write_script(script, version)
         ended = launch(source, records, job=job, failure=failure, accept=accepted)
+        if is_edited:
+            original = Version(halved_after=min(original.halved_after, ended.start))
         if ended.status == STOPPED:
             again = launch(source, records, job=job, accept=accepted)
             if again.status != STOPPED:
@@ -48,8 +50,6 @@ def run_trial(case: Case, directory: Path) -> str:
             continue
         if ended.status and not (ended.was_interrupted and failures):
             raise Wrong("a launch has failed", f"status {ended.status}: {ended.output}")
-        if is_edited:
-            original = Version(halved_after=min(original.halved_after, ended.start))
         if not failures:
             break
         del failures[0]

@@ -263,7 +263,11 @@ def test_only_a_launch_applies_an_edit(daemon: Daemon, job: str, monkeypatch: py
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("edit", "text"), [({"lr": 0.2}, r"lr \(script 0.2, checkpoint 0.1"), ({"seed": 1}, "its data")]
+    ("edit", "text"),
+    [
+        ({"lr": 0.2}, r"lr \(script 0.2, checkpoint 0.1"),
+        ({"seed": 1}, r"its data and its seed \(script 1, checkpoint 0"),
+    ],
 )
 def test_another_experiment_is_stopped(daemon: Daemon, job: str, edit: dict[str, Any], text: str) -> None:
     first = launch(daemon, job)
