@@ -14,7 +14,7 @@ from types import TracebackType
 
 from baftd.errors import Unreachable
 from baftd.wire.client import Connection
-from baftd.wire.messages import StatusRequest
+from baftd.wire.stopping import StopClient
 
 __all__ = ["Service"]
 
@@ -94,7 +94,7 @@ class Service:
             try:
                 if socket.exists():
                     with Connection(socket, connect_timeout=2.0) as connection:
-                        connection.request(StatusRequest(), 2.0)
+                        StopClient(connection).status(2.0)  # A baseline may have another protocol.
                     return
             except Unreachable:
                 pass  # still starting
