@@ -31,11 +31,12 @@ def compare_stall(report: Report, baseline: Path, *, nbytes: int, rounds: int, w
 
 
 def compare_standby(report: Report, baseline: Path, *, quick: bool, disk: Path) -> None:
-    """Compare steps without a snapshot, for a model with many tensors."""
-    trainer = partial(Trainer, script="ranks/many_tensors.py", paced=True)
-    rounds, warm_up = (3, 3) if quick else (180, 12)
-    series = _alternate(baseline, trainer, STANDBY_SETTINGS, disk, rounds=rounds, warm_up=warm_up)
-    _add_figures(report, series, goal=1.1)
+    """Compare steps without a snapshot, for a model with many tensors, in a plain loop and over `batches()`."""
+    rounds, warm_up = (3, 3) if quick else (600, 12)
+    for prefix, batches in (("", False), ("batches_", True)):
+        trainer = partial(Trainer, script="ranks/many_tensors.py", paced=True, batches=batches)
+        series = _alternate(baseline, trainer, STANDBY_SETTINGS, disk, rounds=rounds, warm_up=warm_up)
+        _add_figures(report, series, goal=1.1, prefix=prefix)
 
 
 def _alternate(
@@ -64,10 +65,14 @@ def _alternate(
         return interleave({"current": start(ROOT), "baseline": start(baseline)}, rounds, warm_up=warm_up)
 
 
-def _add_figures(report: Report, series: Mapping[str, list[float]], *, goal: float | None) -> None:
+def _add_figures(report: Report, series: Mapping[str, list[float]], *, goal: float | None, prefix: str = "") -> None:
     measured = ratio(series["current"], series["baseline"])
-    report.add("stall_ratio", measured, unit="", goal=goal, better="lower", how="median stall / the baseline's")
+    report.add(
+        f"{prefix}stall_ratio", measured, unit="", goal=goal, better="lower", how="median stall / the baseline's"
+    )
     for name, stalls in series.items():
         mean = statistics.fmean(stalls), statistics.stdev(stalls) / len(stalls) ** 0.5
-        report.add(f"{name}_median", median(stalls), unit="ms", goal=None, better="lower", how="step() and fence()")
-        report.add(f"{name}_mean", mean, unit="ms", goal=None, better="lower", how="includes occasional audits")
+        report.add(
+            f"{prefix}{name}_median", median(stalls), unit="ms", goal=None, better="lower", how="step() and fence()"
+        )
+        report.add(f"{prefix}{name}_mean", mean, unit="ms", goal=None, better="lower", how="includes occasional audits")

@@ -92,6 +92,8 @@ class OtherLoaders:
 
     def state(self) -> list[Mapping[str, Any]]:
         """Return the loaders whose next pass will reuse their workers, as plain data."""
+        if not (self._usages or self._pending or _kept):
+            return []
         self._update()
         loaders = [each for each in _kept.values() if has_running_workers(each)]
         for key, usage in list(self._usages.items()):

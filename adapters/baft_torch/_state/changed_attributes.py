@@ -265,20 +265,25 @@ class ChangedAttributes:
 
         A `thorough` call also finds writes through `.data` to large tensors and to those on a device, and waits for it.
         """
-        walker = PatchWalker(reads, self._state.copied_devices)
-        small, large, digests = self._read(walker, thorough=thorough or self._is_checked, borrows=True)
         record: dict[str, Any] = {"version": VERSION}
+        aux_state["attributes"] = record
+        thorough |= self._is_checked
+        found = self._find_changes(thorough=thorough)
+        if not (thorough or self._saved or any(found)):  # the usual case, in every step
+            return
+        walker = PatchWalker(reads, self._state.copied_devices)
+        small, large, digests = self._pack(walker, *found, thorough=thorough, borrows=True)
         if small:
             record["objects"] = small
         if digests and self._is_checked:  # a restart that loses one of these then differs
             record["unsaved"] = digests
-        aux_state["attributes"] = record
         if large:
             aux_state["extra"] = with_value(aux_state["extra"], ATTRIBUTE_TENSORS, large, walker.borrowed_bytes)
 
-    def _read(self, walker: PatchWalker, *, thorough: bool, borrows: bool) -> tuple[_Trees, _Trees, dict[str, int]]:
+    def _pack(
+        self, walker: PatchWalker, small: _Trees, changes: dict[_Owner, _Changes], *, thorough: bool, borrows: bool
+    ) -> tuple[_Trees, _Trees, dict[str, int]]:
         """Return the patches of the objects without and with borrowed tensors, and the digests of what is unsaved."""
-        small, changes = self._find_changes(thorough=thorough)
         large: _Trees = {}
         unsaved = self._leave_out(changes) if changes else {}
         for owner, reasons in unsaved.items():
@@ -444,10 +449,10 @@ class ChangedAttributes:
     def back_up(self) -> Callable[[], None]:
         """Copy the saved attributes, and return a function that puts them back."""
         scalars = self._scalars()
-        objects, _, _ = self._read(PatchWalker(), thorough=False, borrows=False)
+        objects, _, _ = self._pack(PatchWalker(), *self._find_changes(thorough=False), thorough=False, borrows=False)
 
         def restore() -> None:
-            self._read(PatchWalker(), thorough=False, borrows=True)
+            self._pack(PatchWalker(), *self._find_changes(thorough=False), thorough=False, borrows=True)
             for (owner, key), value in scalars.items():  # one that has its initial value is not among `objects`
                 if self.has_saved(owner.name, key) or key in owner.loaded:
                     owner.holder(key)[key] = value

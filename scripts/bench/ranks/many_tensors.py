@@ -1,7 +1,8 @@
 """A trainer of snapshot.py: a GPT-2 with 24 layers and tiny tensors, so that only the cost per tensor counts.
 
 It takes a JSON spec with `warmup`, `rounds`, `standby` and `work`, the seconds of a step, and prints one JSON line.
-With `paced`, it instead trains one step for each line of its input, and prints that step's stall.
+With `paced`, it instead trains one step for each line of its input, and prints that step's stall. With `batches`
+too, it iterates over `ckpt.batches()`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections.abc import Callable
 
 import torch
 from step_floor import StepFloor
+from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
 
 import baft_torch
@@ -42,6 +44,26 @@ def serve_steps(ckpt: baft_torch.Checkpointer, backward: Callable[[], None], opt
         print(json.dumps({"stall": stall + timed(ckpt.step, time.thread_time)}), flush=True)
 
 
+def serve_batches(
+    ckpt: baft_torch.Checkpointer, backward: Callable[[], None], optimizer: torch.optim.Optimizer
+) -> None:
+    """Like `serve_steps` for a loop over `batches()`, in which the time includes each fetch."""
+    loop.FENCE_CHECK_STEPS = 0
+    stall, began = 0.0, time.thread_time()
+    for _ in ckpt.batches(DataLoader(range(1 << 20)), 1):  # type: ignore[arg-type]
+        stall += time.thread_time() - began
+        if ckpt.steps:
+            print(json.dumps({"stall": stall}), flush=True)
+        if not sys.stdin.readline():
+            return
+        backward()
+        stall = timed(ckpt.fence, time.thread_time)
+        optimizer.step()
+        optimizer.zero_grad()
+        began = time.thread_time()
+        ckpt.step()
+
+
 def main() -> None:
     """Time each method after a different update, so that none warms the CPU cache for another."""
     os.setpgid(0, 0)
@@ -53,7 +75,8 @@ def main() -> None:
     ckpt.resume()
     tokens = torch.randint(64, (1, 8))
     if spec.get("paced"):
-        serve_steps(ckpt, lambda: model(tokens, labels=tokens).loss.backward(), optimizer)
+        serve = serve_batches if spec.get("batches") else serve_steps
+        serve(ckpt, lambda: model(tokens, labels=tokens).loss.backward(), optimizer)
         return
     seconds: dict[str, list[float]] = {"state_dict": [], "floor": [], "baftd": []}
     floor = None
