@@ -17,15 +17,14 @@ from torch import UntypedStorage, default_generator, nn
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.adapter._last_step import ROUNDING_ULPS
-from baft_client.adapter._unsaved.late_changes import find_late_changes
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter._unsaved.start_over import OPENING, StartOverCheck
 from baft_client.adapter.epoch_loop import EpochLoopChecks
-from baft_client.adapter.epoch_work import EPOCH_WORK, EpochWork, Part, changed_parts
+from baft_client.adapter.epoch_work import EPOCH_WORK, EpochWork, Part
 from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody, PlainLoop
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason, LoopCheckpointer
-from baft_client.policy import Finding, subject_of
+from baft_client.policy import Finding
 from baft_client.process._progress import count_batches
 from baft_client.process.exit_reason import is_deliberate_exit
 from baft_client.session import Session
@@ -51,12 +50,12 @@ from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._dist.flight_recorder import read_queue
 from baft_torch._loop.epoch_calls import EpochCalls
 from baft_torch._loop.epoch_parts import read_attributes, read_options, read_parts
+from baft_torch._loop.omissions import Omissions
 from baft_torch._observe.backward_updates import BackwardUpdates, find_unsavable_optimizer
 from baft_torch._observe.early_writes import EarlyWrites
 from baft_torch._observe.hooks import UpdateHooks
 from baft_torch._observe.observe import PipelineObserver
 from baft_torch._observe.scaler import ScalerWatch
-from baft_torch._observe.state_samples import StateSamples
 from baft_torch._observe.waits import WaitTracker, count_collectives
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.hyperparameters import Hyperparameters
@@ -192,12 +191,19 @@ class Checkpointer(LoopCheckpointer):
         )
         self._epoch_work = EpochWork(self._read_parts, partial(read_options, self._optimizers))
         self._saved_epoch_work: bytes | None = None
+        self._omissions = Omissions(
+            state,
+            self._policy,
+            read_parts=self._read_parts,
+            snapshot_step=lambda: self.steps if session.taken(self.steps) else None,
+            warn=self._warn_once,
+        )
         self._epoch_calls = EpochCalls(
             self._data.cursor,
             self._epoch_work,
             self._epoch_checks,
             has_snapshot=lambda: self._session.taken(self.steps),
-            report=self._report_incomplete_save,
+            report=self._omissions.report,
             warn=self._warn_once,
         )
         self._body = LoopBody(self._end_body, self._epoch_calls.end_cut_epoch, self._defer_error)
@@ -367,7 +373,7 @@ class Checkpointer(LoopCheckpointer):
             self._body.end_now()
             ends_body = self._plain_loop.note_step()
             if not (ends_body or self._since_resume):
-                self._report_late_changes()
+                self._omissions.check_source([*self._extra.objects.values(), *self._extra.nested.values()])
             self._run_boundary(count, ends_body=ends_body)
 
     def _check_step(self, count: int) -> None:
@@ -467,13 +473,13 @@ class Checkpointer(LoopCheckpointer):
         self._epoch_work.prepare_save()
         path = super().save(durable=durable, timeout=timeout, pin=pin)
         if is_in_body and not self._data.has_fetched:
-            self._watch_rest_of_body("ckpt.save()")
+            self._body.on_next_fetch(self._omissions.watch_after("ckpt.save()"))
         return path
 
     def fence(self, *, blocking: bool = True) -> None:
         """End the current step, and wait for its snapshot. See `LoopCheckpointer.fence`."""
         if self._body.count and self._body.is_inside() and self._policy.is_new:
-            self._watch_rest_of_body("ckpt.fence()")
+            self._body.on_next_fetch(self._omissions.watch_after("ckpt.fence()"))
         self._body.end_now()
         super().fence(blocking=blocking)
         if self._versions_at_fence is None:  # it does not look for writes after this fence
@@ -481,7 +487,7 @@ class Checkpointer(LoopCheckpointer):
         if self._boundary_ends_body or self._plain_loop.has_next_begun():
             self._versions_at_fence = None
         elif self._policy.is_new and self._plain_loop.is_after_step():
-            self._writes.watch_after_fence(self._report_incomplete_save)
+            self._writes.watch_after_fence(self._omissions.report)
 
     def finish(self, timeout: float | None = None) -> None:
         """End the current step, and finish the job. See `LoopCheckpointer.finish`."""
@@ -618,7 +624,7 @@ class Checkpointer(LoopCheckpointer):
 
     def _judge(self, findings: Iterable[Finding]) -> None:
         for finding in filter(self._policy.judge, findings):
-            self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
+            self._warn_once(finding.name, finding.message)
 
     def _after_save(self) -> None:
         self._epoch_calls.record_save()
@@ -703,37 +709,6 @@ class Checkpointer(LoopCheckpointer):
     def _defer_error(self, error: Exception) -> None:
         self._pending = error
 
-    def _watch_rest_of_body(self, call: str) -> None:
-        check = partial(self._check_rest_of_body, self._read_parts(), StateSamples(self._state), call)
-        self._body.on_next_fetch(check)
-
-    def _check_rest_of_body(self, before: dict[str, Part], tensors: StateSamples, call: str) -> None:
-        """Report the changes that a loop body has made after `call` had ended its step."""
-        now = self._read_parts()
-        parts = (name for name in changed_parts(before, now) if now[name].kind != "generator")  # the cursor's task
-        tensor = tensors.find_change()
-        if name := tensor or next(parts, ""):
-            problem = f"{name} changes after {call} in the loop body, which a resumed run would omit"
-            finding = Finding("changed_after_save", subject_of(name), problem, f"Move that code before {call}")
-            # A dict may only hold what the script logs, such as the time of its last save.
-            self._report_incomplete_save(finding._replace(is_evidence=bool(tensor) or now[name].kind != "entry"))
-
-    def _report_late_changes(self) -> None:
-        saved = set(map(id, [*self._extra.objects.values(), *self._extra.nested.values()]))
-        try:
-            findings = list(find_late_changes(saved))
-        except SyntaxError as error:  # the file has been edited since the launch
-            self._warn_once("state_not_checked", f"the search for changes after ckpt.step() raised {error!r}")
-            return
-        for finding in filter(self._policy.judge, findings):
-            self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
-
-    def _report_incomplete_save(self, finding: Finding) -> None:
-        if self._policy.judge(finding):
-            self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
-        elif self._session.taken(self.steps):
-            self._policy.note_doubtful_save(self.steps)
-
     def _end_step(self, step: int) -> None:
         raise_launch_error(self._state.accelerator)
         self._data.step()
@@ -744,8 +719,7 @@ class Checkpointer(LoopCheckpointer):
         self._scaler_watch.end_step()
         self._writes.end_step(has_scaled=self._scaler_watch.attempted_last_step)
         if self._unpositioned is not None:
-            for finding in self._unpositioned.end_step():
-                self._warn_once(finding.name, f"{finding.problem}. {finding.remedy}")
+            self._report((finding.name, finding.message) for finding in self._unpositioned.end_step())
         if self._policy.is_new:
             self._judge(self._checks.types(self._extra.nested))
             self._judge(self._custom.attributes.find_unsaved_helpers(self._since_resume + 1, self._policy))

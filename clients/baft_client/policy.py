@@ -69,6 +69,11 @@ class Finding(NamedTuple):
         """The entry of `accept` that covers only this finding. Its `name` alone covers all of that kind."""
         return f"{self.name}:{self.subject}"
 
+    @property
+    def message(self) -> str:
+        """The text of its warning."""
+        return f"{self.problem}. {self.remedy}"
+
 
 def subject_of(expression: str) -> str:
     """Return one word for an object, such as "schedulers_0" for `self.schedulers[0]`."""
@@ -169,7 +174,7 @@ class ResumePolicy:
         """Raise NotResumable if there is any evidence."""
         if not self._evidence:
             return
-        flaws = "".join(f"\n- {finding.problem}. {finding.remedy}." for finding in self._evidence)
+        flaws = "".join(f"\n- {finding.message}." for finding in self._evidence)
         names = ",".join(dict.fromkeys([*self._accept, *(finding.label for finding in self._evidence)]))
         hint = (
             "\nIf the script restores one of these by itself, or it does not matter, name it in the setting accept. "

@@ -73,7 +73,7 @@ class Launch:
     def report(self, finding: Finding, warn: Callable[[str, str], None], event: str = "") -> None:
         """Let the policy judge a finding. If it is only to be logged, do so as `event`, by default under its name."""
         if self.policy.judge(finding):
-            warn(event or finding.name, f"{finding.problem}. {finding.remedy}")
+            warn(event or finding.name, finding.message)
 
 
 class SplitWatch:

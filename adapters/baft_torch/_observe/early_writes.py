@@ -171,7 +171,7 @@ class EarlyWrites:
         self._may_have_omitted = False
         finding = _late_write(self._late_name, is_evidence=is_evidence)
         if self._policy.judge(finding):
-            self._warn(finding.name, f"{finding.problem}. {finding.remedy}")
+            self._warn(finding.name, finding.message)
 
     def forget(self) -> None:
         """Take the state as it is now for that of the step."""
