@@ -138,6 +138,16 @@ def daemon_stalls_as_a_diverged_job_exits(site):
     assert printed(site, site.nodes[0], "going back to step 2,")
 
 
+@scenario(nodes=[1], **FLOATS, steps=40)
+def daemon_stalls_as_a_diverged_job_is_terminated(site):
+    site.inject("nan", every=3, once=True)
+    site.wait_until(lambda: printed(site, site.nodes[0], "is non-finite"), "the divergence")
+    site.sleep(14)  # the run is ending the attempt
+    site.pause(100, site.nodes[0].daemon)  # longer than the run waits for the ranks and then for an answer
+    assert (statuses(site), site.attempt) == ([0], 2)
+    assert printed(site, site.nodes[0], "cannot tell whether the attempt made progress")
+
+
 @scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01}, step_seconds=0.2, steps=4)
 def daemon_stalls_before_it_reports_a_divergence(site):
     site.inject("nan", every=4, once=True)
