@@ -243,3 +243,22 @@ def test_faults_that_an_early_kill_hides(quirks: str, options: tuple[str, ...], 
     checked = run_check([*EPOCHS, *quirks.split()], options=("--json", *options))
     assert checked.document.get("result") == result, checked.out + checked.err
     assert any(words in cause["text"] for cause in checked.document["causes"]), checked.out
+
+
+@full
+def test_a_manual_update_under_batches_is_exact():
+    """baftd hooks the modules whose weights such a loop writes, which must not count as their state."""
+    script = """
+import torch, baft_torch
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 4))
+with baft_torch.attach(model, [], job="manual") as ckpt:
+    ckpt.resume()
+    for _ in ckpt.batches(range(12), epochs=2):
+        model.zero_grad()
+        model(torch.randn(4)).square().sum().backward()
+        for parameter in model.parameters():
+            parameter.data.add_(parameter.grad, alpha=-0.1)
+        ckpt.step()
+"""
+    assert_exact([sys.executable, "-c", script], options=ONE_KILL)

@@ -1,6 +1,7 @@
 """Attach the callbacks of docs/other-trainers.md to a small trainer, and compare killed runs with one without baftd."""
 
 import itertools
+from uuid import uuid4
 
 import pytest
 import torch
@@ -135,3 +136,33 @@ def test_a_callback_that_does_not_save_the_trainer_is_stopped(recipe):
     with pytest.raises(NotResumable, match="feeds training"):
         trainer.fit()
     baft.ckpt.close()
+
+
+def test_a_callback_may_save_the_parts_of_a_trainer_without_state_dict(recipe):
+    class Runner(Trainer):
+        state_dict = load_state_dict = None
+
+    class Parts(recipe["BaftWithData"]):
+        def state_dict(self):
+            return {"scheduler": self.trainer.scheduler.state_dict(), "epoch": self.trainer.epoch}
+
+        def load_state_dict(self, state):
+            self.trainer.scheduler.load_state_dict(state["scheduler"])
+            self.trainer.epoch = state["epoch"]
+
+        def on_fit_start(self):
+            self.ckpt = baft_torch.attach(self.trainer.model, self.trainer.optimizer, job=job, extra={"trainer": self})
+            self.ckpt.resume()
+            self.trainer.loader = recipe["Batches"](self.trainer, self.ckpt)
+
+    job = uuid4().hex
+    trainer = Runner(DataLoader(Samples(), 2), skips=False)
+    trainer.callbacks = [baft := Parts(trainer), Kill(baft, 2 * BATCHES)]
+    with pytest.raises(Killed):
+        trainer.fit()
+
+    edited = Runner(DataLoader(Samples(), 2), skips=False)
+    edited.scheduler.gamma = 0.1
+    edited.callbacks = [Parts(edited)]
+    edited.fit()
+    assert edited.optimizer.param_groups[0]["lr"] == pytest.approx(0.01 * 0.1**EPOCHS)

@@ -160,5 +160,6 @@ def _describe(loader: Node | None) -> Finding:
         f"{what} feeds training, but its position is not saved, so a restart begins its data again",
         f"In a loop over steps, call `batches = ckpt.iterate({name})` after resume(), and then `next(batches)`. In a "
         f"loop over epochs, write `for epoch in range(ckpt.epoch, epochs)` around `for batch in ckpt.batches({name}, "
-        f'epoch + 1)`. A further loader needs a name, as in `ckpt.iterate({name}, name="second")`',
+        f'epoch + 1)`. A further loader needs a name, as in `ckpt.iterate({name}, name="second")`. '
+        "If a trainer runs the loop, see the manual's page on other trainers",
     )

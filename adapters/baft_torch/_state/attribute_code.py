@@ -87,6 +87,8 @@ def is_own_attribute(kind: type, name: str, value_type: type) -> bool:
 
     Of those, scripts change rates such as a dropout's `p`. Leaving out the others also keeps a snapshot cheap.
     """
+    if name == "__getstate__":  # baftd sets it while it has a hook on the module
+        return False
     users = [base for base in kind.__mro__ if name in _names_in(base)]
     if not all(map(is_framework_class, users)):
         return True

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
+
+from baft_client.adapter._unsaved.graph import ObjectGraph, is_user_class
 
 __all__ = ["saved_schedulers"]
 
@@ -21,10 +23,11 @@ def saved_schedulers(extra: Mapping[str, Any], optimizers: Sequence[Any]) -> dic
     ids = set(map(id, optimizers))
     found: dict[str, Any] = {}
     seen: set[int] = set()
-    queue = deque((f"extra.{name}", value, 0) for name, value in extra.items() if not isinstance(value, dict))
+    queue = deque((f"extra.{name}", value, 0, False) for name, value in extra.items() if not isinstance(value, dict))
     while queue:
-        path, value, depth = queue.popleft()
-        if id(value) in seen or depth > _MAX_DEPTH or isinstance(value, Optimizer | nn.Module):
+        path, value, depth, may_be_trainer = queue.popleft()
+        is_passed_over = isinstance(value, Optimizer) or (isinstance(value, nn.Module) and not may_be_trainer)
+        if id(value) in seen or depth > _MAX_DEPTH or is_passed_over:
             continue
         seen.add(id(value))
         children: Any = ()
@@ -32,9 +35,17 @@ def saved_schedulers(extra: Mapping[str, Any], optimizers: Sequence[Any]) -> dic
             children = value.items()
         elif isinstance(value, list | tuple):
             children = enumerate(value)
-        elif hasattr(type(value), "state_dict") and hasattr(value, "__dict__"):
+        elif (may_be_trainer or hasattr(type(value), "state_dict")) and hasattr(value, "__dict__"):
             children = vars(value).items()
-            if id(vars(value).get("optimizer")) in ids and hasattr(value, "step"):
+            if hasattr(type(value), "state_dict") and hasattr(value, "step") and _drives(value, ids):
                 found[path] = value
-        queue.extend((f"{path}.{key}", child, depth + 1) for key, child in islice(children, _MAX_CHILDREN))
+        # A callback of the script saves the parts of its trainer, which need not have a `state_dict()` itself.
+        is_callback = not depth and is_user_class(type(value))
+        queue.extend((f"{path}.{key}", child, depth + 1, is_callback) for key, child in islice(children, _MAX_CHILDREN))
     return found
+
+
+def _drives(scheduler: object, optimizer_ids: Collection[int]) -> bool:
+    """Return whether an object holds one of the optimizers, or a wrapper of one, as MMEngine's schedulers do."""
+    optimizer = ObjectGraph.attribute(scheduler, "optimizer")
+    return id(optimizer) in optimizer_ids or id(ObjectGraph.attribute(optimizer, "optimizer")) in optimizer_ids

@@ -331,3 +331,25 @@ def test_version_1_of_the_record():
 
     with pytest.raises(NotResumable, match=r"`n \+= 2 \* \(ckpt.steps - 7\)`"):
         train()
+
+
+RECURRENT = {"setup": "cell = torch.nn.GRUCell(1, 2).requires_grad_(False)", "before": "hidden = torch.zeros(2)"}
+
+
+def test_a_hidden_state_stops_a_new_job(launch):
+    with pytest.raises(NotResumable, match=r"passes `hidden` from step to step"):
+        launch(**RECURRENT, body="hidden = hidden.detach()\nhidden = cell(torch.ones(1), hidden)")
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "hidden = torch.zeros(2)\nfor _ in range(2):\n    hidden = cell(torch.ones(1), hidden)",
+        "state['hidden'] = cell(torch.ones(1), state.get('hidden'))",
+        "hidden = cell(torch.ones(1), hidden)\nstate['hidden'] = hidden",
+        "hidden = torch.cat([hidden, cell(torch.ones(1))])",
+    ],
+    ids=["within a step", "in extra", "copied to extra", "collected outputs"],
+)
+def test_other_uses_of_a_recurrent_model_are_not_stopped(launch, body):
+    assert launch(**RECURRENT, body=body) is not None

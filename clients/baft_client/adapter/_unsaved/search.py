@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, partial
 from math import inf
-from types import FunctionType, MethodType
+from types import CodeType, FunctionType, MethodType
 from typing import NamedTuple
 
 from baft_client._check import CheckedRunner
@@ -23,6 +23,8 @@ from baft_client.adapter._unsaved.framework import (
     has_state_dict,
 )
 from baft_client.adapter._unsaved.graph import (
+    ATOMS,
+    MAX_ITEMS,
     Callers,
     CallStack,
     Edge,
@@ -40,6 +42,7 @@ from baftd.telemetry import Logger
 
 __all__ = ["SEARCH_STEPS", "SavedObjects", "UnsavedStateSearch", "has_state_dict"]
 
+_MAX_NAMED_DEPTH = 3
 SEARCH_STEPS = (1, 2, 3, 4, 8, 16, FIRST_STEPS)
 """The step boundaries of a run at which the search looks. What the first step initializes is not a change.
 
@@ -137,7 +140,9 @@ class UnsavedStateSearch:
         """Return the `id()` of the objects that are saved, and of what those that save themselves hold."""
         saved = self._framework.saved()
         direct = set(map(id, saved.direct))
-        return direct | self._reachable(saved.holders, _running(self._read_stack(), saved) | direct)
+        return direct | self._reachable(
+            [*saved.holders, *_delegates(saved)], _running(self._read_stack(), saved) | direct
+        )
 
     def _read_stack(self) -> CallStack:
         stack = CallStack.read()
@@ -155,7 +160,7 @@ class UnsavedStateSearch:
     def _look(self, steps_in_run: int) -> list[_Result]:
         stack, saved = self._read_stack(), self._framework.saved()
         boundary = _running(stack, saved) | set(map(id, saved.direct))
-        held = self._reachable(saved.holders, boundary)
+        held = self._reachable([*saved.holders, *_delegates(saved)], boundary)
         left_out = boundary | held | set(map(id, rng.global_generators()))
         reader = Fingerprinter(self._graph, self._framework.contents, left_out)
         previous = self._watches
@@ -263,19 +268,28 @@ def _running(stack: CallStack, saved: SavedObjects) -> set[int]:
     A trainer refers to everything, so a reference back to it does not make everything saved. The exception is an
     object of the script whose `state_dict()` calls the trainer's.
     """
-    running = set(stack.running)
+    return set(stack.running) - set(map(id, _delegates(saved)))
+
+
+def _delegates(saved: SavedObjects) -> Iterator[object]:
+    """Yield the stateful objects that the script's own `state_dict()` methods name, as in `self.runner.schedulers`."""
     for holder in saved.holders:
-        if "state_dict" in (names := set(_names_in_state_dict(type(holder)))):
-            used = (ObjectGraph.attribute(holder, name) for name in names)
-            running -= {id(value) for value in used if has_state_dict(value)}
-    return running
+        if "state_dict" not in (names := set(_names_in_state_dict(type(holder)))):
+            continue
+        level = [holder]
+        for _ in range(_MAX_NAMED_DEPTH):
+            named = [ObjectGraph.attribute(owner, name) for owner in level for name in names]
+            level = [item for value in named for item in (value[:MAX_ITEMS] if type(value) is list else [value])]
+            level = [value for value in level if type(value) not in ATOMS]
+            yield from filter(has_state_dict, level)
 
 
 def _names_in_state_dict(kind: type) -> Iterator[str]:
     """Yield the names that the script's code for a class's `state_dict()` uses."""
     for base in kind.__mro__:
         if type(save := vars(base).get("state_dict")) is FunctionType and is_user_class(base):
-            yield from save.__code__.co_names
+            comprehensions = [each for each in save.__code__.co_consts if type(each) is CodeType]
+            yield from (name for code in (save.__code__, *comprehensions) for name in code.co_names)
             if "super" not in save.__code__.co_names:
                 return
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from baft_client.adapter._unsaved.loop_numbers import LoopNumber, current_lines, find_loop_numbers
+from baft_client.adapter._unsaved.recurrent import find_recurrent_state
 from baft_client.policy import Finding, ResumePolicy, subject_of
 
 __all__ = ["OPENING", "StartOverCheck"]
@@ -120,10 +121,13 @@ class StartOverCheck:
     def _find_numbers(self) -> list[LoopNumber]:
         try:
             numbers = list(find_loop_numbers(self._resume_lines))
+            recurrent = [] if self._rates else list(find_recurrent_state())
             saved = self._find_saved() if any(number.owner is not None for number in numbers) else ()
         except Exception as error:  # noqa: BLE001  arbitrary objects, and a file that may have been edited since
             self._warn("state_not_checked", f"the search for the loop's numbers raised {error!r}")
             return []
+        for finding in filter(self._policy.judge, recurrent):
+            self._warn(finding.name, finding.message)
         return [number for number in numbers if number.owner is None or id(number.owner) not in saved]
 
     def _name(self, names: Sequence[str]) -> None:
