@@ -213,7 +213,8 @@ class Hyperparameters:
         if any(is_other_data(self._saved.data.get(name, ""), each) for name, each in self._data.items()):
             differences.append("its data")
         saved_seed, seed = self._saved.seed, self._current.seed
-        if saved_seed and seed and saved_seed[0] == seed[0] and saved_seed != seed:
+        has_other_seed = bool(saved_seed and seed) and saved_seed[0] == seed[0] and saved_seed != seed
+        if has_other_seed and self._data:  # a script that asks for no data may only be loading the model
             differences.append(f"its seed (script {seed[1]}, checkpoint {saved_seed[1]})")
         if differences and self._can_be_other_experiment:
             self._can_be_other_experiment = False

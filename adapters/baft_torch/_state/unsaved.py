@@ -67,6 +67,7 @@ class TorchObjects(Framework):
             dataset_generators: Returns the generators that the data position has, except between two epochs.
         """
         self._dataset_generators = dataset_generators
+        self._dataset_generator_ids: set[int] = set()
         self._state = state
         self._others = others
         self._optimizers: set[int] = set()
@@ -90,6 +91,7 @@ class TorchObjects(Framework):
         saved.holders += [m for m in modules if class_attribute(type(m), "get_extra_state") is not _NO_EXTRA_STATE]
         saved.holders += [tree.state for tree in self._state.optimizers if tree.is_opaque]
         self._optimizers = set(map(id, optimizers))
+        self._dataset_generator_ids = set(map(id, self._dataset_generators()))
         groups = [group["params"] for each in optimizers for group in each.param_groups]
         params = [param for group in groups for param in group]
         tensors = [tensor for module in modules for _, tensor in _own_tensors(module)]
@@ -135,7 +137,7 @@ class TorchObjects(Framework):
     def candidate(self, node: Node, default: Candidate | None) -> Candidate | None:
         """Return how to watch an object that is not saved."""
         found = self._classify(node, default)
-        if found is not None and found.reseeded and any(node.value is other for other in self._dataset_generators()):
+        if found is not None and found.reseeded and id(node.value) in self._dataset_generator_ids:
             found.is_evidence = False
         return found
 
@@ -177,6 +179,8 @@ class TorchObjects(Framework):
     def is_saved_with_holder(self, node: Node) -> bool:
         """Return False for a loader's map-style dataset without `state_dict()`: the data position does not cover it."""
         kind = type(node.value)
+        if id(node.value) in self._dataset_generator_ids:  # the position refers to it, but omits it between epochs
+            return not any(_is_data_part(each.value) for each in node.ancestors())
         is_dataset = _is(node.value, Dataset) or node.key in ("dataset", "_dataset", "data_source")
         is_map_style = class_attribute(kind, "__getitem__") and not _is(node.value, IterableDataset)
         return not (is_dataset and is_map_style) or has_state_dict(node.value)
@@ -348,3 +352,7 @@ def _has_accumulated(before: Fingerprint, after: Fingerprint) -> bool:
     """Return True if an optimizer's step counter has grown, so that its moments carry over from step to step."""
     steps = [(before[path], new) for path, new in changed_values(before, after).items() if path[-1] == "step"]
     return any(isinstance(old, int | float) and isinstance(new, int | float) and new > old for old, new in steps)
+
+
+def _is_data_part(value: object) -> bool:
+    return str(class_attribute(type(value), "__module__")).startswith("baft_torch._data.")

@@ -117,9 +117,10 @@ def check_unsaved_state_is_reported_in_the_first_run() -> None:
     """Warn, and resume the same job once the scheduler is added as the warning advises."""
     net = network()
     optimizer, other = optim.SGD([net.weight], 0.1), nn.Adam([net.bias])
-    extra = {"nested": {"list": [parameter(1)]}}
+    extra = {"nested": {"list": []}}
     with Logged() as log, resumed(net, optimizer, extra=extra) as ckpt:
         scheduler = lr_scheduler.StepLR(optimizer, 2)
+        extra["nested"]["list"].append(parameter(1))
         ckpt.step()
     for expected in ("StepLR sets the learning rate", f"{type(other).__name__} updates", "extra.nested.list.0"):
         assert expected in log.text

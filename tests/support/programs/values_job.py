@@ -185,7 +185,7 @@ def check_late_write(adapter: Any, ending: str) -> None:
             ckpt.fence()
             assert not ckpt.steps or ckpt._session.settle(30)
             adapter.step(ckpt)
-            state["writes"] += 1
+            state["writes"] = ckpt.steps
             state["bank"][77] = state["writes"]
         assert ckpt._session.taken(steps) == (ending != "finish")
         ckpt.finish() if ending == "finish" else ckpt.save(pin="best" if ending == "pin" else None)
