@@ -21,10 +21,13 @@ static void on_sigbus(int number, siginfo_t *info, void *Py_UNUSED(context)) {
 }
 
 /* Call `work` without the GIL. If it reads a truncated mapping or a failed page, raise OSError and return false.
- * The handler is installed at first use, so that a trainer, which only imports this module, keeps its own. */
+ * The handler is installed at first use, so that a trainer, which only imports this module, keeps its own. It is
+ * installed again after a reset: a library that restores its signals through Python knows nothing of it. */
 static bool run_guarded(void (*work)(void *), void *argument) {
     static bool installed;
-    if (!installed) { /* with SA_NODEFER, the jump has no signal mask to restore */
+    struct sigaction current;
+    bool was_reset = sigaction(SIGBUS, NULL, &current) == 0 && current.sa_handler == SIG_DFL;
+    if (!installed || was_reset) { /* with SA_NODEFER, the jump has no signal mask to restore */
         struct sigaction action = {.sa_sigaction = on_sigbus, .sa_flags = SA_SIGINFO | SA_NODEFER};
         sigemptyset(&action.sa_mask);
         installed = sigaction(SIGBUS, &action, &previous_action) == 0;

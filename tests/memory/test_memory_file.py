@@ -96,6 +96,22 @@ def test_hashing_a_truncated_mapping_is_an_error(slot):
             ChunkHasher().update(view)
 
 
+@needs_native
+def test_the_guard_outlasts_a_reset_of_all_signals(slot):
+    """Lightning does that at the end of `fit()`."""
+    script = """
+import mmap, signal, sys, pytest
+from baftd.storage.base.hasher import ChunkHasher
+ChunkHasher().update(bytearray(8))
+signal.signal(signal.SIGBUS, signal.SIG_DFL)
+with open(sys.argv[1], "r+b") as file:
+    mapped = mmap.mmap(file.fileno(), 0)
+    file.truncate(0)
+    pytest.raises(OSError, ChunkHasher().update, mapped)
+"""
+    subprocess.run([sys.executable, "-c", script, slot.path], timeout=60, check=True)
+
+
 def test_any_other_sigbus_still_ends_the_process(slot):
     script = (
         "import mmap, os, resource, sys; from baftd.memory.slot_file import SlotFile;"
