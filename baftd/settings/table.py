@@ -653,7 +653,7 @@ class Settings:
     )  # fmt: skip
     accept: tuple[str, ...] = _setting(
         _finding_names, "",
-        "findings that do not stop a new job, because the script handles them or you take their risk",
+        "findings that do not stop a job, because the script handles them or you take their risk",
         kind="names", reader="trainer", default_text="none", show=lambda names: ", ".join(names) or "none",
     )  # fmt: skip
     audit: int = _setting(
