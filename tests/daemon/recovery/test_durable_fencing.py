@@ -50,7 +50,7 @@ def bring(tier: Tier) -> RestorePlan:
         return LoadShardsReply()
 
     async def history(job: str) -> Any:
-        return SimpleNamespace(token=TOKEN, rollback=None)
+        return SimpleNamespace(token=TOKEN, rollback=None, head=None)
 
     async def run() -> RestorePlan:
         workers = WorkerPools()

@@ -8,6 +8,7 @@ import os
 import random
 import warnings
 from contextlib import closing, suppress
+from typing import ClassVar
 
 import lightning
 import numpy as np
@@ -33,6 +34,8 @@ class Stopped(BaseException):
 
 
 class Model(lightning.LightningModule):
+    baft_state: ClassVar = dict.fromkeys(["seen", "reads", "validated"], "cache")  # each launch reports its own
+
     def __init__(self):
         super().__init__()
         self.layer, self.seen, self.reads = torch.nn.Linear(3, 1), [], []

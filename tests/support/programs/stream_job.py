@@ -27,6 +27,8 @@ os.environ.update(
 # Its example datasets need torchvision, whose wheel does not work with every build of PyTorch.
 sys.modules["streaming.vision"] = SimpleNamespace()
 
+from typing import ClassVar
+
 import lightning
 import litdata
 import streaming
@@ -114,6 +116,8 @@ class Stopped(BaseException):
 
 
 class Model(lightning.LightningModule):
+    baft_state: ClassVar = dict.fromkeys(["seen", "reads"], "cache")  # each launch reports its own
+
     def __init__(self, collator):
         super().__init__()
         self.layer = torch.nn.Linear(1, 1)
