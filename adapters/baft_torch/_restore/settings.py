@@ -21,6 +21,8 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
+from baft_torch._device.tensors import is_freed
+
 __all__ = ["Setting", "assign", "find_settings", "parameter_groups", "plain", "same"]
 
 _POSITION = frozenset(
@@ -177,7 +179,8 @@ def _is_timestamp(value: object) -> bool:
 
 def plain(value: Any, depth: int = 0) -> Any:
     """Return scalars and containers of them as plain data, a digest if they are long, or else NotImplemented."""
-    if isinstance(value, np.number) or (isinstance(value, torch.Tensor) and value.numel() == 1):
+    is_scalar_tensor = isinstance(value, torch.Tensor) and value.numel() == 1 and not is_freed(value)
+    if is_scalar_tensor or isinstance(value, np.number):
         return value.item()
     if isinstance(value, np.ndarray) and value.dtype.kind in "iuf":
         return _digest(value.tobytes())

@@ -20,7 +20,7 @@ from torch import nn
 
 from baft_client.policy import EARLIEST_STOP, Finding, ResumePolicy, subject_of
 from baft_torch._device.device_reads import DeviceReads
-from baft_torch._device.tensors import unwrap_dtensor
+from baft_torch._device.tensors import is_freed, unwrap_dtensor
 from baft_torch._state.attribute_code import DECLARATIONS, METADATA, class_code, is_own_attribute
 from baft_torch._state.attribute_values import (
     ABSENT,
@@ -566,7 +566,7 @@ def _patch(owner: _Owner, key: str, change: Change, shared: dict[int, tuple[int,
 
 def _is_number(value: Any) -> bool:
     if type(value) is torch.Tensor:
-        return not (value.ndim or value.requires_grad or value.is_meta or value.is_complex())
+        return not (value.ndim or value.requires_grad or value.is_meta or value.is_complex() or is_freed(value))
     return type(value) in (int, float)
 
 
