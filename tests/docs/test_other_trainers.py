@@ -138,9 +138,27 @@ def test_a_callback_that_does_not_save_the_trainer_is_stopped(recipe):
     baft.ckpt.close()
 
 
-def test_a_callback_may_save_the_parts_of_a_trainer_without_state_dict(recipe):
+class OptimizerWrapper:
+    """Stands between a scheduler and its optimizer, as in MMEngine."""
+
+    def __init__(self, optimizer):
+        self.inner = optimizer
+        self.step = optimizer.step
+
+    @property
+    def param_groups(self):
+        return self.inner.param_groups
+
+
+@pytest.mark.parametrize("wraps_optimizer", [False, True])
+def test_a_callback_may_save_the_parts_of_a_trainer_without_state_dict(recipe, wraps_optimizer):
     class Runner(Trainer):
         state_dict = load_state_dict = None
+
+        def __init__(self, *args, **kwargs):
+            super().__init__(*args, **kwargs)
+            if wraps_optimizer:
+                self.scheduler.optimizer = OptimizerWrapper(self.optimizer)
 
     class Parts(recipe["BaftWithData"]):
         def state_dict(self):

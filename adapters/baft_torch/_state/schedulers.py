@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from baft_client.adapter._unsaved.graph import ObjectGraph, is_user_class
 
-__all__ = ["saved_schedulers"]
+__all__ = ["drives_optimizer", "holds_optimizer", "saved_schedulers"]
 
 _MAX_DEPTH = 6
 _MAX_CHILDREN = 100
@@ -37,7 +37,8 @@ def saved_schedulers(extra: Mapping[str, Any], optimizers: Sequence[Any]) -> dic
             children = enumerate(value)
         elif (may_be_trainer or hasattr(type(value), "state_dict")) and hasattr(value, "__dict__"):
             children = vars(value).items()
-            if hasattr(type(value), "state_dict") and hasattr(value, "step") and _drives(value, ids):
+            is_scheduler = hasattr(type(value), "state_dict") and hasattr(value, "step")
+            if is_scheduler and drives_optimizer(value, ids) and hasattr(value.optimizer, "param_groups"):
                 found[path] = value
         # A callback of the script saves the parts of its trainer, which need not have a `state_dict()` itself.
         is_callback = not depth and is_user_class(type(value))
@@ -45,7 +46,12 @@ def saved_schedulers(extra: Mapping[str, Any], optimizers: Sequence[Any]) -> dic
     return found
 
 
-def _drives(scheduler: object, optimizer_ids: Collection[int]) -> bool:
-    """Return whether an object holds one of the optimizers, or a wrapper of one, as MMEngine's schedulers do."""
-    optimizer = ObjectGraph.attribute(scheduler, "optimizer")
-    return id(optimizer) in optimizer_ids or id(ObjectGraph.attribute(optimizer, "optimizer")) in optimizer_ids
+def drives_optimizer(scheduler: object, optimizer_ids: Container[int]) -> bool:
+    """Return whether `scheduler.optimizer` is one of the optimizers, or a wrapper of one, as in MMEngine."""
+    optimizer = ObjectGraph.attributes(scheduler).get("optimizer")
+    return id(optimizer) in optimizer_ids or holds_optimizer(optimizer, optimizer_ids)
+
+
+def holds_optimizer(value: object, optimizer_ids: Container[int]) -> bool:
+    """Return whether one of the optimizers is an attribute of `value`."""
+    return any(id(each) in optimizer_ids for each in ObjectGraph.attributes(value).values())

@@ -38,6 +38,7 @@ from baft_client.adapter._unsaved.framework import (
 from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph, class_attribute
 from baft_torch._device.paged import device_alias, is_paged
 from baft_torch._device.tensors import is_freed
+from baft_torch._state.schedulers import drives_optimizer, holds_optimizer
 from baft_torch._state.state import TrainingState
 from baft_torch._util.classes import is_instance
 
@@ -150,12 +151,13 @@ class TorchObjects(Framework):
         if _is(value, nn.Module):
             is_part = isinstance(node.key, Member)
             return None if is_part else Candidate(node, ADD_TO_EXTRA, is_certain=self._is_running_average)
-        if default is not None and class_attribute(type(value), "zero_grad") and self._holds_saved_optimizer(value):
+        is_like_optimizer = default is not None and class_attribute(type(value), "zero_grad")
+        if is_like_optimizer and holds_optimizer(value, self._optimizers):
             return Candidate(node, "Pass it to attach() instead of the optimizer that it wraps" + NEW_JOB_NAME)
         if _is(value, Optimizer):
             remedy = "Pass it to attach() in the list of optimizers" + NEW_JOB_NAME
             return Candidate(node, remedy, is_certain=_has_accumulated, independent=True)
-        if _is(value, LRScheduler | ReduceLROnPlateau) and self._drives_saved_optimizer(value):
+        if _is(value, LRScheduler | ReduceLROnPlateau) and drives_optimizer(value, self._optimizers):
             problem = "drives an attached optimizer but is not saved, so its schedule starts over after a restart"
             return Candidate(node, ADD_TO_EXTRA, event="scheduler_not_saved", problem=problem, changes_needed=0)
         if is_instance(value, "torch.distributed.algorithms.model_averaging.averagers", "ModelAverager"):
@@ -187,14 +189,6 @@ class TorchObjects(Framework):
 
     def _is_saved(self, tensor: torch.Tensor) -> bool:
         return id(tensor) in self._tensors or _storage(tensor) in self._storages
-
-    def _drives_saved_optimizer(self, value: object) -> bool:
-        """Return True if `value.optimizer` is an attached optimizer or a wrapper of one."""
-        optimizer = _attributes(value).get("optimizer")
-        return id(optimizer) in self._optimizers or self._holds_saved_optimizer(optimizer)
-
-    def _holds_saved_optimizer(self, value: object) -> bool:
-        return any(id(each) in self._optimizers for each in _attributes(value).values())
 
     def _weight_copies(self, node: Node) -> Candidate | None:
         """Return a candidate for an optimizer's parameter-sized tensors, or for a copy of all trained weights."""
