@@ -6,21 +6,19 @@ import glob
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
 from threading import RLock
 from time import monotonic_ns
 from types import TracebackType
 from typing import Any
 from weakref import WeakSet
 
-from torch import UntypedStorage, default_generator, nn
+from torch import UntypedStorage, nn
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter._unsaved.start_over import OPENING, StartOverCheck
-from baft_client.adapter.epoch_loop import EpochLoopChecks
-from baft_client.adapter.epoch_work import EPOCH_WORK, EpochWork, Part
+from baft_client.adapter.epoch_work import EPOCH_WORK
 from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody, PlainLoop
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason, LoopCheckpointer
@@ -31,7 +29,6 @@ from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.batches import check_epochs
 from baft_torch._data.data import RUN_SPECIFIC, DataState, parse_position
-from baft_torch._data.loader import is_data_source
 from baft_torch._data.recorder import tracked_dataset_generators
 from baft_torch._data.unpositioned import UnpositionedLoaders
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
@@ -49,7 +46,7 @@ from baft_torch._dist.collective_errors import CollectiveMonitor
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._dist.flight_recorder import read_queue
 from baft_torch._loop.epoch_calls import EpochCalls
-from baft_torch._loop.epoch_parts import read_attributes, read_options, read_parts
+from baft_torch._loop.epoch_state import EpochState
 from baft_torch._loop.omissions import Omissions
 from baft_torch._observe.backward_updates import BackwardUpdates, find_unsavable_optimizer
 from baft_torch._observe.early_writes import EarlyWrites
@@ -65,6 +62,7 @@ from baft_torch._restore.shape_inference import isolate_shape_inference
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import TorchWalker
 from baft_torch._state.extra import ExtraState
+from baft_torch._state.held_generators import find_held_generators
 from baft_torch._state.megatron_rng import tracked_generators
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
 from baft_torch._state.schedulers import saved_schedulers
@@ -84,7 +82,6 @@ __all__ = ["Checkpointer"]
 MAX_OFFLOADED = 3
 """Number of consecutive step boundaries with offloaded state after which the user is told that nothing is saved."""
 
-_WRAPPED = ("module", "_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 _RESUMED: WeakSet[Checkpointer] = WeakSet()
 """The checkpointers of this process that have resumed and are not closed."""
 
@@ -181,27 +178,20 @@ class Checkpointer(LoopCheckpointer):
         self._weight_sampler = WeightSampler()
         self._accumulates = False
         """True if the last step without an update ended with nonzero gradients."""
-        self._epoch_checks = EpochLoopChecks(
-            self._warn_once,
-            lambda: self.steps,
-            self._end_of_epoch_state,
-            start_hint="Write the loop as `for epoch in range(ckpt.epoch, epochs)`",
-            limit_hint="call ckpt.end_epoch()",
-            undoes_work=True,
-        )
-        self._epoch_work = EpochWork(self._read_parts, partial(read_options, self._optimizers))
+        epoch_state = EpochState(self._optimizers, extra, self._generators, lambda: self._custom.attributes.numbers())
         self._saved_epoch_work: bytes | None = None
         self._omissions = Omissions(
             state,
             self._policy,
-            read_parts=self._read_parts,
+            read_parts=epoch_state.parts,
             snapshot_step=lambda: self.steps if session.taken(self.steps) else None,
             warn=self._warn_once,
         )
         self._epoch_calls = EpochCalls(
             self._data.cursor,
-            self._epoch_work,
-            self._epoch_checks,
+            epoch_state,
+            count_steps=lambda: self.steps,
+            has_stepped=lambda: self._since_resume > 0,
             has_snapshot=lambda: self._session.taken(self.steps),
             report=self._omissions.report,
             warn=self._warn_once,
@@ -452,7 +442,7 @@ class Checkpointer(LoopCheckpointer):
         batches = self._data.batches(self._accept_loader(loader), epochs, self.waits, pipeline)
         self._hyperparameters.note_loader(loader)
         batches = self._epoch_calls.watch(batches, epochs)
-        batches = self._watch_pass(batches, epochs, epoch_was_read=self._epoch_checks.epoch_was_read)
+        batches = self._watch_pass(batches, epochs, epoch_was_read=self._epoch_calls.checks.epoch_was_read)
         return Batches(batches, self._body)
 
     def end_epoch(self) -> None:
@@ -470,7 +460,7 @@ class Checkpointer(LoopCheckpointer):
         """End the current step, and save it. See `LoopCheckpointer.save`."""
         is_in_body = self._body.is_inside()
         self._body.end_now()
-        self._epoch_work.prepare_save()
+        self._epoch_calls.work.prepare_save()
         path = super().save(durable=durable, timeout=timeout, pin=pin)
         if is_in_body and not self._data.has_fetched:
             self._body.on_next_fetch(self._omissions.watch_after("ckpt.save()"))
@@ -492,7 +482,7 @@ class Checkpointer(LoopCheckpointer):
     def finish(self, timeout: float | None = None) -> None:
         """End the current step, and finish the job. See `LoopCheckpointer.finish`."""
         self._body.end_now()
-        self._epoch_work.prepare_save()
+        self._epoch_calls.work.prepare_save()
         self._withholds_step = False
         super().finish(timeout)
 
@@ -586,18 +576,8 @@ class Checkpointer(LoopCheckpointer):
 
     def _add_held_generators(self) -> None:
         """Save the generators in attributes of the modules and optimizers as if they were in `extra`."""
-        models = self._state.models
-        roots = {f"model{index}": model for index, model in enumerate(models.given)}
-        roots |= {f"extra.{name}": module for name, module in models.extra_modules.items()}
-        holders: list[tuple[str, object]] = [
-            # Wrappers such as DDP and torch.compile may differ between runs.
-            (".".join(part for part in path.split(".") if part not in _WRAPPED), module)
-            for name, root in roots.items()
-            for path, module in root.named_modules(prefix=name)
-        ]
-        holders += [(f"optimizer{index}", each) for index, each in enumerate([*self._optimizers, *self._wrappers])]
-        known = set(map(id, [default_generator, *self._generators.values()]))
-        held = {name: each for name, each in _rng.find_generators(holders).items() if id(each) not in known}
+        optimizers = [*self._optimizers, *self._wrappers]
+        held = find_held_generators(self._state.models, optimizers, self._generators.values())
         if not self._saves_megatron_tracker:
             held |= tracked_generators()
         self._generators.update(held)
@@ -623,46 +603,26 @@ class Checkpointer(LoopCheckpointer):
             self._warn_once(event, message)
 
     def _judge(self, findings: Iterable[Finding]) -> None:
-        for finding in filter(self._policy.judge, findings):
-            self._warn_once(finding.name, finding.message)
+        self._policy.report(findings, self._warn_once)
 
     def _after_save(self) -> None:
         self._epoch_calls.record_save()
-
-    def _summarize_extra(self, only: Iterable[str] | None = None) -> dict[str, object]:
-        with _rng.preserved(self._generators):
-            return {f"extra.{name}": value for name, value in self._extra.summary(only).items()}
-
-    def _read_parts(self) -> dict[str, Part]:
-        parts = read_parts(self._optimizers, self._extra, self._generators)
-        return parts | read_attributes(self._custom.attributes.numbers())
-
-    def _end_of_epoch_state(self) -> dict[str, object]:
-        """Return the state that code between two `batches()` calls may change, by name."""
-        state = self._summarize_extra()
-        # A resume in the middle of an epoch restores the RNG at the first batch, which undoes earlier draws.
-        if not self._since_resume and self._data.cursor.at_epoch_start:
-            state["the RNG state"] = _rng.capture_cpu()
-        return state
 
     def _watch_epoch_start(self) -> None:
         """After a resume inside an epoch, record the state. An integration that loads more calls this again."""
         cursor = self._data.cursor
         if cursor.has_position or not (self._positions_data or self.steps):
-            self._epoch_work.begin(self._saved_epoch_work, is_new_job=not self.steps)
+            self._epoch_calls.work.begin(self._saved_epoch_work, is_new_job=not self.steps)
         if not cursor.epoch_started:
             return
         weights_differ = self._sample_weights()
-        loaders = self._extra.names_with(is_data_source)  # reading the state of one may start its next pass
-        names = [name for name in self._extra.objects if name not in loaders]
 
-        def read_state() -> dict[str, object]:
-            state = self._summarize_extra(names)
-            state["requires_grad"] = self._state.requires_grad.changes()
+        def read_model() -> dict[str, object]:
+            state: dict[str, object] = {"requires_grad": self._state.requires_grad.changes()}
             state["the weights"] = weights_differ(ROUNDING_ULPS, None)
             return state | self._hyperparameters.current_options()
 
-        self._epoch_checks.record_reentry(read_state, cursor.epoch + 1 if cursor.at_last_batch else None)
+        self._epoch_calls.watch_reentry(read_model)
 
     def _detach(self) -> None:
         _RESUMED.discard(self)
@@ -682,7 +642,9 @@ class Checkpointer(LoopCheckpointer):
     # ------------------------------------------------------------ step boundary and staging barrier
 
     def _run_boundary(self, count: int, *, ends_body: bool, is_withheld: bool = False) -> None:
-        self._count, self._boundary_ends_body, self._withholds_step = count, ends_body, is_withheld
+        self._count = count
+        self._boundary_ends_body = ends_body
+        self._withholds_step = is_withheld
         super().step()
 
     def _end_body(self, count: int, reason: BodyEnd) -> None:
@@ -719,7 +681,7 @@ class Checkpointer(LoopCheckpointer):
         self._scaler_watch.end_step()
         self._writes.end_step(has_scaled=self._scaler_watch.attempted_last_step)
         if self._unpositioned is not None:
-            self._report((finding.name, finding.message) for finding in self._unpositioned.end_step())
+            self._unpositioned.end_step(self._warn_once)
         if self._policy.is_new:
             self._judge(self._checks.types(self._extra.nested))
             self._judge(self._custom.attributes.find_unsaved_helpers(self._since_resume + 1, self._policy))
@@ -884,7 +846,7 @@ class Checkpointer(LoopCheckpointer):
         return self._data.has_fetched
 
     def _is_between_epochs(self) -> bool:
-        return self._epoch_checks.is_between_epochs
+        return self._epoch_calls.checks.is_between_epochs
 
     def _skip_reason(self) -> str:
         if self._hooks.updates == 0 and self._optimizers:
@@ -940,8 +902,8 @@ class Checkpointer(LoopCheckpointer):
         finally:
             _rng.restore(rng, self._generators)
         aux_state["hyperparameters"] = self._hyperparameters.record
-        if self._epoch_work.record:
-            aux_state[EPOCH_WORK] = self._epoch_work.record
+        if self._epoch_calls.work.record:
+            aux_state[EPOCH_WORK] = self._epoch_calls.work.record
         if self._start_over.record is not None:
             aux_state[OPENING] = self._start_over.record
         with PLAIN_READS():

@@ -16,7 +16,7 @@ Imports and launches without a checkpoint begin a new job. The checkpoints of ea
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from baftd.check._warnings import RESUME_WARNINGS, Effect
@@ -143,6 +143,11 @@ class ResumePolicy:
         self.note_warning(finding.name)
         return True
 
+    def report(self, findings: Iterable[Finding], warn: Callable[[str, str], None], *, event: str = "") -> None:
+        """Judge findings, and pass those that are to be logged to `warn`: as `event`, or else under their names."""
+        for finding in filter(self.judge, findings):
+            warn(event or finding.name, finding.message)
+
     def note_warning(self, name: str) -> None:
         """Record any warning that has been logged."""
         if name in _MAYBE_INEXACT or (name in RESUME_WARNINGS and RESUME_WARNINGS[name].effect in _INEXACT):
@@ -159,6 +164,8 @@ class ResumePolicy:
             NotResumable: The job is stopped.
         """
         self._boundaries += 1
+        if not (self.is_new or self._evidence or self._doubts):
+            return False
         if self._boundaries >= EARLIEST_STOP:
             self.stop_if_wrong()
         self.is_new &= self._boundaries < FIRST_STEPS

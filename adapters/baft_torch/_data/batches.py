@@ -181,11 +181,11 @@ class BatchCursor:
         self._position = _Position(self.epoch + 1, previous_cut=cut, previous_epoch=previous, current=current)
 
     def _check_read_ahead(self) -> None:
-        launch = self._job.launch
+        policy = self._job.launch.policy
         if finding := self._read_ahead.end_step():
-            launch.report(finding, self._warn, "batches_read_ahead")
+            policy.report([finding], self._warn, event="batches_read_ahead")
         elif self._read_ahead.is_suspected:
-            launch.policy.doubt(LOADER_NOT_SAVED)
+            policy.doubt(LOADER_NOT_SAVED)
 
     def close(self) -> None:
         """Release the iterator, which stops its workers."""

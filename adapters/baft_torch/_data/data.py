@@ -190,8 +190,8 @@ class DataState:
             problem = "the checkpoint has a data position from ckpt.batches(), which this run has not used"
             self._warn("dataloader_not_resumable", f"{problem}. {USE_BATCHES} instead")
         if self.attached is not None:
-            for finding in self.attached.flaws(started_early=self._started_early):
-                self.job.launch.report(finding, self._warn, "dataloader_not_resumable")
+            flaws = self.attached.flaws(started_early=self._started_early)
+            self.job.launch.policy.report(flaws, self._warn, event="dataloader_not_resumable")
 
     def check_extra(self, extra: Mapping[str, object]) -> None:
         """Report a training loader in `extra`: nothing undoes the seed that its iterator draws after a resume."""

@@ -203,7 +203,7 @@ class LoaderPass:
         self._split.observe(self.loader, launch)
         self._split.check_seeded(launch, self.warn, self._restored_rng or launch.rng)
         if not self._has_yielded and workers_of(self.loader) > 1 and not getattr(self._inner, "in_order", True):
-            launch.report(_UNORDERED, self.warn, "dataloader_inexact")
+            launch.policy.report([_UNORDERED], self.warn, event="dataloader_inexact")
 
     def _split_entry(self) -> dict[str, Any]:
         return _seek_entry("split", self._split.state(self.job.launch))

@@ -20,7 +20,7 @@ import xxhash
 
 from baft_client.policy import Finding, ResumePolicy
 from baft_torch._data.subsets import Selection, find_selections, is_drawn_from
-from baft_torch._state.rng import set_generator_state
+from baft_torch._state.rng import chosen_seed, set_generator_state
 from baftd.errors import FormatError
 
 __all__ = ["Launch", "SplitWatch"]
@@ -38,7 +38,7 @@ def _find_arbitrary_seed() -> int | None:
     # `manual_seed()` leaves a note for each type of device that is not initialized.
     trackers = [getattr(module, "_lazy_seed_tracker", None) for module in (torch.cuda, torch.xpu)]
     was_seeded = any(tracker is None or any(tracker.get_calls()) for tracker in trackers)
-    return None if was_seeded or torch.initial_seed() < 1 << 32 else torch.initial_seed()
+    return None if was_seeded or chosen_seed() is not None else torch.initial_seed()
 
 
 _ARBITRARY_SEED = _find_arbitrary_seed()
@@ -69,11 +69,6 @@ class Launch:
     """The state of torch's global generator."""
     indices: Sequence[Any] = ()
     """The result of `live_indices`, if the checkpoint has a split."""
-
-    def report(self, finding: Finding, warn: Callable[[str, str], None], event: str = "") -> None:
-        """Let the policy judge a finding. If it is only to be logged, do so as `event`, by default under its name."""
-        if self.policy.judge(finding):
-            warn(event or finding.name, finding.message)
 
 
 class SplitWatch:
@@ -130,7 +125,7 @@ class SplitWatch:
                 "Pass generator=torch.Generator().manual_seed(0) to random_split(), or call torch.manual_seed(0) "
                 "before the split",
             )
-            launch.report(finding, warn)
+            launch.policy.report([finding], warn)
             if finding.label in launch.policy.accepted:
                 self.record = _VARIES
             return
@@ -173,7 +168,7 @@ class SplitWatch:
             if not is_comparable or old["digest"] == part["digest"]:
                 continue
             if is_saved_loader or _is_fixed(self._selections[path], launch, is_between_passes=is_between_passes):
-                launch.report(_describe_change(path, old, saved["seed"], launch), warn)
+                launch.policy.report([_describe_change(path, old, saved["seed"], launch)], warn)
             else:
                 self.record = _VARIES
                 return

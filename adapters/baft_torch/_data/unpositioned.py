@@ -105,15 +105,14 @@ class UnpositionedLoaders:
             usage.step = self._step
             usage.precedes_update |= precedes_update
 
-    def end_step(self) -> list[Finding]:
-        """Pass a step boundary, and return the findings that are to be logged."""
+    def end_step(self, warn: Callable[[str, str], None]) -> None:
+        """Pass a step boundary, and report its findings."""
         if self._step > FIRST_STEPS:
-            return []
-        findings = [finding for finding in self._inspect() if self._policy.judge(finding)]
+            return
+        self._policy.report(self._inspect(), warn)
         self._step += 1
         if self._step > FIRST_STEPS:
             self.close()
-        return findings
 
     def _inspect(self) -> Iterator[Finding]:
         suspects = {

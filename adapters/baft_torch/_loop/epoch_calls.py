@@ -9,6 +9,8 @@ from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.adapter.epoch_work import Call, EpochWork
 from baft_client.policy import Finding
 from baft_torch._data.batches import BatchCursor
+from baft_torch._loop.epoch_state import EpochState
+from baft_torch._state.rng import capture_cpu
 from baftd.errors import UsageError
 
 __all__ = ["EpochCalls"]
@@ -26,17 +28,37 @@ class EpochCalls:
     def __init__(
         self,
         cursor: BatchCursor,
-        work: EpochWork,
-        checks: EpochLoopChecks,
+        state: EpochState,
         *,
+        count_steps: Callable[[], int],
+        has_stepped: Callable[[], bool],
         has_snapshot: Callable[[], bool],
         report: Callable[[Finding], None],
         warn: Callable[[str, str], None],
     ) -> None:
-        """Initialize the calls. `has_snapshot` returns whether the latest step has one."""
+        """Initialize the calls.
+
+        Args:
+            cursor: The position of `batches()`.
+            state: What the work between epochs may change.
+            count_steps: Returns `ckpt.steps`.
+            has_stepped: Returns whether this launch has passed a step boundary.
+            has_snapshot: Returns whether the latest step has a snapshot.
+            report: Judges a finding about that snapshot.
+            warn: Logs a warning, given its name and text.
+        """
+        self.work = EpochWork(state.parts, state.options)
+        self.checks = EpochLoopChecks(
+            warn,
+            count_steps,
+            self._read_end_state,
+            start_hint="Write the loop as `for epoch in range(ckpt.epoch, epochs)`",
+            limit_hint="call ckpt.end_epoch()",
+            undoes_work=True,
+        )
         self._cursor = cursor
-        self._work = work
-        self._checks = checks
+        self._state = state
+        self._has_stepped = has_stepped
         self._has_snapshot = has_snapshot
         self._report = report
         self._warn = warn
@@ -53,11 +75,25 @@ class EpochCalls:
         """Whether the next call would end the current epoch by asking for a later one."""
         return self._open_epochs == self._cursor.epoch + 1 and not self._cursor.at_epoch_start
 
+    def _read_end_state(self) -> dict[str, object]:
+        """Return the state that code between two calls may change, by name."""
+        state = self._state.summary(with_loaders=True)
+        # A resume in the middle of an epoch restores the RNG at the first batch, which undoes earlier draws.
+        if not self._has_stepped() and self._cursor.at_epoch_start:
+            state["the RNG state"] = capture_cpu()
+        return state
+
+    def watch_reentry(self, read_model: Callable[[], dict[str, object]]) -> None:
+        """Record the state after a resume inside an epoch. `read_model` returns that of the model and optimizers."""
+        cursor = self._cursor
+        next_epoch = cursor.epoch + 1 if cursor.at_last_batch else None
+        self.checks.record_reentry(lambda: self._state.summary(with_loaders=False) | read_model(), next_epoch)
+
     def note_step(self, *, hides_break: bool) -> None:
         """Note a call of `step()`. `hides_break` is True if the script could now leave its loop unnoticed."""
-        self._work.forget()
+        self.work.forget()
         if hides_break and (self._cursor.at_previous_cut or self._cursor.at_last_batch):
-            self._work.expect_unnoticed_break()
+            self.work.expect_unnoticed_break()
 
     def note_break(self) -> bool:
         """Note that the script has left its loop at a step that has no snapshot yet. Return whether it may get one."""
@@ -69,21 +105,21 @@ class EpochCalls:
 
     def read_epoch(self, *, was_left: bool) -> int:
         """Implement `ckpt.epoch`. `was_left` is whether the script has left its latest call early."""
-        self._checks.epoch_was_read = True
-        self._work.begin_loop()
+        self.checks.epoch_was_read = True
+        self.work.begin_loop()
         self._knows_epoch |= was_left
         return self._cursor.epoch
 
     def read_epoch_started(self, *, was_left: bool) -> bool:
         """Implement `ckpt.epoch_started`. After `break`, a loop with its own counter asks about the next epoch."""
-        self._checks.record_epoch_start()
+        self.checks.record_epoch_start()
         means_next_epoch = was_left and self._could_end_epoch and not self._knows_epoch
         return self._cursor.epoch_started and not means_next_epoch
 
     def record_save(self) -> None:
         """Note a call of `save()`. After an epoch that an earlier run has finished, it has saved nothing new."""
         if not self._call.is_finished:
-            self._checks.record_save()
+            self.checks.record_save()
 
     def cut_epoch(self) -> None:
         """Make the latest batch the last of its epoch, and report a checkpoint of this step that does not say so."""
@@ -111,20 +147,20 @@ class EpochCalls:
         self.cut_epoch()
         self._cursor.end_cut_epoch()
         self._open_epochs = None
-        self._checks.record_end()
+        self.checks.record_end()
 
     def watch(self, batches: Iterator[Any], epochs: int) -> Iterator[Any]:
         """Undo the work that the script has repeated ahead of a call, and return the batches of that call."""
         cursor = self._cursor
         if self._open_epochs is not None and cursor.epoch_started:
-            self._work.disable()
+            self.work.disable()
         goes_past_epoch = cursor.at_last_batch and epochs > cursor.epoch + 1
         call = Call(
             is_finished=not self._has_caught_up and 0 < epochs <= cursor.epoch,
             reenters=not self._has_caught_up and cursor.epoch_started and not goes_past_epoch,
             is_one_epoch=epochs == cursor.epoch + 1,
         )
-        if undone := self._work.enter(call):
+        if undone := self.work.enter(call):
             self._warn(
                 "put_back",
                 f"the resumed run has repeated work between epochs, so baftd has undone its changes to "
@@ -138,10 +174,10 @@ class EpochCalls:
         self._call = call
         self._open_epochs = epochs
         self._knows_epoch = False
-        yield from self._checks.watch(batches, epochs, already_trained=call.is_finished)
+        yield from self.checks.watch(batches, epochs, already_trained=call.is_finished)
         self._close_call()
 
     def _close_call(self, *, is_late: bool = False) -> None:
         self._open_epochs = None
-        self._checks.record_end()
-        self._work.leave(self._call, is_late=is_late)
+        self.checks.record_end()
+        self.work.leave(self._call, is_late=is_late)

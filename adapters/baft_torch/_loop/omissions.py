@@ -54,8 +54,7 @@ class Omissions:
         except SyntaxError as error:  # the file has been edited since the launch
             self._warn("state_not_checked", f"the search for changes after ckpt.step() raised {error!r}")
             return
-        for finding in filter(self._policy.judge, findings):
-            self._warn(finding.name, finding.message)
+        self._policy.report(findings, self._warn)
 
     def watch_after(self, call: str) -> Callable[[], None]:
         """Record the state at a `call` that ends the step. Return the check for the end of the loop body."""

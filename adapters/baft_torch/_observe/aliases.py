@@ -159,7 +159,9 @@ class AliasWatch:
             if not _watches:
                 del torch.Tensor.data
         self.is_open = False
-        self._held, self._carried, self.recent = [], [], []
+        self._held = []
+        self._carried = []
+        self.recent = []
         self._kept = TensorWatch([])
 
     def forget(self) -> None:

@@ -169,9 +169,7 @@ class EarlyWrites:
 
     def _report(self, *, is_evidence: bool) -> None:
         self._may_have_omitted = False
-        finding = _late_write(self._late_name, is_evidence=is_evidence)
-        if self._policy.judge(finding):
-            self._warn(finding.name, finding.message)
+        self._policy.report([_late_write(self._late_name, is_evidence=is_evidence)], self._warn)
 
     def forget(self) -> None:
         """Take the state as it is now for that of the step."""

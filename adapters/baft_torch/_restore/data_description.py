@@ -15,18 +15,11 @@ from torch.utils.data import ConcatDataset, IterableDataset, Subset, TensorDatas
 
 from baft_client.adapter.auto_attach.signature import digest_contents
 from baft_torch._data.length import length_of
+from baft_torch._state.rng import chosen_seed
 
-__all__ = ["chosen_seed", "describe_data", "is_other_data", "rng_position"]
+__all__ = ["describe_data", "is_other_data", "rng_position"]
 
 _MAX_PARTS = 64
-_MAX_CHOSEN_SEED = 2**32
-"""PyTorch draws a larger seed if the script sets none."""
-
-
-def chosen_seed() -> int | None:
-    """Return the seed of PyTorch's global generator, if the script has set it."""
-    seed = torch.initial_seed()
-    return seed if seed < _MAX_CHOSEN_SEED else None
 
 
 def rng_position() -> object:

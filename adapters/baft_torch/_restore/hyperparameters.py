@@ -21,9 +21,10 @@ from baft_client.policy import Finding, ResumePolicy
 from baft_client.restore._own_checkpoint import OwnCheckpoint
 from baft_client.session import Session
 from baft_torch._restore.configuration import NO_FILE, UNKNOWN_FILE, Configuration
-from baft_torch._restore.data_description import chosen_seed, describe_data, is_other_data, rng_position
+from baft_torch._restore.data_description import describe_data, is_other_data, rng_position
 from baft_torch._restore.rates import recomputing_rates
 from baft_torch._restore.settings import Setting, assign, find_settings, parameter_groups, plain, same
+from baft_torch._state.rng import chosen_seed
 from baftd.errors import UsageError
 
 __all__ = ["Hyperparameters"]
@@ -89,7 +90,9 @@ class Hyperparameters:
         """The configuration in effect. It is part of every snapshot, so it is encoded only when it changes."""
         for group, base in self._bare_rates:
             if isinstance(group["lr"], torch.Tensor) or group["lr"] != base:  # reading a tensor may wait for a device
-                self._current.moves_rates, self._bare_rates, self._encoded = True, [], None
+                self._current.moves_rates = True
+                self._bare_rates = []
+                self._encoded = None
                 break
         if self._encoded is None:
             self._encoded = self._current.encode()

@@ -223,7 +223,9 @@ class Change:
         self.kept: list[Any] = []
         self.has_graph = False
         self.problem = ""
-        self._is_saved, self._series, self._thorough = is_saved, series, thorough
+        self._is_saved = is_saved
+        self._series = series
+        self._thorough = thorough
         self._count = 0
         try:
             self.patch = self._compare(value, initial)

@@ -217,7 +217,9 @@ class ChangedAttributes:
             others: Objects that are saved in another way, and that an attribute may refer to.
             warn: Called with an event name and a message.
         """
-        self._state, self._wrappers, self._warn = state, wrappers, warn
+        self._state = state
+        self._wrappers = wrappers
+        self._warn = warn
         self._others = list(others)
         self._is_checked = check_directory() is not None
         self._owners: dict[str, _Owner] = {}

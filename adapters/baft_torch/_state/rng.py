@@ -24,8 +24,8 @@ __all__ = [
     "capture_cpu",
     "capture_generators",
     "capture_host",
+    "chosen_seed",
     "find_cudnn_dropout",
-    "find_generators",
     "get_generator_state",
     "preserved",
     "restore",
@@ -34,6 +34,8 @@ __all__ = [
 ]
 
 _BUILT_IN_DEVICE_TYPES = ("cuda", "xpu", "hpu", "mps", "mtia")
+_MAX_CHOSEN_SEED = 2**32
+"""PyTorch draws a larger seed if the script sets none."""
 
 
 class HostGenerator:
@@ -58,6 +60,12 @@ class HostGenerator:
 def unwrap(generator: object) -> object:
     """Return the generator inside a `HostGenerator`, or else `generator` itself."""
     return generator._generator if isinstance(generator, HostGenerator) else generator
+
+
+def chosen_seed() -> int | None:
+    """Return the seed of PyTorch's global generator, if the script has set it."""
+    seed = torch.initial_seed()
+    return seed if seed < _MAX_CHOSEN_SEED else None
 
 
 def get_generator_state(generator: Any) -> bytes:
@@ -180,21 +188,6 @@ def find_cudnn_dropout(models: Iterable[torch.nn.Module]) -> Iterator[tuple[str,
                 "nn.Dropout between single layers",
             )
             return
-
-
-def find_generators(holders: Iterable[tuple[str, object]]) -> dict[str, torch.Generator]:
-    """Return each `torch.Generator` that is an attribute of a named object, or in a container that is, by path."""
-    found: dict[int, tuple[str, torch.Generator]] = {}
-    for path, holder in holders:
-        for name, value in getattr(holder, "__dict__", {}).items():
-            members = value.values() if type(value) is dict else value if type(value) in (list, tuple) else (value,)
-            for index, member in enumerate(members):
-                if issubclass(type(member), torch.Generator):
-                    found.setdefault(id(member), (f"{path}.{name}" + ("" if member is value else f".{index}"), member))
-    named: dict[str, torch.Generator] = {}
-    for name, generator in found.values():
-        named[f"{name}#{len(named)}" if name in named else name] = generator
-    return named
 
 
 @contextmanager

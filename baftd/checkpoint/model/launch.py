@@ -117,7 +117,8 @@ def next_record(
     if not launchers:
         return None
     stage = max(launch.stage for launch in launches)
-    launch_epoch, edit_epoch, fresh_stage = epoch, epoch, 0
+    launch_epoch = edit_epoch = epoch
+    fresh_stage = 0
     if previous is not None and origin != "launch":
         launch_epoch, fresh_stage = previous.launch_epoch, previous.fresh_stage
         edit_epoch = previous.edit_epoch if origin == "restart" else epoch

@@ -108,7 +108,8 @@ class EpochWork:
 
     def forget(self) -> None:
         """Note a training step. The changes up to the next call are not those between two epochs."""
-        self._before, self._at_step, self._resumed = None, None, {}
+        self._before = self._at_step = None
+        self._resumed = {}
 
     def expect_unnoticed_break(self) -> None:
         """Note that the script may leave its loop after this step, and do the work that follows before that shows."""

@@ -135,7 +135,7 @@ if ckpt.steps % 1000 == 0:
 
 SILENT = {
     "the for variable": {"loop": "for i, batch in enumerate(ckpt.batches(loader, 3))", "body": "i += 1"},
-    "computed anew": {"before": "rate = 0.0", "body": "rate = warm(ckpt.steps + 1)\nrate *= 0.5"},
+    "recomputed": {"before": "rate = 0.0", "body": "rate = warm(ckpt.steps + 1)\nrate *= 0.5"},
     "a sum within the step": {"body": "total = 0.0\nfor micro in range(2):\n    total += micro"},
     "a sum that each step clears": {"before": "total = 0.0", "body": "total += 1", "after": "total = 0.0"},
     "the latest value": {"before": "last = 0.0", "after": "if start:\n    last = loss\nrepr(last)"},

@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from baft_client.adapter._unsaved.assignments import Function, variable_of
 from baft_client.adapter._unsaved.graph import user_frames, visible_variables
-from baft_client.adapter._unsaved.source import parse, resolve, statements_around, text_of
+from baft_client.adapter._unsaved.source import Loop, parse, resolve, statements_around, text_of
 from baft_client.policy import Finding, subject_of
 
 __all__ = ["find_late_changes"]
@@ -45,7 +45,7 @@ def _rest_of_step(around: Sequence[ast.stmt]) -> tuple[list[ast.stmt], bool]:
         blocks = (block for _, block in ast.iter_fields(parent) if isinstance(block, list) and child in block)
         block = next(blocks, [child])
         rest += block[block.index(child) + 1 :]
-        if isinstance(parent, ast.For | ast.While) or isinstance(block[-1], ast.Continue | ast.Break):
+        if isinstance(parent, Loop) or isinstance(block[-1], ast.Continue | ast.Break):
             return rest, True
         if isinstance(parent, Function) or isinstance(block[-1], ast.Return):
             break

@@ -17,7 +17,7 @@ import numpy as np
 
 from baft_client.adapter._unsaved.assignments import RATE, Assignment, Assignments, Function, Variable, lines_of
 from baft_client.adapter._unsaved.graph import user_frames, visible_variables
-from baft_client.adapter._unsaved.source import UNSET, parse, resolve, statements_around, text_of
+from baft_client.adapter._unsaved.source import UNSET, functions_and_loops, parse, resolve, text_of
 
 __all__ = ["LoopNumber", "current_lines", "find_loop_numbers"]
 
@@ -71,18 +71,11 @@ class _Loop:
     @classmethod
     def around(cls, frame: FrameType, resume_line: int) -> _Loop | None:
         """Return the loops around the frame's current line, or None if there are none or their source is unknown."""
-        text = text_of(frame)
-        scopes: list[Function] = []
-        loops: list[ast.stmt] = []
-        for statement in statements_around(parse(text), frame.f_lineno):
-            if isinstance(statement, Function):
-                scopes.append(statement)
-                loops.clear()
-            elif isinstance(statement, ast.For | ast.While) and resume_line < statement.body[0].lineno:
-                loops.append(statement)
+        scopes, running = functions_and_loops(frame)
+        loops = [loop for loop in running if resume_line < loop.body[0].lineno]
         if not loops or frame.f_code.co_name != (scopes[-1].name if scopes else "<module>"):
             return None
-        return cls(_assignments(text), scopes, loops, frame.f_lineno, resume_line)
+        return cls(_assignments(text_of(frame)), scopes, loops, frame.f_lineno, resume_line)
 
     def numbers(self, variables: Mapping[str, object]) -> Iterator[LoopNumber]:
         """Yield the numbers, given the frame's variables."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator, Mapping
 
-from baft_client.adapter._unsaved.assignments import Function, variable_of
+from baft_client.adapter._unsaved.assignments import variable_of
 from baft_client.adapter._unsaved.framework import has_state_dict
 from baft_client.adapter._unsaved.graph import user_frames, visible_variables
-from baft_client.adapter._unsaved.source import parse, resolve, statements_around, text_of
+from baft_client.adapter._unsaved.source import functions_and_loops, parse, resolve, text_of
 from baft_client.policy import Finding, subject_of
 
 __all__ = ["find_recurrent_state"]
@@ -20,15 +20,11 @@ __all__ = ["find_recurrent_state"]
 def find_recurrent_state() -> Iterator[Finding]:
     """Yield a finding for each such variable of the innermost loop around the caller that nothing saves."""
     for frame in user_frames():
-        scope: ast.AST = parse(text_of(frame))
-        loop = None
-        for statement in statements_around(scope, frame.f_lineno):
-            if isinstance(statement, Function):
-                scope, loop = statement, None
-            elif isinstance(statement, ast.For | ast.While):
-                loop = statement
-        if loop is None:
+        functions, loops = functions_and_loops(frame)
+        if not loops:
             continue
+        loop = loops[-1]
+        scope = functions[-1] if functions else parse(text_of(frame))
         for name in sorted(_fed_back(loop, visible_variables(frame))):
             if not (_is_replaced(name, loop) or _may_be_restored(name, scope)):
                 yield Finding(

@@ -139,10 +139,19 @@ class UnsavedStateSearch:
     def find_saved(self) -> set[int]:
         """Return the `id()` of the objects that are saved, and of what those that save themselves hold."""
         saved = self._framework.saved()
-        direct = set(map(id, saved.direct))
-        return direct | self._reachable(
-            [*saved.holders, *_delegates(saved)], _running(self._read_stack(), saved) | direct
-        )
+        held, _ = self._find_held(self._read_stack(), saved)
+        return held.union(map(id, saved.direct))
+
+    def _find_held(self, stack: CallStack, saved: SavedObjects) -> tuple[set[int], set[int]]:
+        """Return the `id()` of what is saved with a holder, and of the objects at which a holder ends.
+
+        A trainer refers to everything, so a reference back to it does not make everything saved. The exception is an
+        object of the script whose `state_dict()` calls the trainer's.
+        """
+        delegates = list(_delegates(saved))
+        running = set(stack.running).difference(map(id, delegates))
+        boundary = running.union(map(id, saved.direct))
+        return self._reachable([*saved.holders, *delegates], boundary), boundary
 
     def _read_stack(self) -> CallStack:
         stack = CallStack.read()
@@ -159,8 +168,7 @@ class UnsavedStateSearch:
 
     def _look(self, steps_in_run: int) -> list[_Result]:
         stack, saved = self._read_stack(), self._framework.saved()
-        boundary = _running(stack, saved) | set(map(id, saved.direct))
-        held = self._reachable([*saved.holders, *_delegates(saved)], boundary)
+        held, boundary = self._find_held(stack, saved)
         left_out = boundary | held | set(map(id, rng.global_generators()))
         reader = Fingerprinter(self._graph, self._framework.contents, left_out)
         previous = self._watches
@@ -260,15 +268,6 @@ class UnsavedStateSearch:
                 is_evidence = any(result.is_evidence for result in covered)
                 outermost.append(_Result(findings[outer].candidate, is_certain, is_evidence))
         return outermost
-
-
-def _running(stack: CallStack, saved: SavedObjects) -> set[int]:
-    """Return the `id()` of the running objects that are not saved with an object that refers to them.
-
-    A trainer refers to everything, so a reference back to it does not make everything saved. The exception is an
-    object of the script whose `state_dict()` calls the trainer's.
-    """
-    return set(stack.running) - set(map(id, _delegates(saved)))
 
 
 def _delegates(saved: SavedObjects) -> Iterator[object]:

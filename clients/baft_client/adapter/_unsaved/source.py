@@ -10,12 +10,13 @@ from functools import lru_cache
 from types import FrameType
 from typing import Any
 
-from baft_client.adapter._unsaved.assignments import Variable, lines_of
+from baft_client.adapter._unsaved.assignments import Function, Variable, lines_of
 from baft_client.adapter._unsaved.graph import Item, ObjectGraph
 
-__all__ = ["UNSET", "parse", "resolve", "statements_around", "text_of"]
+__all__ = ["UNSET", "Loop", "functions_and_loops", "parse", "resolve", "statements_around", "text_of"]
 
 UNSET = object()
+Loop = ast.For | ast.While
 
 
 def text_of(frame: FrameType) -> str:
@@ -39,6 +40,19 @@ def statements_around(parent: ast.AST, line: int) -> Iterator[ast.stmt]:
             yield from statements_around(node, line)
         elif isinstance(node, ast.ExceptHandler | ast.match_case):
             yield from statements_around(node, line)
+
+
+def functions_and_loops(frame: FrameType) -> tuple[list[Function], list[Loop]]:
+    """Return the functions around a frame's current line, and the innermost one's loops around it, outermost first."""
+    functions: list[Function] = []
+    loops: list[Loop] = []
+    for statement in statements_around(parse(text_of(frame)), frame.f_lineno):
+        if isinstance(statement, Function):
+            functions.append(statement)
+            loops.clear()
+        elif isinstance(statement, Loop):
+            loops.append(statement)
+    return functions, loops
 
 
 def resolve(variable: Variable, variables: Mapping[str, object]) -> tuple[object, Any]:

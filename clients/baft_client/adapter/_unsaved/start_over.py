@@ -126,8 +126,7 @@ class StartOverCheck:
         except Exception as error:  # noqa: BLE001  arbitrary objects, and a file that may have been edited since
             self._warn("state_not_checked", f"the search for the loop's numbers raised {error!r}")
             return []
-        for finding in filter(self._policy.judge, recurrent):
-            self._warn(finding.name, finding.message)
+        self._policy.report(recurrent, self._warn)
         return [number for number in numbers if number.owner is None or id(number.owner) not in saved]
 
     def _name(self, names: Sequence[str]) -> None:
@@ -147,8 +146,7 @@ class StartOverCheck:
             f"The checkpoint of step {self._start} is intact"
         )
         remedy = f"The checkpoint lacks the counter, so {self._advise(counter)}"
-        if self._policy.judge(Finding(_STARTS_OVER, subject_of(counter.name), problem, remedy)):
-            self._warn(_STARTS_OVER, f"{problem}. {remedy}")
+        self._policy.report([Finding(_STARTS_OVER, subject_of(counter.name), problem, remedy)], self._warn)
 
     def _advise(self, counter: LoopNumber) -> str:
         values = [counters.get(counter.name) for counters in self._previous["counters"]]
