@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Sequence
 from types import TracebackType
+
+import numpy as np
+from numpy.typing import NDArray
 
 from baft_client.device.runtime import Device, Direction, pack
 from baft_client.device.streams import DeviceStreams, DeviceWarnings, poll_until
@@ -43,33 +47,46 @@ class DeviceMemory:
         if self._buffer is not None and not self._in_flight:
             self._warnings.release(self._release)
 
-    def read(self, source: Source, host: int) -> None:
-        """Copy all bytes of `source` to the address `host`."""
-        self._copy(source, 0, host, source.entry.nbytes, Direction.TO_HOST)
+    def chunks(self, source: Source) -> list[range]:
+        """Return the element indices of `source`, in ranges of which `read` takes one at a time."""
+        size = source.entry.nbytes // source.itemsize
+        step = CHUNK_BYTES // source.itemsize
+        return [range(start, min(start + step, size)) for start in range(0, size, step)]
+
+    def read(self, source: Source, ranges: Sequence[range]) -> NDArray[np.uint8]:
+        """Return the bytes of the elements in `ranges`, at most `CHUNK_BYTES`. They are valid until the next call."""
+        nbytes = sum(map(len, ranges)) * source.itemsize
+        assert nbytes <= CHUNK_BYTES
+        with self._runtime.current():
+            if buffer := self._pinned_buffer():
+                host = np.frombuffer((ctypes.c_char * nbytes).from_address(buffer), np.uint8)
+            else:
+                host = np.empty(nbytes, np.uint8)
+            target = int(host.ctypes.data)
+            copies = []
+            for elements in ranges:
+                size = len(elements) * source.itemsize
+                copies.append((target, source.address + elements.start * source.itemsize, size))
+                target += size
+            self._run(source.entry.name, copies, Direction.TO_HOST)
+        return host
 
     def write(self, source: Source, offset: int, host: int, nbytes: int) -> None:
         """Copy `nbytes` from the address `host` into `source`, starting at its byte `offset`."""
-        self._copy(source, offset, host, nbytes, Direction.TO_DEVICE)
-
-    def _copy(self, source: Source, offset: int, host: int, nbytes: int, direction: Direction) -> None:
         with self._runtime.current():
             buffer = self._pinned_buffer()
             for start in range(0, nbytes, CHUNK_BYTES):
                 size = min(CHUNK_BYTES, nbytes - start)
-                on_device, on_host = source.address + offset + start, buffer or host + start
-                if direction is Direction.TO_HOST:
-                    self._run(source.entry.name, on_host, on_device, size, direction)
-                    if buffer:
-                        ctypes.memmove(host + start, buffer, size)
-                else:
-                    if buffer:
-                        ctypes.memmove(buffer, host + start, size)
-                    self._run(source.entry.name, on_device, on_host, size, direction)
+                if buffer:
+                    ctypes.memmove(buffer, host + start, size)
+                copy = (source.address + offset + start, buffer or host + start, size)
+                self._run(source.entry.name, [copy], Direction.TO_DEVICE)
 
-    def _run(self, name: str, target: int, source: int, nbytes: int, direction: Direction) -> None:
+    def _run(self, name: str, copies: Sequence[tuple[int, int, int]], direction: Direction) -> None:
+        """Run copies of (target, source, nbytes), and wait for them."""
         stream = self._streams.stream("copy")
         self._in_flight = True
-        self._runtime.enqueue(pack([(target, source, nbytes)]), direction, stream)
+        self._runtime.enqueue(pack(copies), direction, stream)
         marker = self._streams.mark(stream)
         if not poll_until(lambda: self._streams.is_done(marker), CHUNK_TIMEOUT):
             raise Degraded(

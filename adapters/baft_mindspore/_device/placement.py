@@ -11,6 +11,7 @@ row-major copy.
 | Host | A parameter that no device operation has used | Reads it by pointer |
 | Offloaded | `Parameter(device="CPU")`, or the state of a CPU optimizer | Waits for the device, then reads by pointer |
 | Converted | FRACTAL_NZ, NC1HWC0 or another layout that is not row-major | Has MindSpore copy it to the host |
+| Unproven | Moments that are still zero, which hide their format | Checks it again, then reads it on the copy stream |
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from mindspore import Tensor, ops
 from baft_client.adapter.loading import Put
 from baft_client.device.runtime import Device
 from baft_client.source import Source
+from baft_mindspore._device.formats import Verdict, check_format, read_elements
 from baft_mindspore._device.memory import DeviceMemory
 from baft_mindspore._state.parameters import NamedParameter, Parameters
 from baftd.checkpoint.sharding.ranges import Box
@@ -38,37 +40,36 @@ __all__ = ["DeviceParameters", "LayoutChecker"]
 
 
 class LayoutChecker:
-    """Finds the device tensors whose memory is not row-major.
-
-    MindSpore does not expose a tensor's format to Python. The raw memory is therefore compared with MindSpore's own
-    copy, once per tensor and address.
-    """
+    """Checks the format of each device tensor, and remembers it for as long as the tensor keeps its address."""
 
     def __init__(self, device: Device) -> None:
         self.device = device
-        self._checked: dict[str, tuple[object, bool]] = {}
-        """The address and entry at which each tensor was checked, and whether it was row-major."""
-        self._found_any = False
+        self._proven: dict[str, tuple[object, Verdict]] = {}
+        """The address and entry at which each tensor's format was proven, and the result."""
+        self._has_warned = False
 
-    def find_converted(self, tensors: Mapping[Source, Any]) -> list[Source]:
-        """Return the sources that cannot be copied by pointer. Waits for the device if one has not been checked."""
-        unchecked = [source for source in tensors if self._lookup(source) is None]
-        if unchecked:
-            self.device.compute.synchronize()
-            with DeviceMemory(self.device) as memory:
-                results = {source: _is_row_major(source, tensors[source], memory) for source in unchecked}
-            if False in results.values() and not self._found_any:
-                self._found_any = True
-                _warn_converted([source for source, result in results.items() if result is False])
-            for source, result in results.items():
-                # Constant tensors, such as moments before the first update, look the same in every layout.
-                row_major = not self._found_any if result is None else result
-                self._checked[source.entry.name] = (source.address, source.entry), row_major
-        return [source for source in tensors if not self._lookup(source)]
+    def check(self, tensors: Mapping[Source, Any]) -> dict[Source, Verdict]:
+        """Return the verdict on each source. Waits for the device unless all formats have been proven before."""
+        verdicts = {source: self._lookup(source) for source in tensors}
+        unproven = [source for source, verdict in verdicts.items() if verdict is Verdict.UNKNOWN]
+        if not unproven:
+            return verdicts
+        self.device.compute.synchronize()
+        with DeviceMemory(self.device) as memory:
+            for source in unproven:
+                verdicts[source] = check_format(source, tensors[source], memory)
+        for source in unproven:
+            if verdicts[source] is not Verdict.UNKNOWN:
+                self._proven[source.entry.name] = (source.address, source.entry), verdicts[source]
+        special = [source for source in unproven if verdicts[source] is Verdict.SPECIAL]
+        if special and not self._has_warned:
+            self._has_warned = True
+            _warn_converted(special)
+        return verdicts
 
-    def _lookup(self, source: Source) -> bool | None:
-        key, row_major = self._checked.get(source.entry.name, (None, False))
-        return row_major if key == (source.address, source.entry) else None
+    def _lookup(self, source: Source) -> Verdict:
+        key, verdict = self._proven.get(source.entry.name, (None, Verdict.UNKNOWN))
+        return verdict if key == (source.address, source.entry) else Verdict.UNKNOWN
 
 
 class DeviceParameters(Parameters):
@@ -88,23 +89,26 @@ class DeviceParameters(Parameters):
         super().__init__(found, stable=stable, shards=shards)
         self._layouts = layouts
         self._updated = {source for source, one in zip(self.sources, found, strict=True) if one.updated}
-        self._unchecked: dict[Source, Any] = {}
+        self._unproven: dict[Source, Any] = {}
         self._converted: dict[Source, Any] = {}
         self._offloaded: set[Source] = set()
 
     @property
     def needs_idle_device(self) -> bool:
-        """True if a parameter was offloaded or converted at the last `refresh`."""
-        return bool(self._offloaded or self._converted)
+        """True if a parameter was offloaded, converted or unproven at the last `refresh`."""
+        return bool(self._offloaded or self._converted or self._unproven)
 
     def refresh(self) -> list[Source]:
-        """See `Parameters`. Waits for the device only if a parameter has moved, is offloaded or is converted."""
+        """See `Parameters`. Waits for the device only if a parameter has moved, or if `needs_idle_device`."""
         super().refresh()
         if self.stale:
             return self.sources
-        for source in self._layouts.find_converted(self._unchecked):
-            self._converted[source], source.device = self._unchecked[source], False
-        self._unchecked.clear()
+        for source, verdict in self._layouts.check(self._unproven).items():
+            if verdict is Verdict.SPECIAL:
+                self._converted[source] = self._unproven.pop(source)
+                source.device = False
+            elif verdict is Verdict.ROW_MAJOR:
+                del self._unproven[source]
         if self.needs_idle_device:
             self._layouts.device.compute.synchronize()
         for source, parameter in self._converted.items():
@@ -113,7 +117,7 @@ class DeviceParameters(Parameters):
         return self.sources
 
     def _locate(self, source: Source, parameter: Any) -> None:
-        self._unchecked.pop(source, None)
+        self._unproven.pop(source, None)
         self._converted.pop(source, None)
         self._offloaded.discard(source)
         entry = source.entry
@@ -121,7 +125,7 @@ class DeviceParameters(Parameters):
         if source.device:
             source.keep = parameter
             if entry.nbytes > source.itemsize:
-                self._unchecked[source] = parameter
+                self._unproven[source] = parameter
             return
         super()._locate(source, parameter)
         # The device writes back into pinned host memory asynchronously.
@@ -147,6 +151,9 @@ class DeviceParameters(Parameters):
     def _put(
         self, memory: DeviceMemory, source: Source, address: int, nbytes: int, read: Callable[[int], None]
     ) -> None:
+        if source in self._unproven:
+            _put_unproven(memory, source, self._unproven[source], address - source.address, nbytes, read)
+            return
         if source.device:
             host = np.empty(nbytes, np.uint8)
             read(int(host.ctypes.data))
@@ -154,7 +161,7 @@ class DeviceParameters(Parameters):
             return
         read(address)
         if source in self._converted:
-            _assign(source, self._converted[source])
+            _assign(source, self._converted[source], bytes(np.asarray(source.keep)))
 
 
 def _declared_device(parameter: Any) -> str | None:
@@ -176,20 +183,20 @@ def _check_supported(named: NamedParameter) -> None:
         )
 
 
-def _is_row_major(source: Source, tensor: Any, memory: DeviceMemory) -> bool | None:
-    """Return whether the tensor's memory holds its elements in order, or None if they are all equal."""
-    if getattr(getattr(tensor, "param_info", None), "storage_format", ""):
-        return False
-    raw = np.empty(source.entry.nbytes, np.uint8)
-    memory.read(source, int(raw.ctypes.data))
-    if not np.array_equal(raw, np.frombuffer(tensor.get_bytes(), np.uint8)):
-        return False
-    return None if np.array_equal(raw[source.itemsize :], raw[: -source.itemsize]) else True
+def _put_unproven(
+    memory: DeviceMemory, source: Source, parameter: Any, offset: int, nbytes: int, read: Callable[[int], None]
+) -> None:
+    """Write by pointer, and have MindSpore write the tensor instead if the new values reveal a special format."""
+    wanted = read_elements(parameter).copy()
+    host = int(wanted.ctypes.data) + offset
+    read(host)
+    memory.write(source, offset, host, nbytes)
+    if not np.array_equal(read_elements(parameter), wanted):
+        _assign(source, parameter, wanted.tobytes())
 
 
-def _assign(source: Source, parameter: Any) -> None:
-    """Have MindSpore write the host copy of a converted source into the parameter, and verify the result."""
-    data = bytes(np.asarray(source.keep))
+def _assign(source: Source, parameter: Any, data: bytes) -> None:
+    """Have MindSpore write row-major `data` into a parameter with a special format, and verify the result."""
     ops.assign(parameter, Tensor(Tensor.convert_bytes_to_tensor(data, source.entry.shape, parameter.dtype)))
     if parameter.get_bytes() != data:
         raise UnsupportedTensor(

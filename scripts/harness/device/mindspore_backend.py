@@ -34,6 +34,7 @@ from mindspore import _c_expression, nn
 from baft_client.device.ascend import AscendRuntime
 from baft_client.device.cuda import CudaRuntime
 from baft_mindspore._device import transport
+from scripts.harness.device.formats import Format
 from scripts.harness.device.simulator import Simulator
 
 try:
@@ -56,13 +57,20 @@ class _Storage:
     """The row-major contents after all launched kernels."""
     pinned: Any = None
     """The host array at `address`, if the parameter is offloaded."""
-    tiled: bool = False
+    order: Any = None
+    """In a special format, the row-major index of each element of the device's memory."""
 
-    def convert(self, data: bytes) -> bytes:
-        """Convert between row-major order and the device's. Reversing the rows stands for any special format."""
-        if not self.tiled:
+    def to_device(self, data: bytes) -> bytes:
+        """Convert from row-major order to the device's."""
+        if self.order is None:
             return data
-        return np.frombuffer(data, np.uint8).reshape(self.parameter.shape[0], -1)[::-1].tobytes()
+        return np.frombuffer(data, f"V{self.parameter.itemsize}").take(self.order).tobytes()
+
+    def to_row_major(self, data: bytes) -> bytes:
+        """Convert from the device's order to row-major."""
+        if self.order is None:
+            return data
+        return np.frombuffer(data, f"V{self.parameter.itemsize}").take(np.argsort(self.order)).tobytes()
 
 
 class Backend:
@@ -75,8 +83,8 @@ class Backend:
         """Device time of each outermost cell call."""
         self.stays_on_host: set[str] = set()
         """Names of parameters that no device operation uses."""
-        self.special_format: set[str] = set()
-        """Names of parameters that are not row-major on the device."""
+        self.special_format: dict[str, Format] = {}
+        """The formats of the parameters that are not row-major on the device, by name. They must need no padding."""
         self._target = target
         self._storages: dict[int, _Storage] = {}
         self._depth = 0
@@ -95,8 +103,9 @@ class Backend:
                 storage = _Storage(parameter, int(pinned.ctypes.data), data, pinned)
             else:
                 storage = _Storage(parameter, self.sim.malloc(len(data)), data)
-                storage.tiled = parameter.name in self.special_format
-                self.sim.write(storage.address, storage.convert(data))
+                if arrange := self.special_format.get(parameter.name):
+                    storage.order = arrange(np.arange(parameter.size).reshape(parameter.shape)).reshape(parameter.size)
+                self.sim.write(storage.address, storage.to_device(data))
             self._storages[id(parameter)] = storage
 
     def launched(self, parameter: Any) -> bytes:
@@ -113,7 +122,7 @@ class Backend:
             if computed != storage.launched:
                 storage.launched = computed
                 if storage.pinned is None:
-                    self.sim.launch(self.stream, label="write", write=(storage.address, storage.convert(computed)))
+                    self.sim.launch(self.stream, label="write", write=(storage.address, storage.to_device(computed)))
                 else:
                     write_back = partial(ctypes.memmove, storage.address, computed, len(computed))
                     self.sim.launch(self.stream, label="write back", callback=write_back)
@@ -124,7 +133,7 @@ class Backend:
     def _read(self, storage: _Storage) -> bytes:
         if storage.pinned is not None:
             return bytes(storage.pinned)
-        return storage.convert(self.sim.read(storage.address, len(storage.launched)))
+        return storage.to_row_major(self.sim.read(storage.address, len(storage.launched)))
 
     # ------------------------------------------------------------ the replaced calls
 

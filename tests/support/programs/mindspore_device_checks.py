@@ -17,6 +17,7 @@ from mindspore import _c_expression, dataset, nn
 import baft_mindspore
 from baft_mindspore._device import memory
 from baftd.errors import Degraded, UnsupportedTensor
+from scripts.harness.device.formats import fractal_nz, hwcn
 from scripts.harness.device.mindspore_backend import Backend, install
 from tests.support.programs.mindspore_checks import WIDTH, Logged, Loop, Net, again, run, train_with_own_optimizers
 
@@ -100,7 +101,7 @@ def check_restore_writes_where_the_data_is() -> None:
 def check_mixed_state_is_saved_and_restored() -> None:
     """Combine device, offloaded, converted and unused parameters, one of which moves in the middle of the run."""
     backend = install(to_host_rate=SLOW_LINK, call_seconds=0.03)
-    backend.special_format = {"first.weight", "moment2.first.weight"}
+    backend.special_format = {"first.weight": fractal_nz, "moment2.first.weight": fractal_nz}
     backend.stays_on_host = {"learning_rate", "last.bias"}
     one = Loop("mixed", offloaded_adam, audit=0)
     one.ckpt.resume()
@@ -131,6 +132,73 @@ def check_mixed_state_is_saved_and_restored() -> None:
         assert two.state() == expected
         two.ckpt.close()
     backend.sim.assert_clean()
+
+
+def train_in_a_hidden_format(backend: Backend, one: Loop, name: str) -> None:
+    """Take the first snapshot before any update, while the values of `name` hide its format. Then train and resume."""
+    one.ckpt.resume()
+    with Logged() as log:
+        for seed in range(3):
+            one.step(seed, overflow=seed == 0)
+            one.boundary()
+            one.ckpt.save(durable=False)
+    saved = launched(backend, one)
+    on_host = {parameter for parameter, on_device in placement(one).items() if not on_device}
+    one.ckpt.close()
+    two = again("hidden")
+    assert two.ckpt.resume(takeover=True) == 3
+    assert two.state() == saved
+    assert on_host == {name}
+    assert log.text.count("[special_format]") == 1
+    two.ckpt.close()
+    backend.sim.assert_clean()
+
+
+def check_zeros_do_not_prove_a_format() -> None:
+    """Make a moment the only tensor in a special format."""
+    backend = install()
+    backend.special_format = {"moment1.first.weight": fractal_nz}
+    one = Loop("hidden")
+    backend.move(one.optimizer.get_parameters())
+    train_in_a_hidden_format(backend, one, "moment1.first.weight")
+
+
+def check_symmetric_values_do_not_prove_a_format() -> None:
+    """Store a symmetric weight transposed."""
+    backend = install()
+    backend.special_format = {"first.weight": hwcn}
+    one = Loop("hidden")
+    weight = one.net.first.weight.asnumpy()
+    weight[:] = weight + weight.T
+    backend.move(one.optimizer.get_parameters())
+    train_in_a_hidden_format(backend, one, "first.weight")
+
+
+def check_restore_into_zeros_of_an_unknown_format() -> None:
+    """Restore into moments that are on the device but still zero, one of them in a special format."""
+    backend = install()
+    one = Loop("unknown")
+    warm_up(one)
+    saved = one.state()
+    one.ckpt.close()
+    backend.special_format = {"moment1.first.weight": fractal_nz}
+    two = again("unknown")
+    backend.move(two.optimizer.get_parameters())
+    assert two.ckpt.resume(takeover=True) == 2
+    assert two.state() == saved
+    two.ckpt.close()
+    backend.sim.assert_clean()
+
+
+def check_the_first_snapshot_samples_the_device_memory() -> None:
+    """Count the bytes that the check of the formats reads by pointer."""
+    backend = install()
+    one = Loop("sampled")
+    one.step(0)
+    one.ckpt._registry.refresh()
+    assert all(placement(one).values())
+    assert not one.ckpt._parameters.needs_idle_device
+    assert 0 < backend.sim.state().bytes_to_host < sum(map(len, one.state().values())) / 4
 
 
 def check_offloaded_state_is_read_after_the_device_writes_it_back() -> None:
