@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from numbers import Integral
 
 from baftd.errors import UsageError
@@ -20,18 +21,41 @@ _IN_PROCESS_RECOVERY = re.compile(r"(?:UCE|ARF|HCCE)\s*:\s*1|TRE\s*:\s*[12]")
 MindSpore's Python code looks for substrings such as "UCE:1", and its runtime gets the pairs with whitespace removed.
 This matches whatever enables either.
 """
+_MINDCLUSTER_VARIABLE = "MINDX_TASK_ID"
+"""MindCluster's operator sets this in the pods of an AscendJob."""
+_MINDCLUSTER_FLAGS = ("ARF:1", "HCCE:1", "UCE:1")
+"""The refused flags that the operator adds to MS_ENABLE_TFT."""
 
 
 def refuse_in_process_recovery() -> None:
     """Raise UsageError if MS_ENABLE_TFT enables a feature that recovers without restarting the process."""
     found = _IN_PROCESS_RECOVERY.findall(os.environ.get("MS_ENABLE_TFT", ""))
-    if flags := ", ".join(dict.fromkeys("".join(flag.split()) for flag in found)):
+    if flags := list(dict.fromkeys("".join(flag.split()) for flag in found)):
         raise UsageError(
-            f"MS_ENABLE_TFT enables {flags}, with which MindSpore rolls training back or repairs it inside the "
-            "process. baftd cannot follow that, and its checkpoints would hold the wrong step.",
-            hint=f"Remove {flags} from MS_ENABLE_TFT, and restart the job after a failure, for example with "
-            "`baftd run`. TTP and TSP can stay.",
+            f"MS_ENABLE_TFT enables {', '.join(flags)}, with which MindSpore rolls training back or repairs it inside "
+            "the process. baftd cannot follow that, and its checkpoints would hold the wrong step.",
+            hint=_format_remedy(flags),
         )
+
+
+def _format_remedy(flags: Sequence[str]) -> str:
+    """Return how to turn off `flags`, in the place where they were set."""
+    is_ascend_job = _MINDCLUSTER_VARIABLE in os.environ
+    injected = [flag for flag in flags if is_ascend_job and flag in _MINDCLUSTER_FLAGS]
+    own = [flag for flag in flags if flag not in injected]
+    sentences = []
+    if injected:
+        sources = "the annotation `recover-strategy`"
+        if "ARF:1" in injected:
+            sources += " and any label `subHealthyStrategy: hotSwitch`"
+        sentences.append(
+            f"Unless you set {', '.join(injected)} yourself, MindCluster's operator did. Remove {sources} from the "
+            "AscendJob, then delete the job and create it again."
+        )
+    if own:
+        sentences.append(f"Remove {', '.join(own)} from MS_ENABLE_TFT. TTP and TSP can stay.")
+    sentences.append("To recover from a failure, restart the job, for example with `baftd run`.")
+    return " ".join(sentences)
 
 
 def check_step_number(previous: int, now: int) -> None:
