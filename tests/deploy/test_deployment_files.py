@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import math
 import os
 import re
 import shlex
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 import yaml
 
+from baft_client.process.launcher import LAUNCH_ID_VARIABLE
 from baftd.checkpoint.model._incident import CANCELED_STATUS
 from baftd.cli.main import build_parser
 from baftd.daemon.job._attempt_end import ACTIONS
@@ -32,6 +34,10 @@ UNIT = DEPLOY / "systemd" / "baftd.service"
 SBATCH = DEPLOY / "slurm" / "train.sbatch"
 ARRAY = SBATCH.with_name("array.sbatch")
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
+VOLCANO_GRACE_OVER_TIME = 900
+"""Seconds after which MindCluster's Volcano plugin deletes a terminating pod by force."""
+FIRST_RETRIED_STATUS = 128
+"""An AscendJob's `restartPolicy: ExitCode` retries no lower status."""
 AWAIT_FORWARDED_SIGTERM = "for i in $(seq 200); do kill -TERM $PPID; sleep 0.1; done; echo not forwarded"
 """Signals only the task's shell, as Slurm does by default with proctrack/cgroup."""
 
@@ -151,6 +157,67 @@ def test_a_canceled_pod_ends_the_example_job() -> None:
     pod = load_pod("job.yaml", "Job")
     codes = {"containerName": pod["containers"][0]["name"], "operator": "In", "values": [CANCELED_STATUS]}
     assert (first, pod["restartPolicy"]) == ({"action": "FailJob", "onExitCodes": codes}, "Never")
+
+
+def load_ascend_job() -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the AscendJob, and the specification that all of its pods share."""
+    job = yaml.safe_load((KUBERNETES / "ascendjob.yaml").read_text())
+    replicas = job["spec"]["replicaSpecs"]
+    assert replicas["Scheduler"]["template"] == replicas["Worker"]["template"]
+    return job, replicas["Worker"]["template"]["spec"]
+
+
+def test_the_ascend_job_reaches_the_daemon_of_its_node() -> None:
+    daemon = load_pod("daemonset.yaml", "DaemonSet")
+    _, pod = load_ascend_job()
+    theirs, ours = pod_settings(daemon, KUBERNETES / "baftd.toml"), pod_settings(pod)
+    assert host_path(pod, ours.socket) == host_path(daemon, theirs.socket)
+    assert host_path(pod, ours.shm_dir) == host_path(daemon, theirs.shm_dir)
+    assert pod["securityContext"]["runAsUser"] == daemon["securityContext"]["runAsUser"]
+    assert pod["nodeSelector"].items() >= daemon["nodeSelector"].items()
+    assert parse_command(pod["containers"][0]["command"][1:]).no_start_daemon
+
+
+def test_the_ascend_job_has_one_pod_for_each_node_and_one_worker_for_each_npu() -> None:
+    job, pod = load_ascend_job()
+    [container] = pod["containers"]
+    run = parse_command(container["command"][1:])
+    check_conflicts(run.command[1:], {})
+    replicas = job["spec"]["replicaSpecs"]
+    pods = replicas["Scheduler"]["replicas"] + replicas["Worker"]["replicas"]
+    assert run.nnodes == (pods, pods)
+    assert job["spec"]["runPolicy"]["schedulingPolicy"]["minAvailable"] == pods
+    [rule] = pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert rule["labelSelector"]["matchLabels"].items() <= replicas["Worker"]["template"]["metadata"]["labels"].items()
+    npus = container["resources"]["requests"]["huawei.com/Ascend910"]
+    assert container["resources"]["limits"]["huawei.com/Ascend910"] == npus
+    assert f"--local_worker_num={npus}" in run.command
+    assert (ROOT / "scripts/examples" / Path(run.command[-1]).name).exists()
+
+
+def test_the_ascend_job_has_what_the_operator_requires() -> None:
+    job, pod = load_ascend_job()
+    [container] = pod["containers"]
+    assert (job["metadata"]["labels"]["framework"], container["name"]) == ("mindspore", "ascend")
+    assert job["spec"]["replicaSpecs"]["Scheduler"]["replicas"] == 1
+    fields = {entry["name"]: entry["valueFrom"]["fieldRef"] for entry in container["env"] if "valueFrom" in entry}
+    assert fields == {
+        LAUNCH_ID_VARIABLE: {"fieldPath": "metadata.annotations['scheduling.k8s.io/group-name']"},
+        "ASCEND_VISIBLE_DEVICES": {"fieldPath": "metadata.annotations['huawei.com/Ascend910']"},
+    }
+
+
+def test_mindcluster_lets_the_ascend_job_save_and_does_not_repeat_a_final_status() -> None:
+    job, pod = load_ascend_job()
+    labels = job["metadata"]["labels"]
+    assert "recover-strategy" not in job["metadata"].get("annotations", {})
+    assert not labels.keys() & {"subHealthyStrategy", "pod-rescheduling", "fault-retry-times"}
+    assert labels["fault-scheduling"] == "grace"
+    assert pod_settings(pod).exit_wait < pod["terminationGracePeriodSeconds"] < VOLCANO_GRACE_OVER_TIME
+    assert {replica["restartPolicy"] for replica in job["spec"]["replicaSpecs"].values()} == {"ExitCode"}
+    assert CANCELED_STATUS < FIRST_RETRIED_STATUS
+    assert parse_command(pod["containers"][0]["command"][1:]).join_timeout == math.inf, "its status would fail the job"
+    assert job["spec"]["runPolicy"]["cleanPodPolicy"] == "Running", "the other pods would wait forever"
 
 
 def test_a_quota_admits_the_priority_class_of_the_daemons() -> None:

@@ -1,4 +1,4 @@
-# The daemons and Redis. Create the Secret first; see docs/deployment.md. job.yaml is applied separately.
+# The daemons and Redis. Create the Secret first; see docs/deployment.md. The example jobs are applied separately.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: baftd
