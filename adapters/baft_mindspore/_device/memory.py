@@ -59,7 +59,7 @@ class DeviceMemory:
         assert nbytes <= CHUNK_BYTES
         with self._runtime.current():
             if buffer := self._pinned_buffer():
-                host = np.frombuffer((ctypes.c_char * nbytes).from_address(buffer), np.uint8)
+                host = np.ctypeslib.as_array((ctypes.c_uint8 * nbytes).from_address(buffer))
             else:
                 host = np.empty(nbytes, np.uint8)
             target = int(host.ctypes.data)

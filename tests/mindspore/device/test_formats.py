@@ -75,7 +75,7 @@ def unchanged_by(arrange: Format, shape: tuple[int, ...]) -> NDArray[Any]:
 def one_row(shape: tuple[int, ...]) -> NDArray[Any]:
     """Return the moments of an embedding that has seen one token."""
     values = np.zeros(shape, np.float16)
-    values[shape[0] // 50] = trained(shape[1:])
+    values[min(1, shape[0] - 1)] = trained(shape[1:])
     return values
 
 
@@ -142,6 +142,12 @@ def test_values_outside_the_sample_decide_after_a_full_comparison(
     assert verdict is Verdict.ROW_MAJOR
     assert nbytes >= values.nbytes
     assert judge(sim, values, fractal_nz)[0] is Verdict.SPECIAL
+
+
+@pytest.mark.parametrize("kind", ["equal rows", "one row"])
+def test_regular_values_can_prove_row_major_memory(kind: str, sim: Simulator) -> None:
+    for shape in ((1, 1021), (7, 1021), (400, 1021), SQUARE):
+        assert judge(sim, HIDING[kind](shape))[0] is Verdict.ROW_MAJOR, shape
 
 
 def test_a_constant_vector_needs_no_second_check(sim: Simulator) -> None:
