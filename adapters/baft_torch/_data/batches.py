@@ -398,6 +398,8 @@ class BatchCursor:
         # Between epochs, the script may have drawn from these since resume(), as it did in the saved run.
         extra = _rng.capture_generators(self.extra_generators)
         saved_generators = _saved_generators(rng)
+        for name in () if position.index else tracker.find_reseeded(position.current.seek):
+            saved_generators.pop(name, None)
         rng["generators"] = extra | saved_generators if position.index else saved_generators | extra
         if not position.initial_iterator:
             prepared = prepared_loader(loader)

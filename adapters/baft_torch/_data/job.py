@@ -10,6 +10,7 @@ import torch
 
 from baft_client.policy import ResumePolicy
 from baft_client.session import Session
+from baft_torch._data.order import OrderGenerators
 from baft_torch._data.split import Launch, SplitWatch
 from baft_torch._data.subsets import live_indices
 from baft_torch._dist.replay_wait import ReplayWait
@@ -26,6 +27,8 @@ class DataJob:
         self.launch = Launch(ResumePolicy("", ()))
         self.splits: dict[Hashable, SplitWatch] = defaultdict(SplitWatch)
         """By a front end's key for a loader, which outlasts the loader if the script creates one for each epoch."""
+        self.orders: dict[Hashable, OrderGenerators] = defaultdict(OrderGenerators)
+        """By the same key."""
 
     def begin(self, session: Session) -> None:
         """Join the job. Call this before a checkpoint replaces the RNG state."""

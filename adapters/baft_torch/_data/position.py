@@ -68,6 +68,7 @@ class Position:
     - "start", "latest": the workers' states at the start of the pass, and at this position.
     - "rngs": the training process's RNG states before its latest fetches.
     - "start_counts", "next_counts": the stream's `pass_counts` before this pass and, between passes, before the next.
+    - "start_order", "next_order": the same for the record of `OrderGenerators`, since release 0.7.0.
     - "new": between passes, whether the script may create a new loader for the next one.
     - "split": the record of a `SplitWatch`, since release 0.7.0.
     """

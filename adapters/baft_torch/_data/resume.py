@@ -66,18 +66,23 @@ def resume_pass(
     """
     check_version(saved.seek)
     tracker.compare_split(saved.seek)
+
+    def begin_attempt() -> None:
+        tracker.rewind_order(saved.seek)
+        prepare()
+
     with tracker.job.ranks.restoring(), restoring_data():
         tracker.count_batches()
         verdict = read_verdict(tracker.loader, saved.seek)
         if tracker.can_load(saved.loader):
             tracker.expect_iterator(saved.index)
-            prepare()
+            begin_attempt()
             _resume_from_own_state(tracker, Target(saved, final_rng), verdict)
         else:
             load_pass_counts(tracker.loader, saved.seek.get("start_counts", {}))
             target = Target(saved, final_rng, may_end_early)
             is_unjudged = saved.seek.get("mark") and "verdict" not in saved.seek
-            with Seeker(tracker, saved, prepare) as seeker:
+            with Seeker(tracker, saved, begin_attempt) as seeker:
                 if is_unjudged and tracker.recorder is not None:
                     _UnjudgedResume(tracker, seeker, target, epoch, exact=exact).run()
                 else:
@@ -119,6 +124,7 @@ def resume_between_passes(
         elif state is not None:
             library_of(owner).end_pass(state, exhausted=exhausted)
         load_pass_counts(tracker.loader, seek.get("next_counts", {}))
+        tracker.continue_order(seek)
         if recorder is not None:
             recorder.start_workers()
             recorder.continue_from(None)

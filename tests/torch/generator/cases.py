@@ -28,6 +28,7 @@ SAMPLERS = {
     "counting": 1,
     "in_place": 1,
     "numpy": 1,
+    "numpy_not_in_extra": 2,
     "lazy_global": 1,
 }
 TRANSFORMS = {
@@ -140,7 +141,7 @@ class Case:
             return True
         if self.is_stream:
             return "stateful" in self.source
-        return self.sampler not in ("weighted", "counting", "in_place", "numpy", "lazy_global")
+        return self.sampler not in ("weighted", "counting", "in_place", "numpy", "numpy_not_in_extra", "lazy_global")
 
     @property
     def _loses_stream_position(self) -> bool:

@@ -52,6 +52,9 @@ REGRESSIONS = [
     _case(front_end="lightning", source="counting_stream", failures=_LATE),
     # The sampler's generator is in `extra`.
     _case(front_end="lightning", sampler="numpy", failures=_LATE),
+    # Nothing but the sampler holds its generator.
+    _case(front_end="lightning", sampler="numpy_not_in_extra", failures=(*_BETWEEN_EPOCHS, Failure(1, "late"))),
+    _case(front_end="transformers", sampler="numpy_not_in_extra", failures=(*_BETWEEN_EPOCHS, Failure(1, "late"))),
     # A callback reseeds the dataset for the epoch after the saved one.
     _case(front_end="transformers", transforms=(Part("own_noise", resets=True),), failures=_BETWEEN_EPOCHS),
 ]

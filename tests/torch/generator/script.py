@@ -528,6 +528,7 @@ SAMPLER_OPTIONS = {
     "counting": lambda size: {"sampler": CountingSampler(size)},
     "in_place": lambda size: {"sampler": InPlaceSampler(size)},
     "numpy": lambda size: {"sampler": NumpySampler(size)},
+    "numpy_not_in_extra": lambda size: {"sampler": NumpySampler(size)},
     "lazy_global": lambda size: {"sampler": LazyGlobalSampler(size)},
 }
 

@@ -141,7 +141,7 @@ class DataPosition:
                 loader.set_epoch(self.epoch)
             return loader
         # Without a record, only workers need a replay, and only if Trainer's own resume has not restarted them.
-        has_record = bool(position.seek.keys() - {"version", "split"})
+        has_record = bool(position.seek.keys() - {"version", "split", "start_order", "next_order"})
         is_known = has_record or (bool(workers_of(loader)) and position.first_batch is not None)
         exact = self._same_batches and is_known
         resume_pass(

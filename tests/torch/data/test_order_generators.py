@@ -1,0 +1,116 @@
+"""A loader or sampler that shuffles with a generator of its own resumes as a run without baftd goes on."""
+
+import random
+from contextlib import closing
+from unittest.mock import Mock
+from uuid import uuid4
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from baft_torch._data.data import DataState
+from baftd.checkpoint.serialization.state_tree import decode
+from scripts.harness.daemon import ROOT
+from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
+
+DATA = torch.arange(24.0).view(8, 3) / 24
+BATCHES = 4
+EPOCHS = 4
+GENERATORS = {
+    "python": random.Random,
+    "numpy": np.random.default_rng,
+    "torch": lambda seed: torch.Generator().manual_seed(seed),
+}
+
+
+@pytest.fixture(scope="module")
+def daemon():
+    with shared_daemon() as running:
+        yield running
+
+
+def draw(generator):
+    if isinstance(generator, torch.Generator):
+        return torch.rand((), generator=generator).item()
+    return generator.random()
+
+
+class Sampler:
+    def __init__(self, kind, seed, *, replaces=False):
+        self.create = GENERATORS[kind]
+        self.rng = self.create(seed)
+        self.replaces = replaces
+
+    def __len__(self):
+        return len(DATA)
+
+    def __iter__(self):
+        if self.replaces:  # as the loader of fastai does
+            self.rng = self.create(int(draw(self.rng) * 1e9))
+        yield from sorted(range(len(DATA)), key=lambda _: draw(self.rng))
+
+
+class Loader(Sampler):
+    def __len__(self):
+        return BATCHES
+
+    def __iter__(self):
+        yield from DATA[list(super().__iter__())].split(2)
+
+
+LOADERS = {
+    "loader": Loader,
+    "replacing_loader": lambda kind, seed: Loader(kind, seed, replaces=True),
+    "sampler": lambda kind, seed: DataLoader(DATA, 2, sampler=Sampler(kind, seed)),
+    "argument": lambda kind, seed: DataLoader(DATA, 2, shuffle=True, generator=GENERATORS[kind](seed)),
+}
+CASES = [(holder, kind) for holder in LOADERS for kind in GENERATORS if holder != "argument" or kind == "torch"]
+
+
+@pytest.mark.parametrize("is_seeded_per_epoch", [False, True])
+@pytest.mark.parametrize(("holder", "kind"), CASES)
+@pytest.mark.sample(7)
+def test_it_resumes_inside_and_between_epochs(daemon, caplog, holder, kind, is_seeded_per_epoch):
+    def build():
+        model = make_model()
+        return model, torch.optim.Adam(model.parameters()), LOADERS[holder](kind, 0)
+
+    def launch(stop):
+        model, optimizer, loader = build()
+        with attach(daemon, job, model, optimizer) as ckpt:
+            ckpt.resume()
+            for epoch in range(ckpt.epoch, EPOCHS):
+                if is_seeded_per_epoch:
+                    loader = LOADERS[holder](kind, epoch)
+                for batch in ckpt.batches(loader, epoch + 1):
+                    update(model, optimizer, batch)
+                    ckpt.step()
+                    if stop == ("step", ckpt.steps):
+                        return ckpt.save(durable=False)
+                if stop == ("epoch", epoch):
+                    return ckpt.save(durable=False)
+        return weights(model)
+
+    model, optimizer, loader = build()
+    for epoch in range(EPOCHS):
+        for batch in LOADERS[holder](kind, epoch) if is_seeded_per_epoch else loader:
+            update(model, optimizer, batch)
+
+    job = uuid4().hex
+    for stop in [("epoch", 0), ("step", BATCHES + 2), ("step", 2 * BATCHES), ("epoch", 2), ("step", 3 * BATCHES + 1)]:
+        launch(stop)
+    assert launch(None) == weights(model)
+    assert "dataloader_" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", GENERATORS)
+def test_the_stored_record_loads(kind):
+    """For each kind, the file has the state after five batches of `Loader(kind, 0)`."""
+    saved = decode((ROOT / "tests/data/torch/loader-order.bin").read_bytes())[kind]
+    loader = Loader(kind, 0)
+    expected = [*loader, *loader][BATCHES + 1]
+    with closing(DataState(None, Mock())) as data:
+        data.load(saved, Mock())
+        assert torch.equal(next(data.iterate(Loader(kind, 0), None, Mock())), expected)
