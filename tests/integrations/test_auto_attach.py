@@ -202,9 +202,8 @@ def test_longer_stage_does_not_continue_a_finished_one_on_a_new_node(script: Any
 
 @full
 @pytest.mark.parametrize("new_node", [False, True])
-@pytest.mark.parametrize(("name", "option"), [("lightning", "unseeded_split"), ("transformers", "random_output")])
-def test_other_inputs_resume_with_a_warning(script: Any, name: str, option: str, new_node: bool) -> None:
-    job = script(name, **{option: True})
+def test_other_inputs_resume_with_a_warning(script: Any, new_node: bool) -> None:
+    job = script("transformers", random_output=True)
     job.run(kill_at="0:9").check_killed()
     if new_node:
         shutil.rmtree(job.dirs.state / ".auto-attach")
@@ -214,10 +213,16 @@ def test_other_inputs_resume_with_a_warning(script: Any, name: str, option: str,
 
 
 @full
-def test_advice_to_seed_the_split_gives_an_exact_resume(script: Any) -> None:
+@pytest.mark.parametrize("new_node", [False, True])
+def test_advice_to_seed_the_split_gives_an_exact_resume(script: Any, new_node: bool) -> None:
     job = script("lightning", unseeded_split=True)
     job.run(kill_at="0:9").check_killed()
-    assert "set a seed first" in job.run().check().output
+    if new_node:
+        shutil.rmtree(job.dirs.state / ".auto-attach")
+    stopped = job.run()
+    assert stopped.codes == [1]
+    assert "set a seed first" in stopped.output
+    assert "BAFTD_ACCEPT=other_samples:dataset" in stopped.output
     shutil.rmtree(job.dirs.base / "work")  # a script is killed once per directory
     job.new_command("seeded")
     job.scenario["split_seed"] = 0
@@ -228,16 +233,17 @@ def test_advice_to_seed_the_split_gives_an_exact_resume(script: Any) -> None:
 
 
 @full
-def test_advice_to_match_by_order_gives_an_exact_resume(script: Any) -> None:
+def test_advice_to_match_by_order_resumes_with_the_edited_rate(script: Any) -> None:
     job = script("lightning", rates=[0.01])
-    expected = job.reference()
+    unedited = job.reference()
     job.run(kill_at="0:9").check_killed()
     job.scenario["rates"] = [0.02]
     assert "BAFT_AUTO_ATTACH_BY_ORDER=1" in job.run().check().output
     job.new_command()
-    job.run(BAFT_AUTO_ATTACH_BY_ORDER="1").check()
+    output = job.run(BAFT_AUTO_ATTACH_BY_ORDER="1").check().output
+    assert "using the script's values for optim.0.group0.lr (script 0.02, checkpoint 0.01)" in output
     assert_resumed(job.steps[0])
-    assert job.weights == expected
+    assert job.weights != unedited
 
 
 @full
