@@ -62,8 +62,8 @@ def unwrap_optimizers(value: Any) -> OptimizerSet:
         owners = list(_visit(given, found.wrappers, set()))
         if not owners:
             raise UsageError(
-                f"optimizer is a {type(given).__name__}, which is neither an initialized torch.optim.Optimizer nor a "
-                "wrapper of one, so it fires no hook and its state cannot be found.",
+                f"optimizer is a {type(given).__module__}.{type(given).__name__}, which is neither an initialized "
+                "torch.optim.Optimizer nor a wrapper of one, so it fires no hook and its state cannot be found.",
                 hint="Pass the optimizer that updates the parameters. A custom optimizer must derive from "
                 "torch.optim.Optimizer, call its __init__(), and keep its state in self.state.",
             )
