@@ -180,7 +180,8 @@ class Hyperparameters:
         schedulers = [each for each in self._schedulers.values() if affected & _group_ids(each)]
         groups = {id(group): group for _, _, group in parameter_groups(self._optimizers) if id(group) in affected}
         groups |= {id(group): group for each in schedulers for group in each.optimizer.param_groups}
-        with recomputing_rates(list(groups.values()), bases, schedulers):
+        replaced = {id(setting.scheduler) for setting, _ in changes if setting.is_class}
+        with recomputing_rates(list(groups.values()), bases, schedulers, replaced):
             for setting, change in changes:
                 self._set(setting, change.new)
         _add_needed_state(self._optimizers, {setting.key for setting, _ in changes if setting.kind == "option"})

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import warnings
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from math import isclose, prod
@@ -24,7 +24,10 @@ __all__ = ["recomputing_rates"]
 
 @contextmanager
 def recomputing_rates(
-    groups: Sequence[dict[str, Any]], bases: Mapping[int, tuple[float, float]], schedulers: Sequence[Any]
+    groups: Sequence[dict[str, Any]],
+    bases: Mapping[int, tuple[float, float]],
+    schedulers: Sequence[Any],
+    replaced: Container[int],
 ) -> Iterator[None]:
     """Update the rates of `groups` after the block has edited them or their schedulers.
 
@@ -32,11 +35,12 @@ def recomputing_rates(
         groups: The affected parameter groups.
         bases: The old and the new base rate of those whose base changes, by `id()`.
         schedulers: All schedulers of those groups, including nested ones.
+        replaced: The `id()` of those that have loaded the state of another class.
     """
     children = {id(child) for each in schedulers for child in getattr(each, "_schedulers", ())}
     roots = [each for each in schedulers if id(each) not in children]
     current = [float(group["lr"]) for group in groups]
-    before = [[_saved_rates(leaf) for leaf in _active(root)] for root in roots]
+    before = [[_saved_rates(leaf, is_replaced=id(leaf) in replaced) for leaf in _active(root)] for root in roots]
     yield
     after = [[_evaluate(leaf) for leaf in _active(root)] for root in roots]
     known = [pair for pair in zip(before, after, strict=True) if all(pair[0]) and all(pair[1])]
@@ -74,9 +78,9 @@ def _has_closed_form(scheduler: Any) -> bool:
     return hasattr(scheduler, "_get_closed_form_lr") and type(scheduler).get_lr.__module__ == lr_scheduler.__name__
 
 
-def _saved_rates(scheduler: Any) -> dict[int, float]:
+def _saved_rates(scheduler: Any, *, is_replaced: bool) -> dict[int, float]:
     """Return what the saved schedule alone has made of the rates. Its functions may have been edited since."""
-    has_closed_form = _has_closed_form(scheduler)
+    has_closed_form = _has_closed_form(scheduler) and not is_replaced
     return _by_group(scheduler, scheduler._get_closed_form_lr() if has_closed_form else vars(scheduler).get("_last_lr"))
 
 

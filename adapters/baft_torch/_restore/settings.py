@@ -66,6 +66,11 @@ class Setting:
         return self.kind == "option" and self.key == "lr"
 
     @property
+    def is_class(self) -> bool:
+        """Whether this is the name of a scheduler's class."""
+        return self.kind == "code" and self.key == "class"
+
+    @property
     def names(self) -> set[str]:
         """The names that select it in `resume(keep=)`."""
         return {self.key, self.argument} - {""}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from functools import partial
+from itertools import permutations
 from math import cos
 from types import SimpleNamespace
 from typing import Any
@@ -122,6 +123,12 @@ def test_an_edit_gives_the_rates_of_a_run_that_had_it(kind: str, edit: dict[str,
     again = Script(kind, **edit).resume(edited.save())
     assert not again.events
     assert again.train(3) == pytest.approx(expected[24:], rel=1e-9)
+
+
+@pytest.mark.parametrize(("old", "new"), list(permutations(["step", "linear", "cosine", "restarts", "custom"], 2)))
+def test_another_scheduler_gives_the_rates_of_a_run_that_had_it(old: str, new: str) -> None:
+    edited = Script(new).resume(Script(old).resume().save(3))
+    assert edited.train(4) == pytest.approx(Script(new).train(7)[9:], rel=1e-9)
 
 
 @pytest.mark.parametrize("kind", [kind for kind in SCHEDULERS if kind != "closure"])
