@@ -85,7 +85,8 @@ def test_resumes_a_generation_that_spans_accumulated_steps(trainers: Trainers) -
 def test_resharding_keeps_the_reference_model_and_reports_lost_completions(trainers: Trainers) -> None:
     trainers.run(trainer="grpo", world=2, kill=5).check_killed()
     args = {"ignore_data_skip": True, "max_steps": 5}
-    run = trainers.run(trainer="grpo", args=args, enable={"reshard": True}).check()
+    env = {"BAFTD_ACCEPT": "other_experiment"}  # the lower limit leaves no step, and changes the schedule
+    run = trainers.run(trainer="grpo", args=args, enable={"reshard": True}, env=env).check()
     assert "are generated again" in run.output
     expected = trainers.reference(trainer="grpo", world=2, stop=5)
     assert run.reports[0]["result"]["reference"] == expected["reference"]
