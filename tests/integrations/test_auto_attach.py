@@ -487,18 +487,19 @@ def test_baftd_run(run_dirs: RunDirs, name: str, launcher: str, scenario: dict[s
     def run(directory: str, prefix: list[str], kill_at: str) -> str:
         (run_dirs.base / directory).mkdir()
         command = [*prefix, *launcher_command(launcher), str(SCRIPTS / f"{name}_script.py")]
-        log = run_dirs.base / f"{directory}.log"
-        with log.open("wb") as out:
-            code = subprocess.call(
-                command,
-                cwd=run_dirs.base / directory,
-                env=env | {"KILL_AT": kill_at},
-                stdout=out,
-                stderr=out,
-                timeout=800,
-            )
-        assert code == 0, log.read_text()[-8000:]
-        return log.read_text()
+        # Lightning's rank 0 does not wait for the other ranks, but the pipe stays open until they have ended.
+        ended = subprocess.run(
+            command,
+            cwd=run_dirs.base / directory,
+            env=env | {"KILL_AT": kill_at},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=800,
+            check=False,
+        )
+        assert ended.returncode == 0, ended.stdout[-8000:]
+        return ended.stdout
 
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable)).start(timeout=180):
         baftd_run = [sys.executable, "-m", "baftd.cli.main", "run", "--auto-attach", "--job=gpt", "--max-restarts=1"]

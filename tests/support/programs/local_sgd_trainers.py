@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 import torch._dynamo
@@ -18,6 +18,7 @@ SAMPLES = list(torch.randn(40, 8, generator=torch.Generator().manual_seed(0)))
 
 
 class Model(nn.Sequential):
+    baft_state: ClassVar = {"passes": "cache"}  # it counts those of one launch
     passes = 0
 
     def __init__(self) -> None:
