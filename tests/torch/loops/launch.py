@@ -114,11 +114,14 @@ def _execute(source: str, records: Path, job: str, failure: Failure | None) -> i
         file.write(json.dumps(values) + "\n")
 
     def reached(step, place):
-        if failure is None or failure.how == "finish" or (step, place) != (failure.step, failure.place):
+        nonlocal failure
+        # After SIGTERM, the previous launch may have trained and saved the step of this failure.
+        if failure is None or failure.how == "finish" or place != failure.place or step < failure.step:
             return
-        if failure.how == "raise":
+        how, failure = failure.how, None
+        if how == "raise":
             raise Crash
-        os.kill(os.getpid(), signal.SIGKILL if failure.how == "kill" else signal.SIGTERM)
+        os.kill(os.getpid(), signal.SIGKILL if how == "kill" else signal.SIGTERM)
 
     attach = partial(baft_torch.attach, job=job) if job else lambda *_, **__: WithoutBaftd()
     variables = {"__name__": "__main__", "attach": attach, "record": record, "reached": reached}
