@@ -62,6 +62,8 @@ FURTHER_CASES = {
     "a_filtered_split_keeps_its_length",
     "a_weighted_sampler_that_cannot_be_repeated_is_reported",
     "the_real_device_queue_gets_the_seed",
+    "splits_of_all_sources_stay_the_same",
+    "a_split_leaves_an_inner_dataset_reshuffling",
 }
 """Checks that run only with --full, because a cheaper one covers their mechanism."""
 

@@ -75,9 +75,9 @@ def report_mismatch(pipeline: Pipeline, position: int, trained: int, log: Logger
 
 
 def report_unseeded_sampler(trained: int, log: Logger) -> None:
-    """Say that a resumed run draws its samples anew."""
+    """Say that a resumed run draws other samples."""
     note = (
-        "the samples are drawn anew, because a WeightedRandomSampler with a seed would repeat them in every epoch. "
+        "the samples are drawn again, because a WeightedRandomSampler with a seed would repeat them in every epoch. "
         "Without data sinking, .repeat(), .shuffle() and set_fast_recovery(False), a restart draws the same ones"
     )
     log.warning("other_draws", step=trained, note=note)

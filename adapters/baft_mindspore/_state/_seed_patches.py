@@ -60,7 +60,7 @@ def _watch_splits(reader_class: Any) -> None:
 
     @wraps(create)
     def seed_and_create(reader: Any, dataset: Any, *args: Any, **kwargs: Any) -> None:
-        with DATA_SEED.fixed() if DATA_SEED.chosen is not None and is_split(dataset) else ExitStack():
+        with DATA_SEED.fixed() if is_split(dataset) else ExitStack():
             create(reader, dataset, *args, **kwargs)
 
     reader_class.__init__ = seed_and_create

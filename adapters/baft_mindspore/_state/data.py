@@ -17,7 +17,6 @@ from baft_client.process._data_restore import restoring_data
 from baft_client.process._pauses import pause_while, reading
 from baft_mindspore._state import seeds
 from baft_mindspore._state._data_warnings import (
-    DataLog,
     report_new_iterator,
     report_reread,
     report_unseeded_sampler,
@@ -56,7 +55,7 @@ class DataPosition:
         self.epoch_steps = 0
         self.initial_rng: dict[str, Any] = {}
         """Python's and NumPy's random state when the first batch was read."""
-        self._log = DataLog(log, policy)
+        self._log = log
         self._policy = policy
         self._name = name
         self._named: dict[str, DataPosition] = {}
@@ -306,9 +305,7 @@ class DataPosition:
             stride = 0
         if reread:
             report_reread(pipeline, reread, self._log)
-        iterator_seeds = IteratorSeeds(pipeline, self._name, cursor.begin, sinks=True)
-        if resumes and iterator_seeds.is_lost:
-            report_unseeded_sampler(cursor.trained, self._log)
+        iterator_seeds = self._seed_iterators(pipeline, cursor, resumes=resumes, sinks=True)
         if resumes and pipeline.runs_user_code:
             report_unverified(pipeline, position, "data sinking hides the batches from baftd", self._log)
             if not stride and self.initial_rng:
@@ -403,14 +400,19 @@ class DataPosition:
         may_rewind = pipeline.runs_user_code and cursor.trained > cursor.begin
         initial_rng = self.initial_rng if may_rewind else {}
         call = self._call_of(cursor.trained + 1)
-        iterator_seeds = IteratorSeeds(pipeline, self._name, cursor.begin)
+        iterator_seeds = self._seed_iterators(pipeline, cursor, resumes=resumes, sinks=False)
         if resumes and iterator_seeds.is_lost:
-            report_unseeded_sampler(cursor.trained, self._log)
             cursor = cursor._replace(digests=())
         return Reader(
             pipeline, iterator_seeds, cursor, options, initial_rng, self._record, self._log,
             stays_open=keep, resumes=resumes, call=call, is_replay_short=self._can_replay(cursor),
         )  # fmt: skip
+
+    def _seed_iterators(self, pipeline: Pipeline, cursor: Cursor, *, resumes: bool, sinks: bool) -> IteratorSeeds:
+        iterator_seeds = IteratorSeeds(pipeline, self._name, cursor.begin, sinks=sinks)
+        if resumes and iterator_seeds.is_lost:
+            report_unseeded_sampler(cursor.trained, self._log)
+        return iterator_seeds
 
     def _warn_if_corrected(self, pipeline: Pipeline, cursor: Cursor) -> None:
         if pipeline.stride(cursor.epoch) != pipeline.size:

@@ -48,7 +48,8 @@ class _DataSeed:
             return self._chosen if is_applied or seed in (UNSET, self._chosen) else None
 
     @property
-    def _has_split(self) -> bool:
+    def _is_pinned(self) -> bool:
+        """Return True if the chosen seed must stay set, because a split's source reads it in every epoch."""
         return self._resting == self._chosen
 
     def choose(self, attempt_id: str) -> None:
@@ -65,7 +66,7 @@ class _DataSeed:
         """Return the items that a checkpoint's RNG state gets."""
         if (chosen := self.chosen) is None:
             return {"data_seed": int(_config.get_seed())}
-        return {"data_seed": chosen if self._has_split else UNSET, "chosen_data_seed": chosen}
+        return {"data_seed": chosen if self._is_pinned else UNSET, "chosen_data_seed": chosen}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Restore the result of `capture`."""
@@ -80,7 +81,7 @@ class _DataSeed:
     def hold(self, seed: int) -> None:
         """Leave `seed` set from now on, unless a split needs the chosen one."""
         with self._lock:
-            if not self._has_split:
+            if not self._is_pinned:
                 self._resting = seed
             if not self._is_creating:
                 self._apply(self._resting)
@@ -107,18 +108,21 @@ class _DataSeed:
         if not self._lock.acquire(blocking=False):  # the thread that needs the seed may be waiting for this one
             return
         try:
-            if self.chosen is not None and not self._is_creating and not self._has_split:
+            if self.chosen is not None and not self._is_creating and not self._is_pinned:
                 _config.set_seed(UNSET)
         finally:
             self._lock.release()
 
     @contextmanager
     def fixed(self) -> Iterator[None]:
-        """Set the chosen seed in this block, whichever seed this thread or worker has. Other threads wait."""
+        """Set the chosen seed in this block, unless the script has set one. Other threads wait.
+
+        Unlike `replaced`, it may be nested in any other scope, and keeps a worker's own seed.
+        """
         with self._lock, ExitStack() as undo:
-            if self._chosen is not None:
+            if (chosen := self.chosen) is not None:
                 undo.callback(_config.set_seed, _config.get_seed())
-                _config.set_seed(self._chosen)
+                _config.set_seed(chosen)
             yield
 
     def _apply(self, seed: int) -> None:

@@ -14,7 +14,8 @@ MindSpore has one seed for the whole process. Most operations read it when the i
 processes before the first batch. `SubsetRandomSampler` reads it in every epoch too, and gets an iterator for each if
 possible. Otherwise, and for the sources that shuffle their files, one seed stays set.
 
-`Dataset.split()` needs one seed in all its iterators, so a job that trains on one is like a seeded job.
+All iterators over a `Dataset.split()` need the same seed. If its source reads the seed in every epoch, that seed stays
+set, and the job is like a seeded one.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ class IteratorSeeds:
         self._pipeline = pipeline
         self._key = f"{name}/{begin}"
         self._seed = DATA_SEED.chosen
+        self._is_split = is_split(pipeline.dataset)
         self._held: int | None = None
         self._seeds_passes = False
         if self._seed is None:
@@ -69,7 +71,7 @@ class IteratorSeeds:
         can_reopen = not (sinks or pipeline.always_rereads or pipeline.repeats)
         is_weighted = bool(pipeline.samplers_of(ds.WeightedRandomSampler))
         shuffles_subset = bool(pipeline.samplers_of(ds.SubsetRandomSampler))
-        if is_split(pipeline.dataset):
+        if self._is_split and (is_weighted or shuffles_subset or pipeline.shuffles_files):
             DATA_SEED.hold(self._seed)
             self._seed = None
         elif (is_weighted or shuffles_subset) and can_reopen:
@@ -127,6 +129,8 @@ class IteratorSeeds:
 
     def _seed_of(self, epochs: range) -> int:
         assert self._seed is not None
+        if self._is_split:
+            return self._seed
         first_epoch = 0 if self._pipeline.continues_first_iterator else epochs.start
         # Skipping to a later epoch of the call must shuffle the files as reading did.
         if self._held is not None and (first_epoch == 0 or len(epochs) > 1):

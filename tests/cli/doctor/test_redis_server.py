@@ -141,7 +141,7 @@ def test_a_tls_connection_closes_without_the_servers_answer(run_dirs, tls_server
 
 
 def test_tls(run_dirs, tls_server, tmp_path):
-    """The server is believed where `redis_ca` names its certificate, and only there."""
+    """The server is trusted only if `redis_ca` names its certificate."""
     _, url, certificate = tls_server
     found = by_name(check_redis(run_dirs.settings(redis=url, redis_ca=certificate)))
     assert (found["redis"].state, found["encryption"].text) == ("ok", "TLS")

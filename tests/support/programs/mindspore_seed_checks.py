@@ -22,6 +22,7 @@ from mindspore.train import LambdaCallback, Model
 
 from baft_mindspore import BaftCallback, attach
 from baft_mindspore._state._pipeline import Pipeline
+from baft_mindspore._state.aux_state import reshard_aux_state
 from baft_mindspore._state.data_seed import DATA_SEED, UNSET
 from baft_mindspore._state.iterator_seeds import IteratorSeeds
 from baft_mindspore._state.split import SplitWatch
@@ -168,7 +169,7 @@ def check_a_weighted_sampler_that_cannot_be_repeated_is_reported() -> None:
     with Logged() as log:
         epochs = launch(partial(loop, totals=[EPOCHS]), shuffled, [1])
     assert len({tuple(sorted(epoch)) for epoch in epochs}) == EPOCHS
-    assert "drawn anew" in log.text
+    assert "drawn again" in log.text
 
 
 def check_eager_transforms_treat_samples_differently() -> None:
@@ -211,6 +212,48 @@ def check_a_split_stays_the_same() -> None:
     new_process()
     assert not loop("split", partial(split, 0), -1)
     assert set(samples(next(iter(split(1).batch(ROWS))))) == set(range(ROWS)) - first
+
+
+def check_a_split_leaves_eager_transforms_random() -> None:
+    def build() -> Any:
+        return numbers(shuffle=False).split([0.5, 0.5])[0].map(crop_eagerly)
+
+    first, *_ = launch(partial(loop, totals=[EPOCHS]), build)
+    assert len(set(first[:BATCH])) > BATCH // 2, first
+
+
+def check_a_split_leaves_an_inner_dataset_reshuffling() -> None:
+    def build() -> Any:
+        return dataset.zip((numbers(shuffle=False).split([0.5, 0.5])[0].rename("x", "y"), nested())).project("x")
+
+    expect_fresh_and_exact(partial(loop, totals=[EPOCHS]), build)
+
+
+def check_splits_of_all_sources_stay_the_same() -> None:
+    def rows() -> Any:
+        return dataset.NumpySlicesDataset(np.arange(ROWS), "x", shuffle=False)
+
+    def folder() -> Any:
+        for number in range(ROWS):
+            Path("folder", f"{number:03}").mkdir(parents=True, exist_ok=True)
+            Path("folder", f"{number:03}", "image.jpg").write_bytes(b"undecoded")
+        return dataset.ImageFolderDataset("folder", shuffle=False)
+
+    def mapped() -> Any:
+        return rows().map(lambda x: x, num_parallel_workers=1)
+
+    def split(source: Build, part: int) -> Any:
+        data = source().split([0.5, 0.5])[part]
+        return data.project(data.get_col_names()[-1])
+
+    scripts = (loop, partial(loop, totals=[EPOCHS]), train, partial(train, calls=1))
+    with tempfile.TemporaryDirectory() as directory:
+        os.chdir(directory)
+        for script, source in itertools.product(scripts, (rows, folder, mapped)):
+            first, *later = map(set, launch(script, partial(split, source, 0), [1, 4]))
+            assert later == [first, first], (script, source)
+            held_out = samples(next(iter(split(source, 1).batch(ROWS))))
+            assert set(held_out) == set(range(ROWS)) - first, (script, source)
 
 
 def check_a_split_outside_the_pipeline_stays_the_same() -> None:
@@ -262,6 +305,12 @@ def check_the_real_device_queue_gets_the_seed() -> None:
 
     DATA_SEED.choose("1234567")
     assert send(0) == send(0) != send(STEPS)
+
+
+def check_resharding_keeps_the_epoch_that_selects_the_seed() -> None:
+    trees = {rank: {"reader": {"stop": {}, "call": {"epoch": 2, "rng": {"rank": rank}}}} for rank in range(2)}
+    aux_state, _ = reshard_aux_state(trees, step=9, world=4)
+    assert aux_state.position.reader["call"] == {"epoch": 2, "rng": {}}
 
 
 def check_the_golden_seed_and_split_load() -> None:
