@@ -102,6 +102,7 @@ def test_the_page_and_status_give_one_account_on_every_node(job):
                 assert all(text in shown for one in entries for text in (one["reason"], one["action"]))
             assert browser.evaluate("return document.getElementById('injected')") is None
             assert browser.evaluate("return document.documentElement.scrollWidth") <= 390
+            assert browser.evaluate("return [account, roles].every((one) => one.scrollWidth <= one.clientWidth)")
         assert first.baftd("cancel", "--job=j", timeout=90).code == 0
         assert [run.wait() for run in runs] == [125] * 3
         browser.wait_for_text("#jobs", "Canceled")

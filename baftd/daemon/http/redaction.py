@@ -22,16 +22,24 @@ __all__ = ["Redactor", "known_secrets"]
 REPLACEMENT = "[redacted]"
 MIN_SECRET_LENGTH = 4
 """Replacing shorter values would make messages unreadable, and reveal the value."""
-_SECRET_NAME = re.compile(r"SECRET|TOKEN|PASSW|_KEY(?:_ID)?$|CONNECTION_STRING", re.IGNORECASE)
+_SECRET_NAME = re.compile(r"SECRET|TOKEN(?!IZ)|PASSW|_KEY(?:_ID)?$|CONNECTION_STRING", re.IGNORECASE)
+_MAX_COUNT_DIGITS = 15
 _URL_USER = re.compile(r"(?<=://)[^\s/]*@")
 _URL_QUERY = re.compile(r"(://[^\s?]{0,2048}\?)\S+")
 _REDIS_ARGUMENTS = re.compile(r"(?<=with args beginning with:).*")
 """A Redis server that does not know a command, such as AUTH, quotes the start of its arguments."""
 
 
+def _holds_secret(name: str, value: str) -> bool:
+    is_location = name.upper().endswith(("_FILE", "_PATH", "_DIR"))
+    is_switch = value.lower() in ("true", "false")
+    is_token_count = "TOKEN" in name.upper() and value.isdigit() and len(value) <= _MAX_COUNT_DIGITS
+    return bool(_SECRET_NAME.search(name)) and not (is_location or is_switch or is_token_count)
+
+
 def known_secrets(settings: Settings, environ: Mapping[str, str]) -> Iterator[str]:
     """Yield the passwords in the settings, and the values of variables whose names suggest a credential."""
-    yield from (value for name, value in environ.items() if _SECRET_NAME.search(name))
+    yield from (value for name, value in environ.items() if _holds_secret(name, value))
     sentinel = parse_sentinel_url(settings.redis)  # `urlsplit` can reject a list of hosts
     url = urlsplit(sentinel.server_url(*sentinel.sentinels[0]) if sentinel else settings.redis)
     yield from (url.password or "", unquote(url.password or ""))

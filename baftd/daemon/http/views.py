@@ -96,14 +96,15 @@ def nodes_view(status: StatusReply) -> Json:
 def jobs_view(
     records: Sequence[JobActivity], remote: Sequence[str], status: StatusReply, redact: Redactor
 ) -> list[Json]:
-    """Describe the running jobs, this node's first, then the others, most recently ended first."""
+    """Describe the jobs that need attention, then the running ones, this node's first, then the recently ended."""
 
     def order(record: JobActivity) -> tuple[bool, bool, float, str]:
         is_running = status.progress[record.name].state in RUNNING_STATES
         return not is_running, record.name in remote, 0.0 if is_running else -(record.ended_at or 0.0), record.name
 
     every = [*records, *(JobActivity(name=name, updated_at=0.0) for name in remote)]
-    return [_job_view(record, status, redact) for record in sorted(every, key=order)]
+    jobs = [_job_view(record, status, redact) for record in sorted(every, key=order)]
+    return sorted(jobs, key=lambda job: not job["needs_attention"])
 
 
 def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Json:
@@ -118,6 +119,7 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
     roles = sorted(
         progress.run.nodes if progress.run else (), key=lambda one: (one.name != status.node, one.role == "member")
     )
+    health = job_health(status, record.name)
     return {
         "name": record.name,
         "roles": [
@@ -126,7 +128,8 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         ],
         "role_counts": Counter(one.label for one in roles),
         "state": progress.outcome or progress.state,
-        "health": job_health(status, record.name),
+        "health": health,
+        "needs_attention": health in ("degraded", "warning") or progress.outcome in ("failed", "vanished"),
         "failure": failure,
         "incident": incident,
         "account": account and _account_view(account, redact),

@@ -132,6 +132,18 @@ def test_secrets_are_redacted(text: str, expected: str, tmp_path: Path) -> None:
     assert Redactor(known_secrets(load_settings(environ=environ, files=()), environ))(text) == expected
 
 
+def test_variables_that_only_mention_a_credential_are_no_secrets() -> None:
+    ordinary = {
+        "TOKENIZERS_PARALLELISM": "false",
+        "TOKENIZER": "bert-base",
+        "MAX_TOKENS": "4096",
+        "HF_HUB_DISABLE_IMPLICIT_TOKEN": "True",
+        "AWS_WEB_IDENTITY_TOKEN_FILE": "/run/identity",
+    }
+    secret = {"HF_TOKEN": "hf_abcd", "API_TOKENS": "abc,def", "PGPASSWORD": "2468", "AUTHTOKEN": "1234567890123456"}
+    assert set(known_secrets(load_settings(environ={}, files=()), ordinary | secret)) - {""} == set(secret.values())
+
+
 def test_secrets_are_found_in_a_sentinel_url_with_ipv6_addresses() -> None:
     url = "redis+sentinel://user:p%40ss@127.0.0.1,[::1]:26379/baftd?ssl_password=for-the-key"
     settings = load_settings(environ={"BAFTD_REDIS": url}, files=())

@@ -20,7 +20,10 @@ export function svg(tag, attributes = {}, ...children) {
 
 /** Set the children of `parent`. Unchanged nodes are kept, so that focus and selected text survive a refresh. */
 export function update(parent, ...children) {
+  const focused = parent.querySelector("a:focus")?.href;
   patchChildren(parent, html("div", {}, ...children));
+  const link = [...parent.querySelectorAll("a")].find(({ href }) => href === focused); // its row may have moved
+  link?.focus({ preventScroll: true });
 }
 
 function patchChildren(current, wanted) {
@@ -50,7 +53,8 @@ export const legendItem = (style, text) => html("span", {}, html("span", { class
 /** Build a table. Each column is [heading, function from a row to the cell's content, CSS classes]. */
 export function table(columns, rows, rowClass = () => "") {
   const headings = columns.map(([heading, , style]) => html("th", { class: style, scope: "col" }, heading));
-  const cells = (row) => columns.map(([, cell, style]) => html("td", { class: style }, cell(row) ?? muted("–")));
+  const blank = () => html("span", { class: "muted blank" }, "–");
+  const cells = (row) => columns.map(([, cell, style]) => html("td", { class: style }, cell(row) ?? blank()));
   return html(
     "table",
     {},

@@ -1,7 +1,7 @@
 // Poll the daemon and render the page. URLs are relative, so the page also works below a proxy's path prefix.
 
 import { badge, byId, html, update } from "./dom.js";
-import { dateTime } from "./format.js";
+import { dateTime, plural } from "./format.js";
 import { OverheadChart } from "./overhead.js";
 import { renderCheckpoints, renderDaemon, renderJob, renderJobs } from "./panels.js";
 import { Timeline } from "./timeline.js";
@@ -34,10 +34,12 @@ async function get(path, query = {}) {
   return response.json();
 }
 
-/** Return the job in the URL. Otherwise stay with the job that is shown, or take the first. */
+const requestedName = () => new URLSearchParams(location.hash.slice(1)).get("job");
+
+/** Return the job that the URL names. If it names none, stay with the job that is shown, or take the first. */
 function selectedJob() {
   const named = (name) => overview.jobs.find((job) => job.name === name);
-  return named(new URLSearchParams(location.hash.slice(1)).get("job")) ?? named(details.job) ?? overview.jobs[0];
+  return requestedName() ? named(requestedName()) : (named(details.job) ?? overview.jobs[0]);
 }
 
 function render() {
@@ -47,6 +49,8 @@ function render() {
   byId("job").hidden = !job;
   renderDaemon(overview);
   renderJobs(overview, job);
+  byId("unknown-job").hidden = Boolean(job) || !requestedName();
+  update(byId("unknown-job"), `This node knows no recent job named "${requestedName()}".`);
   if (!job) return;
   if (details.job !== job.name) details = { job: job.name };
   renderJob(job, overview);
@@ -64,7 +68,7 @@ async function refresh() {
   if (job) {
     const paths = ["timeline", "history", "checkpoints"];
     const replies = await Promise.all(paths.map((path) => get(path, { job })));
-    if (job === selectedJob().name)
+    if (job === selectedJob()?.name)
       details = { job, ...Object.fromEntries(paths.map((path, at) => [path, replies[at]])) };
   }
 }
@@ -76,12 +80,17 @@ function describeFailure({ status, message }) {
   return ["Disconnected", "The daemon is not responding."];
 }
 
+function describeTrouble() {
+  const count = overview.jobs.filter((job) => job.needs_attention).length;
+  return count && `${plural(count, "job")} ${count === 1 ? "needs" : "need"} attention`;
+}
+
 function showConnection(error) {
   const [label, problem] = error ? describeFailure(error) : ["Live"];
   update(byId("connection"), badge(label, error ? "bad" : "good"));
   main.classList.toggle("stale", Boolean(error));
   byId("away").hidden = !error;
-  document.title = [error && label, overview?.daemon.node, "baftd"].filter(Boolean).join(" · ");
+  document.title = [error ? label : describeTrouble(), overview?.daemon.node, "baftd"].filter(Boolean).join(" · ");
   if (!error) return;
   const since = lastContact && ` This page shows its state at ${dateTime(lastContact)}.`;
   update(byId("away"), html("strong", {}, problem), since, " Reconnecting automatically.");

@@ -161,7 +161,7 @@ function renderRoles({ roles, role_counts: counts }, daemon) {
   const columns = [
     ["Node", (node) => html("span", { title: node.name }, node.name), "name"],
     ["Role", (node) => [stateBadge(node.role), node.name === daemon.node && badge("This node")]],
-    ["Node rank", (node) => optional(node.node_rank, String), "number"],
+    ["Node rank", (node) => optional(node.node_rank, String), "number optional"],
     ["Reason", (node) => node.reason || null, "prose"],
   ];
   byId("roles-card").hidden = !roles.length;
