@@ -70,8 +70,8 @@ def find_bad_state(evidence: Mapping[str, Evidence]) -> BadState | None:
 
 
 def has_recurred(bad: BadState, history: History) -> bool:
-    """Return whether a job has diverged again before it had passed its previous divergence."""
-    return bad.good_step < history.bad_steps.get(bad.job, 0)
+    """Return whether a job has reached the step of its previous divergence, and has failed to pass it."""
+    return bad.good_step < history.bad_steps.get(bad.job, 0) <= bad.step
 
 
 def is_left_to_script(bad: BadState, history: History) -> bool:

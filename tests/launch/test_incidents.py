@@ -195,8 +195,8 @@ def test_an_evicted_node_is_tried_again_before_an_unattended_job_gives_up(unatte
     assert [run.fail(""), run.start(SECOND_CHANCE), run.start()] == [None, None, members]
 
 
-@pytest.mark.parametrize(("good_step", "stops"), [(19, True), (20, False)])
-def test_a_divergence_stops_the_run_only_if_it_has_not_passed_the_previous_one(good_step, stops):
+@pytest.mark.parametrize(("good_step", "stops"), [(13, False), (19, True), (20, False)])
+def test_a_divergence_stops_the_run_only_at_the_step_of_the_previous_one(good_step, stops):
     run = Run("ab", 2, unattended=True)
     for good in (19, good_step):
         assert not run.roster.history.action.stop
