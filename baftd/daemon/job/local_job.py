@@ -40,6 +40,7 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.daemon.job._annotations import AnnotationQueue
 from baftd.daemon.job._attempt_end import AttemptEnd
 from baftd.daemon.job._durable_write import DurableWriter
 from baftd.daemon.job._equality import EqualityMonitor
@@ -62,7 +63,7 @@ from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.margin import slot_margin
 from baftd.daemon.slots.parity_store import ParityStore
 from baftd.daemon.slots.replica_store import ReplicaStore
-from baftd.errors import FormatError, Unreachable
+from baftd.errors import FormatError
 from baftd.memory.arena import JobArena
 from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
@@ -156,7 +157,7 @@ class LocalJob:
             context, machine, self.files, self.apply, self.annotate, self.wait_until, self.durable.request_last_finite,
             is_durable=lambda checkpoint: checkpoint in self.durable.recent,
         )  # fmt: skip
-        self._recording_commit: asyncio.Task[None] | None = None
+        self.annotations = AnnotationQueue(context, name, self.annotate)
         self._trees: tuple[bytes, ...] = ()
         self._generation = 0
         self.verifier = SlotVerifier(
@@ -230,6 +231,7 @@ class LocalJob:
                 self._execute(command)
         self._outbox.advance()
         self._record_first_commit()
+        self.annotations.advance()
         self.durable.advance()
 
     async def wait_until(self, condition: Callable[[], object], timeout: float) -> None:
@@ -251,18 +253,9 @@ class LocalJob:
 
     def _record_first_commit(self) -> None:
         """Record that the job has a checkpoint to lose, so that it never restarts from step 0 automatically."""
-        view, task = self.view, self._recording_commit
-        if view is None or not view.has_own_commit or view.lineage[0].has_committed is not False:
-            return
-        if (task is None or task.done()) and self.context.coordinator.health().serves(self.name):
-            annotation = self._mark_as_committed(view.lineage[0])
-            self._recording_commit = self.context.tasks.start(annotation, f"first commit of {self.name}")
-
-    async def _mark_as_committed(self, epoch: EpochMetadata) -> None:
-        try:
-            await self.annotate(replace(epoch, has_committed=True))
-        except Unreachable as error:  # `_record_first_commit` tries again once the coordinator is back
-            self.log.warning("coordinator_away", why=str(error))
+        view = self.view
+        if view is not None and view.has_own_commit and view.lineage[0].has_committed is False:
+            self.annotations.add(replace(view.lineage[0], has_committed=True))
 
     def record_layout(self, rank: int, record: Record) -> None:
         """Store and journal the layout that a rank registered."""

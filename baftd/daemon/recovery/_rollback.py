@@ -48,7 +48,7 @@ def find_undone_rollback(job: LocalJob, message: Restored) -> UsageError | None:
 def record_own_checkpoints(job: LocalJob) -> None:
     """Record what the script has offered on this node, once the newest attempt trains.
 
-    Training does not wait for this. If it fails, the rollback stays unsettled, which only favors baftd's checkpoints.
+    Training does not wait for this. Until then, the rollback is unsettled, which only favors baftd's checkpoints.
     """
     history = job.machine.history
     head = history.head
@@ -71,4 +71,4 @@ def record_own_checkpoints(job: LocalJob) -> None:
         )
         annotated = replace(annotated, rollback=rollback)
     if annotated != head:
-        job.context.tasks.start(job.annotate(annotated), f"record of the script's checkpoint of {job.name}")
+        job.annotations.add(annotated)

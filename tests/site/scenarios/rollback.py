@@ -231,3 +231,21 @@ for copies, deduplicate in (("full", "never"), ("deduplicated", "always")):
     scenario(name=f"{copies}_replicas_differ_once", nnodes=(2, 2), **spec, steps=15, full=True)(replicas_differ_once)
     scenario(name=f"{copies}_replicas_differ_at_the_end", **spec, steps=6, full=True)(replicas_differ_once)
     scenario(name=f"{copies}_replicas_keep_differing", nodes=[1, 2], **spec, full=True)(replicas_keep_differing)
+
+
+@scenario(nodes=[2], **FLOATS)
+def rollback_is_settled_after_an_outage(site):
+    from baftd.daemon.handlers import rendezvous
+
+    def record_in_outage(job, record=rendezvous.record_own_checkpoints):
+        if site.redis.running:
+            site.redis.kill()
+        record(job)
+
+    site.wait_for_commit("peer")
+    replace(rendezvous, record_own_checkpoints=record_in_outage)
+    expect_rollback(site, "nan", site.step + 2)
+    site.sleep(5)
+    site.redis.start()
+    job = site.nodes[0].service.jobs[JOB]
+    site.wait_until(lambda: job.machine.history.rollback.is_settled, "the record of the script's checkpoint", within=30)
