@@ -22,7 +22,7 @@ from baftd.telemetry import get_logger
 __all__ = ["HEARTBEATS_PER_LEASE", "HeartbeatReply", "NodeRegistry"]
 
 _NODES = "baft:nodes"
-_KEYS = (_NODES, "baft:nodes:seen", "baft:nodes:unsure", "baft:nodes:server", "baft:nodes:log", "baft:nodes:audits")
+_KEYS = (_NODES, *(f"{_NODES}:{name}" for name in ("seen", "unsure", "server", "log", "audits", "clock")))
 HEARTBEATS_PER_LEASE = 3
 """Heartbeats per lease period."""
 _POLL = 0.25
@@ -33,7 +33,7 @@ _ENTRIES_PER_REQUEST = 512
 
 @cache
 def _script() -> Script:
-    parts = ("registry_log", "registry")
+    parts = ("clock", "registry_log", "registry")
     return Script("\n".join((files("baftd.coordination") / "lua" / f"{name}.lua").read_text() for name in parts))
 
 

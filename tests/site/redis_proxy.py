@@ -60,6 +60,8 @@ class RedisProxy:
         """Gets each `Call` as it is answered."""
         self.slowdown = 1.0
         """A factor on the time of every call."""
+        self.clock_offset = 0.0
+        """The seconds by which the server's clock is ahead."""
         self.core = Core()
         self._queue = deque()
         self._server = redis.UnixDomainSocketConnection(path=path, socket_timeout=60, protocol=2)
@@ -144,7 +146,7 @@ class RedisProxy:
     @property
     def script_context(self):
         """The further arguments of an adapted script."""
-        return divmod(round((UNIX_EPOCH + kernel.now) * 1e6), 1_000_000)
+        return divmod(round((UNIX_EPOCH + kernel.now + self.clock_offset) * 1e6), 1_000_000)
 
     def _evaluate(self, connection, command):
         name, text, *arguments = command

@@ -1,7 +1,7 @@
 -- The node registry.
 --
 -- KEYS: node metadata (a hash), each node's last heartbeat (a sorted set), the time until which liveness is
--- uncertain, the run ID of the server that last held the registry, and the two keys of registry_log.lua.
+-- uncertain, the run ID of the server that last held the registry, the two keys of registry_log.lua, and the clock.
 --
 -- ARGV: command, node name, instance ID, metadata (for 'changes', the caller's cursor in the log), lease seconds, the
 -- time ("" for the server's), the grace period, and the server's run ID. The grace period is the seconds within which
@@ -9,11 +9,7 @@
 
 local command, name, incarnation, lease = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[5])
 local grace = tonumber(ARGV[7])
-local now = tonumber(ARGV[6])
-if not now then
-  local time = redis.call('TIME')
-  now = tonumber(time[1]) + tonumber(time[2]) / 1e6
-end
+local now = tonumber(ARGV[6]) or steady_time(KEYS[7])
 
 local known, seen = read_node(name)
 local age = known and now - seen

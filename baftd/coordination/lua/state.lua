@@ -78,10 +78,7 @@ end
 
 local clock = caller.now
 local function now()
-  if not clock then
-    local time = call('TIME')
-    clock = tonumber(time[1]) + tonumber(time[2]) / 1e6
-  end
+  clock = clock or steady_time(KEYS[1])
   return clock
 end
 
