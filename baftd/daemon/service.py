@@ -112,8 +112,8 @@ SIGNAL_ITERATIONS = 3
 
 @dataclass
 class ServiceHooks:
-    """Dependencies that tests replace: the clock, and file operations that fail or kill the process at a chosen
-    point.
+    """Callbacks for the daemon's owner, and dependencies that tests replace: the clock, and file operations that fail
+    or kill the process at a chosen point.
     """
 
     journal_ops: FileOps = field(default_factory=FileOps)
@@ -122,6 +122,9 @@ class ServiceHooks:
     """For the durable directory."""
     clock: Callable[[], float] = time.monotonic
     random_bits: Callable[[], int] = lambda: secrets.randbits(64)
+    on_ready: Callable[[], None] = lambda: None
+    on_stop_request: Callable[[], None] = lambda: None
+    """Called as soon as a signal or a command asks the daemon to stop, which can take long. It may be repeated."""
 
 
 class Service:
@@ -176,6 +179,7 @@ class Service:
             self._record_last_steps()
             await self._start_up(server)
             self._systemd.ready(self._describe)
+            self.hooks.on_ready()
             if self._sigterm_pending:
                 self._on_sigterm()
             await self._receive()
@@ -534,6 +538,7 @@ class Service:
         second SIGTERM stops the daemon without waiting for them, unless it arrives within `NOTICE_GRACE`: `su` and
         container init processes forward signals even when the whole process group has already received them.
         """
+        self.hooks.on_stop_request()
         now = self.hooks.clock()
         self._sigterm_pending = self._restart.is_set() or not self._jobs_reopened.is_set()
         if self._sigterm_pending:
@@ -553,6 +558,7 @@ class Service:
 
     def stop(self, *, force: bool = False) -> None:
         """Make `serve` return soon. With `force`, abort running durable writes."""
+        self.hooks.on_stop_request()
         self._stop.set()
         if force:
             self._forced.set()

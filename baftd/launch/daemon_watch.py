@@ -1,4 +1,8 @@
-"""Keep a daemon running for the duration of `baftd run`."""
+"""Provide the daemon that `baftd run` needs.
+
+A daemon that dies is brought back by its owner: its `Reviver` or a service manager. A run starts a daemon only if it
+has none, at its beginning or after the owner has had its turn.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +24,14 @@ __all__ = ["DaemonWatch"]
 
 CHECK_INTERVAL = 0.5
 OWNER_DELAY = 10.0
-"""Seconds for which a service manager, or an operator who has stopped the daemon, can start the next one first."""
+"""Seconds for which the daemon's owner, or an operator who has stopped it, can start the next one first."""
 MAX_RETRY_DELAY = 60.0
 _COMPARED = {name for name, each in SETTINGS.items() if each.reader in ("daemon", "both")} - {"run_dir", "shm_dir"}
 """The daemon's settings, without the directories that a trainer's container may mount under other paths."""
 
 
 class DaemonWatch:
-    """Starts a daemon if none is running, and replaces it with one that has the same settings if it exits.
+    """Starts a daemon if none is running, and another with the same settings if that one does not return.
 
     Its thread also reaps all children of this process, which as PID 1 include every orphan in the container.
 
@@ -166,9 +170,7 @@ class DaemonWatch:
 
     def _recover(self) -> None:
         """Wait until a daemon is running again, and start one if nobody else does."""
-        crashed = os.path.exists(self._settings.socket)  # a daemon that stops removes its socket
-        plan = "a new one will be started if the job continues" if self._can_replace else "waiting for it to return"
-        self._report(f"the daemon has {'died' if crashed else 'stopped'}; {plan}. No snapshots are taken until then.")
+        self._report("the daemon is gone. No snapshots are taken until one is running again.")
         lost_at, retry_at, delay = time.monotonic(), 0.0, 1.0
         has_met_other_protocol = False
         while not self._sleep():
@@ -177,8 +179,8 @@ class DaemonWatch:
                     self._adopt()
                     self._report(f"the daemon is back (pid {status.pid}).")
                     return
-                is_unowned = self._is_detached and (crashed or self._needed.is_set())
-                start_at = max(retry_at, lost_at + (0.0 if is_unowned else OWNER_DELAY))
+                is_urgent = self._is_detached and self._needed.is_set()
+                start_at = max(retry_at, lost_at + (0.0 if is_urgent else OWNER_DELAY))
                 is_due = self._can_replace and time.monotonic() >= start_at and not self.is_dispensable()
                 if is_due and not self._is_listening():
                     status, started = self._spawn()

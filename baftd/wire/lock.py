@@ -11,7 +11,7 @@ from pathlib import Path
 from baftd.errors import TryAgain, UsageError
 from baftd.system.procfs import leads_to
 
-__all__ = ["DaemonLock"]
+__all__ = ["DaemonLock", "recorded_pid"]
 
 
 class DaemonLock:
@@ -39,13 +39,13 @@ class DaemonLock:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            holder = _holder(fd)
             os.close(fd)
             if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
                 raise UsageError(
                     f"the lock file {path} cannot be locked: {error.strerror}.",
                     hint="Set --run-dir or BAFTD_RUN_DIR to a local file system.",
                 ) from error
+            holder = f"process {pid}" if (pid := recorded_pid(path)) else "another process"
             raise TryAgain(
                 f"a daemon is already running here: {holder} holds {path}.",
                 hint="Use it, stop it with `baftd stop`, or give this one another directory with --run-dir.",
@@ -74,6 +74,11 @@ class DaemonLock:
             self._fd = -1
 
 
-def _holder(fd: int) -> str:
-    text = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
-    return f"process {text}" if text.isdigit() else "another process"
+def recorded_pid(path: Path) -> int | None:
+    """Return the process that holds a lock file or has died with it, or None if the file is empty or unreadable."""
+    try:
+        with path.open("rb") as file:
+            text = file.read(32).strip()
+    except OSError:
+        return None
+    return int(text) if text.isdigit() else None

@@ -93,8 +93,8 @@ def demo(nodes: Nodes, runs: list[Run]) -> None:
     at = completed_steps(run)
     run.wait_for_step(at + 10, 60.0)
     echo(f"      kill -9 {pid} ({b}) after step {at}; step {completed_steps(run)} completed without it")
-    nodes.baftd(b, "start")
-    echo(f"      baftd start; step {wait_committed(nodes, run, b, completed_steps(run))} is committed on all nodes")
+    nodes.baftd(b, "start")  # It comes back by itself, so this only waits for it.
+    echo(f"      it is back; step {wait_committed(nodes, run, b, completed_steps(run))} is committed on all nodes")
     complete = kill_all(run)
     run = train("after daemon failure", FOREVER, spread, runs)
     first = check_resumed(run, complete)

@@ -16,6 +16,7 @@ from collections.abc import Callable
 import pytest
 
 from baft_client.snapshot.audit import POSTPONED_SNAPSHOTS
+from baftd.launch.daemon import query_daemon
 from baftd.system.processes import find_process
 from baftd.wire.messages import StopRequest
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
@@ -212,10 +213,13 @@ def test_a_dead_daemon_is_replaced_with_its_settings(launch: Launch, run_dirs: R
     run = launch(trainer(until=str(done)), "--durable-keep=2")
     run.wait_for("training")
     assert "keeps durable_keep=7 (requested: 2)" in run.output
-    os.kill(daemon_pid(run_dirs), signal.SIGKILL)
-    run.wait_for_text("started a new daemon")
+    first = daemon_pid(run_dirs)
+    os.kill(first, signal.SIGKILL)
+    wait_until(lambda: query_daemon(run_dirs.settings()), "the next daemon", timeout=TIMEOUT)
+    assert daemon_pid(run_dirs) != first
     done.touch()
     assert run.wait() == 0
+    assert "started a new daemon" not in run.output
     assert len(run.events("resumed")) == 1
     assert durable_steps(run_dirs)[-1] >= 3
 

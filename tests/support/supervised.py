@@ -111,9 +111,9 @@ def daemon_pid(dirs: RunDirs) -> int:
 
 
 def kill_background_daemon(dirs: RunDirs) -> None:
-    """Kill the daemon that `baftd run` has left running, if any."""
+    """Kill the daemon that `baftd run` has left running, if any, together with its reviver."""
     for pid in processes_with("BAFTD_RUN_DIR", str(dirs.run)):
         with contextlib.suppress(OSError):  # it has just exited
             if b"--detached" in Path(f"/proc/{pid}/cmdline").read_bytes():
-                os.kill(pid, signal.SIGKILL)
+                os.killpg(os.getpgid(pid), signal.SIGKILL)
                 wait_until(lambda pid=pid: find_process(pid) is None, "the daemon's exit")  # type: ignore[misc]

@@ -1,8 +1,8 @@
 """Start the daemon on this node and wait until it is ready.
 
-The daemon runs in the background and logs to `baftd.log` in the run directory, unless --foreground
-is given. If a daemon is already running, the command exits with 0, or with 5 if that daemon has
-different settings.
+The daemon runs in the background, logs to `baftd.log` in the run directory and comes back if it
+dies, unless --foreground is given. If a daemon is already running, the command exits with 0, or
+with 5 if that daemon has different settings.
 """
 
 from __future__ import annotations
@@ -62,27 +62,54 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _serve(settings: Settings, *, detached: bool) -> int:
-    from baftd import telemetry
-
     os.umask(0o077)
-    with contextlib.suppress(OSError):
-        Path("/proc/self/comm").write_text("baftd")  # the name that `pgrep` and `top` show
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each rank needs several descriptors
+    if detached:
+        _serve_detached(settings)
+        return 0
+    _set_up_process(settings, detached=False)
+    from baftd.daemon.service import run_daemon
+
+    run_daemon(settings)
+    return 0
+
+
+def _serve_detached(settings: Settings) -> None:
+    os.chdir("/")  # do not keep a file system busy
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # keep running after the user logs out
+    for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU):
+        signal.signal(number, signal.SIG_IGN)  # schedulers send their warning to every process of a job
+    from baftd.daemon.service import ServiceHooks, run_daemon
+    from baftd.launch.reviver import Reviver
+    from baftd.telemetry import get_logger
+
+    def serve() -> None:
+        _set_up_process(settings, detached=True)
+        if reviver.deaths:
+            get_logger("daemon").warning("revived", deaths=reviver.deaths)
+        run_daemon(settings, ServiceHooks(on_ready=reviver.arm, on_stop_request=reviver.dismiss), detached=True)
+
+    def report_crash_loop() -> None:
+        _set_up_process(settings, detached=True)
+        hint = "Fix the cause that this log or `dmesg` shows, and run `baftd start`."
+        get_logger("daemon").error("not_revived", deaths=reviver.deaths, hint=hint)
+
+    reviver = Reviver(settings.socket.with_suffix(".lock"), report_crash_loop)
+    reviver.run(serve)
+
+
+def _set_up_process(settings: Settings, *, detached: bool) -> None:
+    """Name the process and start its log, which has a thread."""
+    from baftd import telemetry
+
+    with contextlib.suppress(OSError):
+        Path("/proc/self/comm").write_text("baftd")  # the name that `pgrep` and `top` show
     path = log_path(settings) if detached else None
     is_interactive = not detached and os.isatty(2) and settings.origin("log_format") == "default"
     log_format = "text" if is_interactive else settings.log_format
     telemetry.configure(level=settings.log_level, format=log_format, path=path, background=True)
-    if detached:
-        os.chdir("/")  # do not keep a file system busy
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # keep running after the user logs out
-        for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU):
-            signal.signal(number, signal.SIG_IGN)  # schedulers send their warning to every process of a job
-    from baftd.daemon.service import run_daemon
-
-    run_daemon(settings, detached=detached)
-    return 0
 
 
 # ---------------------------------------------------------------- spawning the daemon

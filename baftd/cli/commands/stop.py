@@ -58,6 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Ask the daemon to stop and wait for it to exit."""
+    from baftd.launch.reviver import cancel_revival
     from baftd.wire.stopping import StopClient
 
     settings = resolve_settings(arguments)
@@ -70,6 +71,7 @@ def run(arguments: argparse.Namespace) -> int:
         except Unreachable:
             if not connection.daemon_absent:
                 raise
+            cancel_revival(settings.socket.with_suffix(".lock"))
             print_line(f"baftd is not running in {settings.run_dir}.")
             return 0
         if not arguments.force:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,8 +15,11 @@ from typing import Any
 import pytest
 
 from baftd import __version__
+from baftd.launch.daemon import query_daemon
+from baftd.launch.reviver import MAX_REVIVALS
 from scripts.harness.daemon import Daemon, RunDirs, processes_with, wait_until
 from scripts.harness.redis_server import RedisServer
+from tests.support.supervised import daemon_pid
 
 
 class Shell:
@@ -117,11 +121,92 @@ def test_json_log(shell: Shell) -> None:
         assert {"time", "level", "room", "event"} <= set(json.loads(line))
 
 
+def kill_and_await_next(dirs: RunDirs) -> int:
+    first = daemon_pid(dirs)
+    os.kill(first, signal.SIGKILL)
+    wait_until(lambda: (status := query_daemon(dirs.settings())) and status.pid != first, "the next daemon", timeout=30)
+    return daemon_pid(dirs)
+
+
+def await_no_process(dirs: RunDirs) -> None:
+    wait_until(lambda: not processes_with("BAFTD_RUN_DIR", str(dirs.run)), "no process is left", timeout=30)
+
+
 @pytest.mark.slow
+def test_a_killed_daemon_comes_back_with_its_settings(shell: Shell) -> None:
+    (shell.cwd / "baftd.toml").write_text(f'durable_dir = "{shell.dirs.durable}"\n')
+    assert shell("start").returncode == 0
+    (shell.cwd / "baftd.toml").unlink()
+    for _ in range(2):
+        pid = kill_and_await_next(shell.dirs)
+    assert shell.status()["durable_dir"] == str(shell.dirs.durable)
+    assert Path(f"/proc/{pid}/comm").read_text() == "baftd\n"
+    assert (shell.dirs.run / "baftd.log").read_text().count("event=revived") == 2
+    assert shell("stop").returncode == 0
+    assert processes_with("BAFTD_RUN_DIR", str(shell.dirs.run)) == []
+
+
+@pytest.mark.full
+def test_a_successor_that_cannot_start_is_retried(shell: Shell) -> None:
+    assert shell("start").returncode == 0
+    first, moved = daemon_pid(shell.dirs), shell.dirs.shm.with_suffix(".moved")
+    os.kill(first, signal.SIGSTOP)
+    shell.dirs.shm.rename(moved)
+    try:
+        os.kill(first, signal.SIGKILL)
+        wait_until(lambda: "baftd: " in (shell.dirs.run / "baftd.log").read_text(), "a failed start", timeout=30)
+    finally:
+        moved.rename(shell.dirs.shm)
+    wait_until(lambda: query_daemon(shell.dirs.settings()), "the next daemon", timeout=30)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("how", ["SIGTERM", "SIGINT", "stop_after_death", "run_dir_removed"])
+def test_a_daemon_that_is_not_wanted_stays_down(shell: Shell, how: str) -> None:
+    assert shell("start").returncode == 0
+    pid = daemon_pid(shell.dirs)
+    if how.startswith("SIG"):
+        os.kill(pid, signal.Signals[how])
+    else:
+        (reviver,) = set(processes_with("BAFTD_RUN_DIR", str(shell.dirs.run))) - {pid}
+        os.kill(reviver, signal.SIGSTOP)  # prolongs its delay
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: ended(pid), "the daemon is dead")
+        if how == "stop_after_death":
+            assert shell("stop").returncode == 0
+        else:
+            shutil.rmtree(shell.dirs.run)
+        os.kill(reviver, signal.SIGCONT)
+    await_no_process(shell.dirs)
+
+
+CRASH_LOOP = """
+import os, pathlib, sys
+from baftd.launch import reviver
+reviver.FIRST_DELAY = reviver.MAX_DELAY = 0.0
+def serve():
+    lock = reviver.DaemonLock(pathlib.Path(sys.argv[1]))
+    print(owner.deaths, flush=True)
+    owner.arm()
+    lock.close()
+    os._exit(1)
+owner = reviver.Reviver(pathlib.Path(sys.argv[1]), lambda: print("stays down"))
+owner.run(serve)
+"""
+
+
+@pytest.mark.full
+def test_a_crash_loop_ends(run_dirs: RunDirs) -> None:
+    command = [sys.executable, "-c", CRASH_LOOP, str(run_dirs.base / "lock")]
+    done = subprocess.run(command, env=run_dirs.environ(), capture_output=True, text=True, timeout=60, check=False)
+    assert done.stdout.splitlines() == [*map(str, range(MAX_REVIVALS + 1)), "stays down"], done.stderr
+
+
+@pytest.mark.full
 def test_a_daemon_killed_leaves_nothing_in_the_way(shell: Shell) -> None:
     assert shell("start").returncode == 0
     first = shell.status()["pid"]
-    os.kill(first, signal.SIGKILL)
+    os.killpg(first, signal.SIGKILL)
     wait_until(lambda: ended(first), "the daemon is dead")
     assert shell("status").returncode == 6
     done = shell("start")
@@ -186,7 +271,9 @@ def test_two_starts_at_once(shell: Shell) -> None:
     pid = shell.status()["pid"]
     assert all(f"pid {pid}" in text for text in told)
     wait_until(
-        lambda: processes_with("BAFTD_RUN_DIR", str(shell.dirs.run)) == [pid], "only one daemon is left", timeout=10
+        lambda: len(processes_with("BAFTD_RUN_DIR", str(shell.dirs.run))) == 2,
+        "only one daemon and its reviver are left",
+        timeout=10,
     )
 
 
