@@ -7,7 +7,8 @@
     baftd export --job J --to DIR --format mindspore     one file per rank for load_checkpoint
     baftd export --job J --to DIR --format archive       quantized tables, for baftd import
 
-The job is not changed. Without a daemon, pass --durable-dir or --durable-url.
+The job is not changed. Without a daemon, pass --durable-dir or --durable-url. If a newer step may
+then be in memory, the command fails unless --step or --label selects a checkpoint.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import argparse
 import glob
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from dataclasses import replace
 from functools import cache, partial
@@ -164,7 +165,7 @@ def run(arguments: argparse.Namespace) -> int:
     resolve_label(arguments, source.list_checkpoints)
     try:
         checkpoint, result = source.query(
-            partial(_export_with_daemon, arguments, source), partial(_export_from_tier, arguments)
+            partial(_export_with_daemon, arguments, source), partial(_export_from_tier, arguments, source)
         )
     except Unreachable as error:
         if arguments.epoch is None or arguments.label is not None:
@@ -217,6 +218,11 @@ def _export_shards(
         fetched = partial(line.show, "fetching", unit="bytes")
         with readable_shards(shards, tier, arguments.job, checkpoint, target, fetched) as files:
             return _write(files, checkpoint, arguments, line)
+
+
+def _note_skipped(result: ExportResult, reasons: Iterable[str]) -> ExportResult:
+    """Add the newer checkpoints that cannot be restored to the notes."""
+    return replace(result, notes=(*(f"Skipped {reason}" for reason in reasons), *result.notes))
 
 
 def _prepare_target(name: str) -> Path:
@@ -290,7 +296,7 @@ def _export_with_daemon(arguments: argparse.Namespace, source: CheckpointSource)
 
     if arguments.epoch is not None and _is_durable(arguments, source):
         source.is_direct = True
-        return source.read_tier(partial(_export_from_tier, arguments))  # also reaches an abandoned epoch
+        return source.read_tier(partial(_export_from_tier, arguments, source))  # also reaches an abandoned epoch
     request = RestoreRequest(
         job=arguments.job, step=arguments.step, at_most=arguments.at_most, epoch=arguments.epoch, dry_run=True
     )
@@ -299,7 +305,8 @@ def _export_with_daemon(arguments: argparse.Namespace, source: CheckpointSource)
     settings = source.settings if stored is None else source.settings_for(_tier_root(stored))
     checkpoint, shards = CheckpointId(plan.epoch, plan.step), _planned_shards(plan, arguments.job, settings)
     root = next((_tier_root(shard.path) for shard in shards if not shard.mutable), "")
-    return checkpoint, _export_shards(shards, checkpoint, lambda: _open_tier(settings, root), arguments)
+    result = _export_shards(shards, checkpoint, lambda: _open_tier(settings, root), arguments)
+    return checkpoint, _note_skipped(result, plan.passed_over)
 
 
 def _planned_shards(plan: RestoreReply, job: str, settings: Settings) -> list[ShardLocation]:
@@ -393,7 +400,9 @@ def _is_durable(arguments: argparse.Namespace, source: CheckpointSource) -> bool
 # ---------------------------------------------------------------- without a daemon
 
 
-def _export_from_tier(arguments: argparse.Namespace, reader: DurableReader) -> tuple[CheckpointId, ExportResult]:
+def _export_from_tier(
+    arguments: argparse.Namespace, source: CheckpointSource, reader: DurableReader
+) -> tuple[CheckpointId, ExportResult]:
     """Export a durable checkpoint. If retention deletes it meanwhile, select again."""
     from baftd.convert.shard_files import durable_shards
 
@@ -402,6 +411,8 @@ def _export_from_tier(arguments: argparse.Namespace, reader: DurableReader) -> t
         plan = reader.select(job, step=arguments.step, at_most=arguments.at_most, epoch=arguments.epoch)
         checkpoint = plan.checkpoint
         assert checkpoint is not None
+        if arguments.step is None and arguments.epoch is None:
+            source.check_is_newest(job, checkpoint, arguments.at_most)
         try:
             shards = durable_shards(reader.tier, job, checkpoint)
             result = _export_shards(shards, checkpoint, lambda: reader.tier, arguments)
@@ -415,5 +426,4 @@ def _export_from_tier(arguments: argparse.Namespace, reader: DurableReader) -> t
                     hint="Export a newer step, or protect one from retention with `baftd pin`.",
                 ) from error
         else:
-            skipped = [f"Skipped {reason}" for reason in plan.passed_over]
-            return checkpoint, replace(result, notes=(*skipped, *result.notes))
+            return checkpoint, _note_skipped(result, plan.passed_over)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -12,9 +13,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from baftd.cli.common.labels import list_from_daemon
 from baftd.cli.common.options import connect, error_fields, request_reply, resolve_settings
 from baftd.cli.common.render import print_stderr
-from baftd.errors import Degraded, NothingRestorable, ProtocolError, Unreachable, UsageError
+from baftd.errors import Degraded, FormatError, NothingRestorable, ProtocolError, Unreachable, UsageError
 
 if TYPE_CHECKING:
+    from baftd.checkpoint.model.ids import CheckpointId
     from baftd.inspection.reader import DurableReader
     from baftd.settings import Settings
     from baftd.wire.messages import ListReply, StatusReply
@@ -152,6 +154,51 @@ class CheckpointSource:
             advice = "" if self._export else f" Pass {flag} to exit with 0 instead of {Unreachable.exit_code}."
             why = error.message.rstrip(".") if self.settings.redis else "no daemon is running"
             print_stderr(f"{why}; reading {location} directly.{advice}")
+
+    def check_is_newest(self, job: str, checkpoint: CheckpointId, at_most: int | None) -> None:
+        """Raise if memory may hold a newer step than the `checkpoint` that was read from the durable tier.
+
+        Raises:
+            Unreachable: No daemon answers.
+            Degraded: Its coordinator does not.
+        """
+        if checkpoint.step == at_most or (self._is_explicit and self.names_other_tier()):
+            return
+        hint = f"To use step {checkpoint.step} anyway, pass --step {checkpoint.step}."
+        subject = f"step {checkpoint.step} is the newest durable step of job {job}"
+        if (cause := self._daemon_error) is not None:
+            has_stopped = not (isinstance(cause, _AccessDenied) or os.path.exists(self.settings.socket))
+            if self.settings.redis or not has_stopped:
+                kind = Degraded if self._daemon_answers else Unreachable
+                message = f"{subject}, but a newer one may be in memory: {cause.message}"
+                raise kind(message, hint=f"{cause.hint} {hint}".lstrip())
+        newer = [
+            found.step
+            for found in self._snapshots_in_memory(job)
+            if found > checkpoint and found.step != checkpoint.step and (at_most is None or found.step <= at_most)
+        ]
+        if newer:
+            message = f"{subject}, but this node's memory holds step {max(newer)}, and no daemon answers."
+            raise Unreachable(message, hint=f"Run `baftd start`, and repeat the command. {hint}")
+
+    def _snapshots_in_memory(self, job: str) -> Iterator[CheckpointId]:
+        """Yield the sealed snapshots that this user's daemon has left in this node's memory."""
+        from baftd.checkpoint.model.ids import CheckpointId
+        from baftd.checkpoint.model.slot_state import SlotState
+        from baftd.memory.arena import ArenaRoot
+        from baftd.memory.slot_file import SlotFile
+
+        root = ArenaRoot(self.settings.shm_dir)
+        try:
+            slots = root.job(job).slots() if job in root.jobs() else []
+        except PermissionError:  # `shm_dir` is that of another user, for whom only the durable tier is read
+            return
+        for found in slots:
+            # No daemon could restore a slot that is gone or damaged.
+            with contextlib.suppress(FileNotFoundError, FormatError), SlotFile.open_ro(found.path) as slot:
+                header = slot.read_header()
+                if header is not None and header.state is not SlotState.FILLING:
+                    yield CheckpointId(header.token.epoch, header.step)
 
     def _has_slots(self) -> bool:
         """Return whether a stopped daemon has left snapshots of the job in this node's memory."""

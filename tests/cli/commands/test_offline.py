@@ -6,11 +6,14 @@ import shutil
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from baft_client import attach_arrays
 from baftd.storage.base.tags import PIN, Tag
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.objectstore.tier import ObjectTier
@@ -168,7 +171,11 @@ def test_release_checkpoints(cli, name):
     newest = max(row["step"] for row in rows if row["state"] == "committed")
     # The newest step of a crashed job may be only in memory.
     assert newest <= SCENARIOS[name].step if "shm" in SCENARIOS[name].parts else newest == SCENARIOS[name].step
-    code, document = export(cli, root, *(("--weights-only",) if name == "torch" else ()), job="golden")
+    options = ["--weights-only"] if name == "torch" else []
+    if newest < SCENARIOS[name].step:
+        assert export(cli, root, job="golden")[0] == 6
+        options += ["--at-most", newest]
+    code, document = export(cli, root, *options, job="golden")
     assert (code, document.get("step")) == (0, newest), document
 
 
@@ -333,6 +340,24 @@ def test_flag_selects_between_the_daemon_and_another_directory(tier, node_zygote
         assert "degraded" in site.cli("list", code=6)  # its slots may hold a newer step
 
 
+@pytest.mark.slow
+def test_export_refuses_an_older_step_than_memory_holds(cli, daemon, monkeypatch):
+    weights = np.zeros(4)
+    with closing(attach_arrays("job", {"w": weights}, settings=daemon.dirs.settings())) as ckpt:
+        ckpt.resume()
+        for step in (1, 2, 3):
+            ckpt.step()
+            ckpt.save(durable=step == 1)
+        daemon.kill()
+    command = ("export", "--job", "job", "--durable-dir", str(daemon.dirs.durable), "--to")
+    code, _, err = cli(*command, "newest")
+    assert (code, "holds step 3" in err, "pass --step 1" in err) == (6, True, True), err
+    assert not Path("newest").exists()
+    assert cli(*command, "named", "--step", "1")[0] == cli(*command, "limited", "--at-most", "1")[0] == 0
+    monkeypatch.setenv("BAFTD_DURABLE_DIR", str(daemon.dirs.durable))
+    assert cli("restore", "--job", "job", "--to", "newest")[0] == 6
+
+
 @pytest.mark.full
 def test_commands_are_degraded_while_redis_is_down(cli, node_zygote):
     with Cluster(1, zygote=node_zygote) as cluster:
@@ -340,7 +365,9 @@ def test_commands_are_degraded_while_redis_is_down(cli, node_zygote):
         site.train(until=2, save=[2])
         cluster.redis.kill()
         daemon = ("--job", "job", "--run-dir", str(site.nodes[0].dirs.run))  # this shell has no durable setting
-        for command, expected in (("list", 5), ("show 2", 5), ("verify", 5), ("restore --to out", 0)):
+        code, _, err = cli("export", "--to", "out", *daemon)
+        assert (code, "pass --step 2" in err) == (5, True), err
+        for command, expected in (("list", 5), ("show 2", 5), ("verify", 5), ("restore --to out --step 2", 0)):
             code, document = cli.json(*command.split(), *daemon)
             assert (code, document["source"], document["degraded"]) == (expected, "durable", True), document
             assert "coordinator" in document["degraded_reason"]
