@@ -154,7 +154,7 @@ def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) ->
             f"{name}: the command {ended}, and never attached as job {job}.",
             hint=f"It attached as {format_names(trace.attached)}.",
         )
-    unsavable = [each for each in trace.warnings if each.event in ("cannot_resume", "nothing_saved")]
+    unsavable = [each for each in trace.warnings if each.event in ("cannot_resume", "last_step_not_saved")]
     if unsavable and not trace.steps:
         cause = unsavable[0].fields.get("reason") or unsavable[0].fields["why"]
         return BaftError(f"{name}: the command {ended} without a checkpoint: {cause}")

@@ -18,11 +18,18 @@ class ExpectedStep:
         divergence: The last report that they have received of a state that is not finite.
         is_canceled: Whether an operator has canceled the job.
         is_superseded: Whether the command has gone on to another job. A divergence then does not fail the run.
+        is_required: Whether the run fails without the step. It does not if the durable tier is off.
     """
 
     def __init__(
-        self, ranks: Iterable[RankState] = (), *, is_canceled: bool = False, is_superseded: bool = False
+        self,
+        ranks: Iterable[RankState] = (),
+        *,
+        is_canceled: bool = False,
+        is_superseded: bool = False,
+        is_required: bool = True,
     ) -> None:
+        self.is_required = is_required
         self.is_canceled = is_canceled
         self.is_superseded = is_superseded
         resumed = [(rank, rank.epoch, _result_of(rank)) for rank in ranks if rank.epoch is not None]

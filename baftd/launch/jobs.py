@@ -222,7 +222,7 @@ def save_last_step(
                 continue
             if read_last_step(settings, job, epoch) is None:  # The daemon may have exited instead of replying.
                 retry = f"If no node is lost, retry with `baftd save --job {job}`."
-                return f"the last step of job {job} may not be durable: {error} {retry}", False
+                return f"the last step of job {job} may not be durable: {error} {retry}", not expected.is_required
     saved = SaveReply(job, last.step, last.epoch, "durable", last.path)
     return _judge(settings, job, expected, _describe(saved), saved.step)
 
@@ -238,14 +238,20 @@ def _judge(
     elif not expected.is_known:
         status = try_request(settings, StatusRequest(job=job, local=True))
         unsaved = status.unsaved.get(job) if isinstance(status, StatusReply) else None
-        return (f"{text} Its daemon reports: {unsaved.rstrip('.')}.", False) if unsaved else (text, True)
+        return (
+            (f"{text} Its daemon reports: {unsaved.rstrip('.')}.", not expected.is_required)
+            if unsaved
+            else (text, True)
+        )
     is_met = expected.is_met_by(saved)
     if is_met and (saved >= expected.step or not expected.reason):
         return text, not divergence
     reason = f"its trainers were fenced: {expected.fenced}" if expected.fenced else expected.reason
     reason = reason or _ask_why_unsaved(settings, job) or "not all ranks have a snapshot of it"
     what = f"Training had reached step {expected.step}, which" if expected.step else "The training"
-    return f"{text} {what} was not saved: {reason.rstrip('.')}.", is_met and not divergence
+    return f"{text} {what} was not saved: {reason.rstrip('.')}.", (
+        is_met or not expected.is_required
+    ) and not divergence
 
 
 def _ask_why_unsaved(settings: Settings, job: str) -> str:

@@ -38,6 +38,7 @@ class AttemptResult:
         finished_in_cluster: Whether all of them have finished.
         action: The response to the incident that has ended it.
         is_node_at_fault: Whether it has failed on one node of a roster, which can be replaced if it fails again.
+        is_unsaved: Whether a trainer has done all its work, and has failed only to say that its last step is lost.
         ended_at: When it ended, on a monotonic clock.
     """
 
@@ -52,6 +53,7 @@ class AttemptResult:
     finished_in_cluster: bool = False
     action: Action = field(default_factory=Action)
     is_node_at_fault: bool = False
+    is_unsaved: bool = False
     ended_at: float = 0.0
 
 
@@ -118,6 +120,8 @@ class RestartPolicy:
             return Stop()
         if result.terminated:
             return Stop("termination was requested")
+        if result.is_unsaved:
+            return Stop(f"status {result.status} means that the training has ended, but its last step is not durable")
         is_spare = result.advanced_in_cluster and not result.resumed
         if is_spare and result.finished_in_cluster:
             return Stop(finished_elsewhere=True)

@@ -89,6 +89,8 @@ class RunOptions:
     notify: Notify | None = None
     is_clustered: bool = False
     """Whether the daemon belongs to a cluster, so that the job may have other nodes."""
+    has_durable_tier: bool = True
+    """If False, the user has accepted that checkpoints are lost, and a lost last step does not fail the run."""
 
 
 class _Launch(NamedTuple):
@@ -373,9 +375,11 @@ class Supervisor:
         options, record, terminated = self._options, self._record, self._signals.termination is not None
         committed = self._committed_steps() if result.status and not terminated else {}
         committed |= record.finished  # the daemon no longer lists these
+        # A trainer that this process cannot watch, as in another container, reports a lost step by its own status.
+        is_unsaved = outcome == Outcome.of_exit("the command", Degraded.exit_code) and not record.attached
         result = replace(
             result, terminated=terminated, resumed=record.resumed, committed=committed, finished=record.finished,
-            initial=None if record.attached else initial, ended_at=time.monotonic(),
+            initial=None if record.attached else initial, is_unsaved=is_unsaved, ended_at=time.monotonic(),
         )  # fmt: skip
         decision = self._policy.decide(result)
         if self._compile_cache is not None and self._policy.failures:
@@ -420,7 +424,12 @@ class Supervisor:
         try:
             for job, epoch in sorted(self._jobs().items()):
                 ranks = [rank for rank in self._record.ranks if rank.job == job]
-                expected = ExpectedStep(ranks, is_canceled=is_canceled, is_superseded=job in self._record.superseded)
+                expected = ExpectedStep(
+                    ranks,
+                    is_canceled=is_canceled,
+                    is_superseded=job in self._record.superseded,
+                    is_required=self._options.has_durable_tier,
+                )
                 text, is_saved = jobs.save_last_step(
                     self._settings, job, epoch, expected=expected, report=self._report, check=check
                 )

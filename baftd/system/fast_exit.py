@@ -14,9 +14,10 @@ import gc
 import io
 import os
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import Any, cast
 
-__all__ = ["exit_after_handlers", "has_crashed"]
+__all__ = ["call_after_handlers", "exit_after_handlers", "flush_output", "has_crashed"]
 
 
 def has_crashed() -> bool:
@@ -28,20 +29,31 @@ def has_crashed() -> bool:
 
 def exit_after_handlers() -> None:
     """Exit with status 1 after the last `atexit` handler, if the process has crashed by then."""
-    atexit.register(id, _Exit())
+    call_after_handlers(_exit_if_crashed)
 
 
-class _Exit:
+def call_after_handlers(function: Callable[[], None]) -> None:
+    """Call `function` after the last `atexit` handler of this process, but not of its forked children."""
+    atexit.register(id, _LastCall(function))
+
+
+class _LastCall:
     """`atexit` releases the arguments of its handlers only after it has called all of them, in whatever order."""
 
-    def __init__(self) -> None:
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
         self._pid = os.getpid()
 
     def __del__(self) -> None:
         # A caller would be a script that clears or runs the handlers itself.
-        if self._pid == os.getpid() and sys._getframe().f_back is None and has_crashed():
-            _close_files()
-            os._exit(1)
+        if self._pid == os.getpid() and sys._getframe().f_back is None:
+            self._function()
+
+
+def _exit_if_crashed() -> None:
+    if has_crashed():
+        _close_files()
+        os._exit(1)
 
 
 def _close_files() -> None:
@@ -54,7 +66,12 @@ def _close_files() -> None:
             # Closing a reader would wait for a thread that is blocked in it.
             if file.writable() and not any(file is one or file is getattr(one, "buffer", None) for one in streams):
                 file.flush() if isinstance(file, io.FileIO) else file.close()
-    for stream in streams:
+    flush_output()
+
+
+def flush_output() -> None:
+    """Flush the standard streams of Python, and all streams of the C library."""
+    for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
         with contextlib.suppress(Exception):
-            stream.flush()
+            cast(Any, stream).flush()
     ctypes.CDLL(None).fflush(None)

@@ -479,21 +479,16 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Fix the cause. While the checkpoint is in memory, `baftd save` can make it durable.",
             lead="the job has finished<, and its last checkpoint is in the {tier} tier>< at {path}>",
         ),
-        "finish_failed": Entry(
-            "The final checkpoint could not be completed.",
-            "Run `baftd list` to see the last saved step.",
-            lead="the final checkpoint failed",
-            logs_remedy=True,
-        ),
         "last_step_not_saved": Entry(
             "The trainer ended without saving its last step.",
             "End the script with `ckpt.finish()`, or fix the cause that the message names.",
             lead="the last step is not saved",
         ),
-        "nothing_saved": Entry(
-            "All snapshots of this run failed.",
-            "Fix the cause before you train again. `strict=True` stops such a run early.",
-            lead="this run saved nothing",
+        "unsaved_exit": Entry(
+            "The script has done all its work, but [its last step is not durable](run.md#a-lost-last-step).",
+            "Keep what the script has exported. Fix the cause that was logged earlier, and run `baftd save`.",
+            lead="the last step is not durable, so the exit status is {status}",
+            logs_remedy=True,
         ),
         "not_safe": Entry(
             "The trainer exits before the daemon has confirmed its last checkpoint.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from baft_client._check import CheckedRunner
@@ -11,13 +12,14 @@ from baft_client._step import StepRunner
 from baft_client.connection.auto_attach_report import record_no_checkpoint
 from baft_client.connection.handshake import Handshake
 from baft_client.connection.io_thread import LinkState
-from baft_client.process import fork_hooks, sigterm
+from baft_client.process import exit_status, fork_hooks, sigterm
 from baft_client.process.exit_reason import UNFINISHED_EXIT
 from baft_client.saving import StepSaver
 from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.save_log import log_finished
 from baft_client.windows.tracker import Windows
 from baftd.errors import BaftError, Degraded
+from baftd.settings import Settings
 from baftd.supervision.rank_state import Phase, RankResult
 from baftd.telemetry import Logger
 from baftd.wire.messages import Leave, Saved
@@ -25,6 +27,7 @@ from baftd.wire.messages import Leave, Saved
 __all__ = ["Shutdown"]
 
 LEAVE_TIMEOUT = 2.0
+_DURABLE_PROBLEMS = ("durable", "host_durable", "no_commit")
 _FINISH_HINT = "End the script with ckpt.finish(), or use `with attach(...) as ckpt`."
 
 _retained: list[object] = []
@@ -41,11 +44,14 @@ class Shutdown:
     handshake: Handshake
     windows: Windows
     rank_info: RankDescription
+    settings: Settings
     log: Logger
     is_accumulating: bool = False
     """Set by an adapter that cannot read its state inside a gradient accumulation."""
     uncounted: str = ""
     """Set by an adapter whose script has trained without ending any step: the error."""
+    shared_counters: Callable[[], exit_status.SharedCounters | None] = lambda: None
+    """Set by an adapter whose framework has a store that ranks on several hosts share. It is used after a failure."""
 
     def finish(self, timeout: float | None, *, strict: bool) -> Saved | None:
         """Seal the last step, wait for the job's final checkpoint and end the session."""
@@ -58,11 +64,12 @@ class Shutdown:
             runner.close_step()
             if state.phase == "training":
                 runner.seal(None)
+                self._persist_resumed_step(timeout)
             saved = self.saver.finish(
                 state.steps.current, timeout, is_optional=self._is_optional(), error=self.uncounted
             )
         except BaftError as error:
-            self.log.error("finish_failed", step=state.steps.current, why=str(error))
+            self.log.error("last_step_not_saved", step=state.steps.current, why=str(error))
             self._report_result(str(error))
             self._end()
             if strict:
@@ -78,6 +85,17 @@ class Shutdown:
         self._end()
         runner.skips.raise_pending()
         return saved
+
+    def _persist_resumed_step(self, timeout: float | None) -> None:
+        """Repeat the final write of a relaunched job that has no step left. `Finish` writes only this run's steps."""
+        state, plan = self.runner.state, self.handshake.plan
+        is_only_in_memory = plan is not None and plan.durable and plan.tier in ("memory", "peer")
+        is_unchanged = state.steps.current == state.steps.resumed > 0
+        if is_only_in_memory and is_unchanged and state.identity.rank == 0 and self.runner.link.state is LinkState.UP:
+            try:
+                self.saver.save(state.steps.current, durable=True, timeout=timeout, pin=None)
+            except BaftError as error:
+                self.log.error("last_step_not_saved", step=state.steps.current, why=str(error))
 
     def _is_optional(self) -> bool:
         """Return whether the job may end without its last step: the script has left it, and nothing else has failed."""
@@ -102,8 +120,14 @@ class Shutdown:
             return state.aborted[1]
         return state.progress.reason if failure or state.progress.stall else ""
 
-    def _report_result(self, fallback: str, saved: Saved | None = None) -> None:
-        """Tell `baftd run` which step the job must have. `fallback` is the reason if this rank knows no better one."""
+    def _report_result(self, fallback: str, saved: Saved | None = None, *, sets_status: bool = True) -> None:
+        """Report which step the job must have: to `baftd run`, or else for the exit status of this process.
+
+        Args:
+            fallback: Why the step may be missing, if this rank knows no better reason.
+            saved: The job's final checkpoint.
+            sets_status: Whether the script would otherwise end as if the step were saved.
+        """
         state, plan = self.runner.state, self.handshake.plan
         steps = state.steps
         required = steps.current + bool(self.uncounted)
@@ -118,7 +142,29 @@ class Shutdown:
             fenced=state.fenced,
             divergence=next((one.message for one in state.problems() if one.kind == "diverged"), ""),
         )
-        self.runner.run_reporter.ended(result)
+        is_judged_elsewhere = self.runner.run_reporter.ended(result) or isinstance(self.runner, CheckedRunner)
+        required = max(required, saved.step if saved is not None else 0)  # A relaunch may have trained nothing.
+        kept = max(result.final_step, self.saver.durable_step, state.committed.get("durable", 0))
+        if kept >= required:
+            exit_status.record_saved(state.identity.job, kept, has_trained=result.required > 0)
+        elif sets_status and not is_judged_elsewhere and self._expects_durable():
+            epoch = state.token.epoch if state.token is not None else 0
+            end = exit_status.JobEnd(state.identity, epoch, required, self.settings.socket)
+            exit_status.record_unsaved(end, self.shared_counters())
+
+    def _expects_durable(self) -> bool:
+        """Return False if the user has turned the durable tier off."""
+        if (plan := self.handshake.plan or self.runner.state.late_plan) is not None:
+            return plan.durable
+        return bool(self.settings.durable_place) or self.settings.origin("durable_dir") == "default"
+
+    def _is_left_to_daemon(self, reason: str) -> bool:
+        """Return whether a job that has not finished can expect its daemon to make the last step durable."""
+        state = self.runner.state
+        has_snapshot = state.steps.last_sealed >= state.steps.current
+        is_writable = not any(problem.kind in _DURABLE_PROBLEMS for problem in state.problems())
+        is_served = self.runner.link.state is LinkState.UP and is_writable
+        return is_served and (has_snapshot or reason != UNFINISHED_EXIT)  # `close()` asks for no snapshot
 
     def _check_finished(self, saved: Saved) -> None:
         """Report a run that ends unprotected, which a short run can do before any problem is detected."""
@@ -126,7 +172,7 @@ class Shutdown:
         job, progress, resumed, step = state.identity.job, state.progress, state.steps.resumed, state.steps.current
         if saved.step <= resumed < step and (progress.failures or not self._is_optional()):
             note = "the job has finished without a checkpoint" + (f" after step {saved.step}" if saved.step > 0 else "")
-            self.log.error("nothing_saved", step=step, why=self._why_unsaved() or progress.reason, note=note)
+            self.log.error("last_step_not_saved", step=step, why=self._why_unsaved() or progress.reason, note=note)
             if saved.step <= 0:
                 record_no_checkpoint(job)
             if progress.failures:
@@ -165,7 +211,8 @@ class Shutdown:
         finally:
             hint = f" {_FINISH_HINT}" if reason in ("closed", UNFINISHED_EXIT) else ""
             unsealed = f"rank {state.identity.rank} left without a snapshot of it ({reason}).{hint}"
-            self._report_result(unsealed if state.steps.last_sealed < state.steps.current else "")
+            is_lost = (orderly or reason == UNFINISHED_EXIT) and not self._is_left_to_daemon(reason)
+            self._report_result(unsealed if state.steps.last_sealed < state.steps.current else "", sets_status=is_lost)
             self._end()
 
     def _end(self) -> None:

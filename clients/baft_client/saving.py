@@ -38,6 +38,8 @@ class StepSaver:
         self.pins = Pins(job, link, self._log)
         self.fixed_timeouts = False
         """Whether `save` and `finish` time out even while the daemon reports progress."""
+        self.durable_step = 0
+        """The newest step that `save` has made durable."""
         self._settings = settings
         self._state = state
         self._link = link
@@ -107,6 +109,8 @@ class StepSaver:
         with waiting:
             message = Save(token=token, rank=identity.rank, step=step)
             saved = request_reply(self._link, message, limit, Saved, log=self._log, fixed=self.fixed_timeouts)
+        if saved.tier == "durable":
+            self.durable_step = saved.step
         if pin is not None:
             self.pins.move(pin, saved.step, current=step, epoch=token.epoch, timeout=limit)
             if self.pins.stale_step == step:

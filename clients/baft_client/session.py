@@ -42,7 +42,7 @@ from baft_client.connection.state import Identity, SessionState
 from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
-from baft_client.process import fork_hooks, sigterm
+from baft_client.process import exit_status, fork_hooks, sigterm
 from baft_client.process._nodes import next_attempt_id
 from baft_client.process.check_probe import CheckProbe
 from baft_client.process.exit_reason import current_error, describe_error, is_interrupted
@@ -212,7 +212,7 @@ class Session:
         self._check = CheckedRunner(*parts, probe, self._rank_info, self._saver, self._log) if probe else None
         self._runner = self._check or StepRunner(*parts)
         self._shutdown = Shutdown(
-            self, self._runner, self._saver, self._handshake, self.windows, self._rank_info, self._log
+            self, self._runner, self._saver, self._handshake, self.windows, self._rank_info, settings, self._log
         )
 
     # ------------------------------------------------------------------------------------ set by adapters
@@ -307,6 +307,7 @@ class Session:
         session._log.debug("attached", world=rank_info.world, source=rank_info.source, socket=str(settings.socket))
         session._link.start()
         fork_hooks.register(session)
+        exit_status.on_attach(attempt_id, rank_info.world)
         return session
 
     def resume(
@@ -752,7 +753,7 @@ class Session:
     def finish(self, timeout: float | None = None) -> Saved | None:
         """Finish the job: write the last step to the durable tier, if there is one, and free the slots.
 
-        Waits for all ranks.
+        Waits for all ranks. If the step does not become durable, the process exits with 5 when its work is done.
 
         Args:
             timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.

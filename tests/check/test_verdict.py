@@ -263,7 +263,7 @@ def test_flattening_keeps_every_difference() -> None:
     assert dict(flatten({"groups": [{"lr": 0.5}], "by_id": {3: None}})) == {"groups[0].lr": "0.5", "by_id[3]": "None"}
 
 
-@pytest.mark.parametrize(("event", "field"), [("cannot_resume", "reason"), ("nothing_saved", "why")])
+@pytest.mark.parametrize(("event", "field"), [("cannot_resume", "reason"), ("last_step_not_saved", "why")])
 def test_unsavable_state_is_not_taken_for_a_short_training(event: str, field: str) -> None:
     unsaved = trace([])
     unsaved.add(Logged("j", 0, event, {field: "a buffer is sparse."}))

@@ -454,7 +454,7 @@ def test_finish_that_fails_is_told_not_raised_unless_strict(
     daemon.refuse[Finish] = NoRoom("the disk is full")
     trainer = Trainer(where).join()
     assert trainer.session.finish() is None
-    assert "finish_failed" in caplog.text
+    assert "last_step_not_saved" in caplog.text
     assert "the disk is full" in caplog.text
     strict = Trainer(where, strict=True).join()
     with pytest.raises(NoRoom, match="the disk is full"):

@@ -92,11 +92,21 @@ def new_session(
     Every rank of the group must call this. `options` are passed to `Session.attach`.
     """
     session = Session.attach(job, **identify(group, rank, world, device)._asdict(), framework="torch", **options)
+    session._shutdown.shared_counters = partial(_shared_counters, session.world)
     try:
         yield session
     except BaseException:
         session.close()
         raise
+
+
+def _shared_counters(world: int) -> Any:
+    """Return the default group's store, unless all ranks are known to be on this host."""
+    dist = torch.distributed
+    if world == 1 or not dist.is_available() or not dist.is_initialized():
+        return None
+    is_one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(dist.get_world_size())
+    return None if is_one_host else dist.distributed_c10d._get_default_store()
 
 
 def broadcast_bytes(dist: Any, group: Any, device: torch.device | None, own: bytes) -> bytes:

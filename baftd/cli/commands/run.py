@@ -185,7 +185,7 @@ def run(arguments: argparse.Namespace) -> int:
             return 128 + (signals.termination or 0)
         status, has_started = found
         _describe_daemon(settings, status, has_started)
-        options = replace(options, is_clustered="://" in status.coordinator)
+        options = replace(options, is_clustered="://" in status.coordinator, has_durable_tier=bool(status.durable_dir))
         environment = _command_environment(settings)
         with contextlib.closing(PrivateDirectory(settings)) as directory, contextlib.ExitStack() as stack:
             output = stack.enter_context(contextlib.closing(OutputRelay()))

@@ -135,6 +135,8 @@ class SessionState(ConnectionHandler):
         """The `timeout` of the running `save` or `finish`, which also applies to its snapshot."""
         self.plan: CopyPlan | None = None
         """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
+        self.late_plan: ResumePlan | None = None
+        """The daemon's reply to a session that has started without it."""
         self.committed: dict[str, int] = {}
         self.data_seconds = 0.0
         self.overflows = OverflowTracker()
@@ -664,6 +666,7 @@ class SessionState(ConnectionHandler):
 
         def on_plan(reply: Reply | BaftError) -> None:
             if isinstance(reply, ResumePlan):
+                self.late_plan = reply
                 token = reply.token
                 link.request_async(
                     Restored(token=token, rank=identity.rank, step=0, ok=True, initial_step=self.steps.initial),

@@ -165,13 +165,14 @@ class RunReporter:
         except OSError as problem:
             self._log.warning("run_unreachable", why=str(problem), note="`baftd run` cannot keep the traceback")
 
-    def ended(self, result: RankResult) -> None:
-        """Report what became of the last step. Call this before `close`."""
+    def ended(self, result: RankResult) -> bool:
+        """Report what became of the last step, and return whether a `baftd run` knows. Call this before `close`."""
         if self._file is not None:
             try:
                 call_with_deadline("rank result", partial(self._file.set_result, result), FLAG_TIMEOUT)
             except OSError as error:
                 self._log.warning("run_unreachable", why=str(error), note="`baftd run` knows only this rank's step")
+        return self._file is not None
 
     def audited(self, passed: bool) -> None:
         """Report the first audit that has passed, or has found an untracked write. Any thread may call this."""

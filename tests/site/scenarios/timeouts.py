@@ -205,7 +205,7 @@ def slow_site_save_restore_and_finish(site):
     site.boot()
     assert _resume(site, "lost_site").tier == "durable"
     site.wait_until(lambda: site.committed["durable"] == 3, "finish()", 1800)
-    assert not site.log.find("finish_failed")
+    assert not site.log.find("last_step_not_saved")
 
 
 @scenario(**SLOW_SITE, full=True)

@@ -120,7 +120,7 @@ def test_auto_attach_reports_it_and_trains_on(daemon, job, auto, unsavable, capl
         await_problem(daemon, job, text)
         train(ckpt, model, optimizer, 2, make())
         ckpt.finish()
-    (last,) = [each for each in caplog.records if "[nothing_saved]" in each.getMessage()]
+    (last,) = [each for each in caplog.records if "[last_step_not_saved]" in each.getMessage()]
     assert (last.levelname, text in last.getMessage()) == ("ERROR", True)
     outcome, problem = auto.report().summary().splitlines()
     assert (outcome, text in problem) == (f"auto-attach: job {job} ended WITHOUT a checkpoint.", True)
