@@ -238,20 +238,17 @@ def _judge(
     elif not expected.is_known:
         status = try_request(settings, StatusRequest(job=job, local=True))
         unsaved = status.unsaved.get(job) if isinstance(status, StatusReply) else None
-        return (
-            (f"{text} Its daemon reports: {unsaved.rstrip('.')}.", not expected.is_required)
-            if unsaved
-            else (text, True)
-        )
+        if not unsaved:
+            return text, True
+        return f"{text} Its daemon reports: {unsaved.rstrip('.')}.", not expected.is_required
     is_met = expected.is_met_by(saved)
     if is_met and (saved >= expected.step or not expected.reason):
         return text, not divergence
     reason = f"its trainers were fenced: {expected.fenced}" if expected.fenced else expected.reason
     reason = reason or _ask_why_unsaved(settings, job) or "not all ranks have a snapshot of it"
     what = f"Training had reached step {expected.step}, which" if expected.step else "The training"
-    return f"{text} {what} was not saved: {reason.rstrip('.')}.", (
-        is_met or not expected.is_required
-    ) and not divergence
+    is_acceptable = is_met or not expected.is_required
+    return f"{text} {what} was not saved: {reason.rstrip('.')}.", is_acceptable and not divergence
 
 
 def _ask_why_unsaved(settings: Settings, job: str) -> str:

@@ -92,7 +92,7 @@ def demo(nodes: Nodes, runs: list[Run]) -> None:
     os.kill(pid, signal.SIGKILL)
     at = completed_steps(run)
     run.wait_for_step(at + 10, 60.0)
-    echo(f"      kill -9 {pid} ({b}) after step {at}; step {completed_steps(run)} completed without it")
+    echo(f"      kill -9 {pid} ({b}) after step {at}; training has reached step {completed_steps(run)}")
     nodes.baftd(b, "start")  # It comes back by itself, so this only waits for it.
     echo(f"      it is back; step {wait_committed(nodes, run, b, completed_steps(run))} is committed on all nodes")
     complete = kill_all(run)

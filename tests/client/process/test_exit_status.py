@@ -4,11 +4,13 @@ import os
 import socket
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from scripts.harness.daemon import ROOT, Daemon
 from tests.support.framework_jobs import framework_path
+from tests.support.supervised import daemon_pid, kill_background_daemon
 
 slow, full = pytest.mark.slow, pytest.mark.full
 pytestmark = pytest.mark.timeout(300)
@@ -48,6 +50,30 @@ def test_the_status_comes_after_all_other_work(daemon):
     assert status == 5, output
     assert output.index("is written") < output.index("exit handler") < output.index("[unsaved_exit]")
     assert (daemon.dirs.base / "model").read_text() == "weights"
+
+
+@slow
+def test_a_job_outlives_its_background_daemon(run_dirs):
+    environment = run_dirs.environ(durable_dir=str(run_dirs.durable))
+    try:
+        subprocess.run([*BAFTD, "start"], env=environment, capture_output=True, timeout=60, check=True)
+        daemon = SimpleNamespace(dirs=run_dirs, pid=daemon_pid(run_dirs))
+        command = [*PYTHON, f"train_arrays(on_last_step={NO_DAEMON})"]
+        status, output = wait(start(daemon, command, BAFTD_CONNECT_TIMEOUT="60 s"))
+        assert daemon_pid(run_dirs) != daemon.pid
+    finally:
+        kill_background_daemon(run_dirs)
+    assert status == 0, output
+    assert list(run_dirs.durable.glob("demo/step-3.*")), output
+
+
+@full
+def test_pytest_keeps_its_status(daemon):
+    test = f"import runpy\ndef test(): runpy.run_path({JOB!r})['train_arrays']()"
+    (daemon.dirs.base / "test_job.py").write_text(test)
+    command = [sys.executable, "-m", "pytest", "test_job.py", "-rP"]
+    status, output = wait(start(daemon, command, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"))
+    assert (status, "[finished]" in output) == (0, True), output
 
 
 FORKED = """
