@@ -20,7 +20,6 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 BAFTD = [sys.executable, "-m", "baftd.cli.main"]
 SAVE = f"import subprocess; subprocess.run({[*BAFTD, 'save', '--job=demo']}, check=True)"
 REPAIR = "repair_tier(); time.sleep(6)"
-NO_DAEMON = "lambda: os.kill(int(os.environ['DAEMON']), 9)"
 
 
 def start(daemon, command, **variables):
@@ -58,7 +57,7 @@ def test_a_job_outlives_its_background_daemon(run_dirs):
     try:
         subprocess.run([*BAFTD, "start"], env=environment, capture_output=True, timeout=60, check=True)
         daemon = SimpleNamespace(dirs=run_dirs, pid=daemon_pid(run_dirs))
-        command = [*PYTHON, f"train_arrays(on_last_step={NO_DAEMON})"]
+        command = [*PYTHON, "train_arrays(on_last_step=kill_daemon)"]
         status, output = wait(start(daemon, command, BAFTD_CONNECT_TIMEOUT="60 s"))
         assert daemon_pid(run_dirs) != daemon.pid
     finally:
@@ -81,10 +80,10 @@ import multiprocessing
 child = multiprocessing.get_context("fork").Process(target=train_arrays)
 child.start(), child.join(), sys.exit(10 + child.exitcode)
 """
-UNFINISHED = f"""
+UNFINISHED = """
 import numpy, baft_client
-ckpt = baft_client.attach_arrays("demo", {{"w": numpy.zeros(8)}})
-ckpt.resume(), ckpt.step(), ckpt.save(durable={{}}), ({NO_DAEMON})(), time.sleep(1)
+ckpt = baft_client.attach_arrays("demo", {"w": numpy.zeros(8)})
+ckpt.resume(), ckpt.step(), ckpt.save(durable={}), kill_daemon()
 """
 
 
@@ -93,14 +92,14 @@ ckpt.resume(), ckpt.step(), ckpt.save(durable={{}}), ({NO_DAEMON})(), time.sleep
     ("script", "expected"),
     [
         pytest.param("train_arrays(on_last_step=int)", 0, id="healthy"),
-        pytest.param(f"train_arrays(on_last_step={NO_DAEMON})", 5, id="daemon-killed"),
+        pytest.param("train_arrays(on_last_step=kill_daemon)", 5, id="daemon-killed"),
         pytest.param("train_arrays(); sys.exit(0)", 5, id="exit-0"),
         pytest.param("train_arrays(); raise SystemExit(3)", 3, id="own-status"),
         pytest.param("train_arrays(); 1 / 0", 1, id="crash"),
         pytest.param("train_arrays()\ntry: sys.exit(3)\nexcept SystemExit: pass", 5, id="caught-exit"),
         pytest.param(f"train_arrays(); {REPAIR}; {SAVE}", 0, id="saved-by-a-command"),
         pytest.param(f"train_arrays(); {REPAIR}; train_arrays()", 0, id="saved-by-a-session"),
-        pytest.param(f"train_arrays(); {REPAIR}; train_arrays('other', int); ({NO_DAEMON})()", 5, id="other-job"),
+        pytest.param(f"train_arrays(); {REPAIR}; train_arrays('other', int); kill_daemon()", 5, id="other-job"),
         pytest.param(
             f"import subprocess; subprocess.run({[*PYTHON, 'train_arrays()']}); train_arrays()", 5, id="relaunch"
         ),
@@ -119,7 +118,7 @@ def test_status(daemon, script, expected):
 @pytest.mark.parametrize("prefix", [[], [*BAFTD, "run", "--no-start-daemon", "--connect-timeout=2s", "--"]])
 def test_no_durable_tier_is_no_failure(run_dirs, prefix):
     with Daemon(run_dirs, durable_dir="off") as daemon:
-        status, output = wait(start(daemon, [*prefix, *PYTHON, f"train_arrays(on_last_step={NO_DAEMON})"]))
+        status, output = wait(start(daemon, [*prefix, *PYTHON, "train_arrays(on_last_step=kill_daemon)"]))
     assert (status, "[last_step_not_saved]" in output) == (0, True), output
 
 

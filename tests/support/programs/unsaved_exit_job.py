@@ -5,6 +5,7 @@ Its argument is the statements to run.
 
 import atexit
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -17,6 +18,16 @@ DURABLE = Path(os.environ["BROKEN_DIR"])
 def repair_tier():
     DURABLE.unlink()
     DURABLE.with_name("backup").rename(DURABLE)
+
+
+def kill_daemon():
+    """Kill the daemon, and wait until the sessions know. A request that is already sent has a longer timeout."""
+    from baft_client.connection.io_thread import LinkState
+    from baft_client.process.fork_hooks import active_sessions
+    from scripts.harness.daemon import wait_until
+
+    os.kill(int(os.environ["DAEMON"]), signal.SIGKILL)
+    wait_until(lambda: all(session._link.state is not LinkState.UP for session in active_sessions()), "the outage")
 
 
 def before_last_step():
