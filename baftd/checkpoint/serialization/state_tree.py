@@ -53,8 +53,6 @@ MAGIC: Final = b"BST1"
 MAX_DEPTH: Final = 64
 """The maximum nesting of containers. A deeper tree is either cyclic or not training state."""
 MAX_TREE_BYTES: Final = 1 << 30
-MAX_ITEMS: Final = 1 << 24
-"""The maximum number of items in one container."""
 MAX_DIMENSIONS: Final = 64
 
 _TUPLE, _SET, _FROZENSET, _INT, _COMPLEX, _BYTEARRAY, _ARRAY, _SCALAR, _TENSOR, _ENUM, _ORDERED, _DEFAULT = range(1, 13)
@@ -343,13 +341,13 @@ def _dtype_to_wire(dtype: Any, numpy: Any) -> object:
     if dtype.hasobject or dtype.kind not in _ARRAY_KINDS or _has_metadata(dtype):
         raise _UnsupportedValue(problem)
     try:
-        described = numpy.lib.format.dtype_to_descr(dtype)
-        again = numpy.lib.format.descr_to_dtype(described)
+        described = _plain_descr(numpy.lib.format.dtype_to_descr(dtype))
+        again = _dtype_from_wire(described)
         if again != dtype or again.type is not dtype.type:
             raise _UnsupportedValue(problem)
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, FormatError) as error:
         raise _UnsupportedValue(f"{problem} ({error})") from None
-    return _plain_descr(described)
+    return described
 
 
 def _has_metadata(dtype: Any) -> bool:
@@ -443,8 +441,8 @@ class _TreeDecoder:
             max_str_len=size,
             max_bin_len=size,
             max_ext_len=size,
-            max_array_len=min(size, MAX_ITEMS),
-            max_map_len=min(size, MAX_ITEMS),
+            max_array_len=size,
+            max_map_len=size,
         )
         self.depth -= 1
         if type(value) is msgpack.Timestamp:
