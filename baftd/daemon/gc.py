@@ -6,9 +6,11 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, MutableMapping
+from functools import partial
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._optional_slots import take_optional_slots
 from baftd.daemon.recovery.reclaim import MemoryReclaimer
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
@@ -47,6 +49,7 @@ class GarbageCollector:
         self._timer: asyncio.TimerHandle | None = None
         context.reclaim = self.reclaimer.reclaim
         context.evict = self.reclaimer.evict
+        context.take_optional_slots = partial(take_optional_slots, jobs)
 
     def start(self) -> None:
         """Sweep now and then periodically. Call this once the jobs are open."""

@@ -27,7 +27,7 @@ from baftd.checkpoint.node.commands import (
     RemoveRank,
     RemoveSlot,
 )
-from baftd.checkpoint.node.pool import MIN_SLOTS, SlotPool, is_busy, is_settling, slots_needed
+from baftd.checkpoint.node.pool import MIN_SLOTS, TICK_SECONDS, SlotPool, is_busy, is_settling, slots_needed
 from baftd.checkpoint.node.reporter import NodeReporter
 from baftd.checkpoint.node.slots import (
     DAEMON,
@@ -120,6 +120,14 @@ class SlotAllocator:
         """Return the ranks that have lacked a slot since they were denied one."""
         return [rank for rank in sorted(self._state.trainers) if self._pools[rank].is_short]
 
+    def optional_slots(self) -> dict[int, int]:
+        """Return how many slots each trainer's rank has beyond its minimum, unless a device has pinned them."""
+        return {rank: self._pools[rank].optional for rank in self._state.trainers if self._pools[rank].optional}
+
+    def seconds_giving_way(self) -> float:
+        """Return for how long an optional slot has stayed in use in spite of `give_way`."""
+        return TICK_SECONDS * max((self._pools[rank].overdue_ticks for rank in self._state.trainers), default=0)
+
     # ------------------------------------------------------------ memory events
 
     def backed(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
@@ -183,6 +191,12 @@ class SlotAllocator:
         for pool in self._shrinkable_pools(idle):
             pool.shrink(out)
         return out.build()
+
+    def give_way(self) -> Effects[NodeCommand]:
+        """Release the `optional_slots` as they become free, and back no others for a while."""
+        for rank in self._state.trainers:
+            self._pools[rank].give_way()
+        return self.reconcile(EffectsBuilder())
 
     def shrink_slots(self, rank: int, writer: WriterId, keep: Collection[int]) -> Effects[NodeCommand]:
         """Free space for a layout that does not fit: retire all of the rank's slots except `keep`.
@@ -442,7 +456,7 @@ class SlotAllocator:
         slot = reasons.get(DispositionReason.LAST_FINITE)
         stuck = set(reasons) == {DispositionReason.LAST_FINITE, DispositionReason.COMMITTED}
         can_grow = not self.denial(rank) and any(not s.is_backed and not s.retired for s in table)
-        can_grow = can_grow and not self._pool(rank).is_capped
+        can_grow = can_grow and not (self._pool(rank).is_capped or self._pool(rank).is_giving_way)
         if not stuck or can_grow or slot is None or slot.shard is None or view is None or slot.sending:
             return
         if slot.shard.checkpoint == view.durable != view.peer and view.replicating is None and not slot.in_doubt:

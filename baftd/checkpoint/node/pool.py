@@ -31,6 +31,8 @@ THRASH_TICKS = 60
 """A slot that is needed again within this many ticks of its release is kept across such a gap from then on."""
 RETRY_TICKS = 3
 """Ticks between attempts to back a slot that did not fit."""
+YIELD_TICKS = 30
+"""Ticks for which a pool stays at its minimum after it has got there for another job, whose ranks are registering."""
 
 _IN_FLIGHT = (DispositionReason.DIGESTING, DispositionReason.WAITING, DispositionReason.UNREPORTED)
 _REPLICA_SOURCES = (DispositionReason.LIGHT, DispositionReason.PREEMPTIBLE)
@@ -131,6 +133,9 @@ class SlotPool:
         self._linger = LINGER_TICKS if minimum else IDLE_LINGER_TICKS
         self._ticks_since_release: int | None = None
         self._ticks_until_retry = 0
+        self._yield_ticks = 0
+        self.overdue_ticks = 0
+        """The ticks since `give_way` for which the pool has still had optional slots."""
 
     @property
     def backed(self) -> int:
@@ -138,9 +143,19 @@ class SlotPool:
         return sum(slot.is_backed and not slot.retired for slot in self._table)
 
     @property
+    def optional(self) -> int:
+        """The number of slots whose memory `give_way` would free."""
+        return 0 if self._pinned or not self.minimum else max(0, self.backed - self.minimum)
+
+    @property
+    def is_giving_way(self) -> bool:
+        """True if the pool is held at its minimum for another job."""
+        return self._yield_ticks > 0
+
+    @property
     def attainable(self) -> int:
         """The number of slots that the rank can count on getting."""
-        if self.is_capped or (self._began_capped and self.denial):
+        if self.is_capped or self.is_giving_way or (self._began_capped and self.denial):
             return max(self.minimum, self.backed)
         return sum(not slot.retired for slot in self._table)
 
@@ -163,12 +178,14 @@ class SlotPool:
         """
         self.is_short = bool(self.denial) and (self.is_short or missed)
         active = [slot for slot in self._table if not slot.retired]
-        limit = min(self.minimum, len(active)) if self.is_capped else len(active)
+        limit = min(self.minimum, len(active)) if self.is_capped or self.is_giving_way else len(active)
         needed = self._needed = min(max(needed, self.minimum), limit)
         if needed > self.target and self._ticks_since_release is not None:
             gap, self._ticks_since_release = self._linger + self._ticks_since_release, None
             self._linger = min(2 * gap, 2 * THRASH_TICKS) if gap <= THRASH_TICKS else LINGER_TICKS
         self.target = min(max(self.target, needed), len(active))
+        if self.is_giving_way:  # before a slot that has just become free is granted again
+            self._release_surplus(out)
         self._peak = max(self._peak, needed)
         if needed >= self.target:
             self._peak = self._surplus_ticks = 0
@@ -202,6 +219,9 @@ class SlotPool:
     def tick(self, out: EffectsBuilder) -> None:
         """Advance time, and release the free slots that have not been needed for long enough."""
         self._ticks_until_retry = max(0, self._ticks_until_retry - 1)
+        self.overdue_ticks = self.overdue_ticks + 1 if self.is_giving_way and self.optional else 0
+        if not self.optional:
+            self._yield_ticks = max(0, self._yield_ticks - 1)
         if self._ticks_since_release is not None:
             self._ticks_since_release += 1
         self._satisfied_ticks += 1
@@ -217,6 +237,12 @@ class SlotPool:
         """Release the free slots that are not needed now, because another allocation needs the memory."""
         self.target = min(self.target, max(self._needed, self.minimum))
         self._release_surplus(out)
+
+    def give_way(self) -> None:
+        """Shrink to the minimum as slots become free, even if more are needed. Another job lacks its required slots."""
+        if self.minimum and not self._pinned:
+            self._yield_ticks = YIELD_TICKS
+            self.target = min(self.target, self.minimum)
 
     def _release_surplus(self, out: EffectsBuilder) -> None:
         rank = self._table.rank

@@ -32,6 +32,7 @@ async def allocate(
         NoRoom: The allocation does not fit. The message lists what other jobs hold.
     """
     exhausted = False
+    may_take_slots = purpose in (Purpose.SNAPSHOT, Purpose.RESTORE)
     holders: list[str] = []
     while True:
         try:
@@ -41,6 +42,9 @@ async def allocate(
                 # Retry even if this call frees nothing: a concurrent call for another rank may have.
                 freed, holders = await context.reclaim(job.name, max(1, error.missing))
                 exhausted = not freed
+            elif context.take_optional_slots is not None and may_take_slots:
+                may_take_slots = await context.take_optional_slots(job.name, max(1, error.missing))
+                exhausted = not may_take_slots
             elif context.evict is None or not await context.evict(job.name, max(1, error.missing), purpose):
                 raise _denial(context, error, holders) from error
 

@@ -151,6 +151,8 @@ class DaemonContext:
     """Frees bytes of a job's own leftovers. See `evict_leftovers`."""
     reclaim: Callable[[str, int], Awaitable[tuple[int, list[str]]]] | None = None
     """`MemoryReclaimer.reclaim`. Set by the garbage collector."""
+    take_optional_slots: Callable[[str, int], Awaitable[bool]] | None = None
+    """See `baftd.daemon.recovery._optional_slots`. Set by the garbage collector."""
 
     handle_peer_request: Callable[[str, NodeRequest], Awaitable[NodeReply]] = field(init=False)
     """Handles a request from the daemon of the named node. Set by the service."""

@@ -155,6 +155,9 @@ class SlotBacker:
         freed = 0
         if not repeated and self._context.reclaim is not None:
             freed, _ = await self._context.reclaim(self._job_name, missing)
+        is_required = self._allocator.is_below_minimum(rank)
+        if not freed and is_required and self._context.take_optional_slots is not None:
+            freed = await self._context.take_optional_slots(self._job_name, missing)
         if not freed and self._allocator.is_below_minimum(rank) and self._context.evict is not None:
             freed = await self._context.evict(self._job_name, missing, Purpose.SNAPSHOT)
         if freed and not self._timer.cancelled():
