@@ -14,7 +14,9 @@
     │   ├── FormatError              malformed header, journal, manifest or shard
     │   └── ModelMismatch            the saved tensors do not match the model
     ├── Degraded                 5   baftd works, but not as configured
-    │   └── NoRoom                   not enough shared memory or disk space
+    │   ├── NoRoom                   not enough shared memory or disk space
+    │   │   └── NoRoomYet            the same, until other jobs have released memory
+    │   └── NotSavable               a new job was stopped, because it cannot be saved
     ├── Unreachable              6   the daemon or the coordinator does not respond
     ├── TryAgain                75   the previous run is still alive, or another process holds the lease
     ├── ProtocolError            1   invalid protocol message
@@ -38,7 +40,9 @@ __all__ = [
     "LayoutError",
     "ModelMismatch",
     "NoRoom",
+    "NoRoomYet",
     "NotResumable",
+    "NotSavable",
     "NothingRestorable",
     "ProtocolError",
     "RankError",
@@ -185,6 +189,18 @@ class NoRoom(Degraded):
     def __init__(self, message: str, *, hint: str = "", missing: int = 0) -> None:
         super().__init__(message, hint=hint)
         self.missing = missing
+
+
+class NoRoomYet(NoRoom):
+    """Slots do not fit until other jobs have released memory that is waiting for a durable write or a replication."""
+
+    code = "no_room_yet"
+
+
+class NotSavable(Degraded):
+    """A new job was stopped, because a lasting cause keeps it from being saved. The message says what to change."""
+
+    code = "not_savable"
 
 
 class Unreachable(BaftError):

@@ -22,6 +22,15 @@ RUN_VARIABLE = "BAFT_AUTO_ATTACH_RUN"
 """Identifies one `baftd run`, including its restarts."""
 ATTEMPT_VARIABLE = "BAFT_AUTO_ATTACH_ATTEMPT"
 """Identifies one start of the command."""
+ATTEMPT_DIRECTORY_VARIABLE = "BAFT_RUN_DIR"
+"""Where the processes of one attempt report to `baftd run`, with or without auto-attach."""
+
+NOT_ATTACHED = "not_attached"
+"""The entry of the setting `accept` with which a training that cannot be attached runs without checkpoints."""
+JOB_OBSTACLE, NODE_OBSTACLE = "job.refusal", "node.refusal"
+"""The kinds of refusal for a new job that cannot be saved: on any node, or on this one."""
+USAGE_ERROR, SET_UP_ERROR = "usage.refusal", "set-up.refusal"
+"""The kinds for a job that may be under way: an invalid call, and an integration that fails on this node."""
 
 STARTED, IMPORTED, ATTACHED, REFUSED, NOTE = "started", "imported", "attached", "refused", "note"
 """Kinds of record."""
@@ -59,6 +68,20 @@ def record(kind: str, text: str = "") -> None:
             print(f"baftd: the report of --auto-attach will be incomplete: {error}", file=sys.stderr, flush=True)
 
 
+def record_refusal(kind: str, reason: str) -> None:
+    """Tell `baftd run`, if it has started this process, that a restart would only repeat the coming failure."""
+    directory = os.environ.get(ATTEMPT_DIRECTORY_VARIABLE)
+    if not directory:
+        return
+    try:
+        with open(os.path.join(directory, kind), "xb") as file:
+            file.write(reason.encode("utf-8", "replace"))
+    except FileExistsError:  # another rank has been first
+        pass
+    except OSError as error:
+        print(f"baftd: `baftd run` may restart the command in vain: {error}", file=sys.stderr, flush=True)
+
+
 def awaited_job() -> str:
     """Return the job that an operator has restarted or rolled back, until a process of this attempt attaches to it."""
     marker = os.path.join(os.environ.get(DIRECTORY_VARIABLE, ""), _found_kind())
@@ -77,13 +100,27 @@ def report_unprotected(entry_point: str, reason: str) -> None:
 
 
 def fall_back(entry_point: str, error: Exception, reason: str = "") -> None:
-    """Report that `error` leaves a training without checkpoints. Raise it under `strict`, or if a job must resume."""
+    """Report that `error` leaves a training without checkpoints. Raise it, unless the user has accepted that."""
     reason, job = reason or _format_error(error), awaited_job()
     if job:
         reason += f" The script stops, because job {job} must resume. Fix this, or launch the command again."
+    elif _is_accepted():
+        report_unprotected(entry_point, reason)
+        return
+    else:
+        if kind := _refusal_kind(error):
+            record_refusal(kind, f"{entry_point} cannot be checkpointed: {reason}")
+        reason += f" The script stops. To train without checkpoints, pass --accept {NOT_ATTACHED} to `baftd run`."
     report_unprotected(entry_point, reason)
-    if job or _is_strict():
-        raise error
+    raise error
+
+
+def _refusal_kind(error: Exception) -> str:
+    """Return the kind of refusal for a failed set-up, or "" if its cause may pass, as that of a collective may."""
+    names = {kind.__name__ for kind in type(error).__mro__}
+    if names & {"UsageError", "NothingAttached"}:
+        return "" if "RankError" in names else JOB_OBSTACLE
+    return "" if names & {"BaftError", "OSError", "RuntimeError", "MemoryError"} else SET_UP_ERROR
 
 
 def _format_error(error: Exception) -> str:
@@ -94,17 +131,91 @@ def _format_error(error: Exception) -> str:
     place = "".join(f" at {frame.filename}:{frame.lineno}" for frame in extract_tb(error.__traceback__)[-1:])
     return (
         f"baftd's set-up failed{place} ({type(error).__name__}: {error}). Check that baftd supports this version of "
-        "the framework. --strict true shows the traceback."
+        "the framework."
     )
 
 
-def _is_strict() -> bool:
+def _is_accepted() -> bool:
+    """Return whether a training may run without checkpoints. `strict` overrides `accept`."""
+    accept, is_strict = _read_policy()
+    return NOT_ATTACHED in accept and not is_strict
+
+
+def _read_policy() -> tuple[tuple[str, ...], bool]:
+    """Return the settings `accept` and `strict`."""
     from importlib import import_module
 
     try:
-        return bool(import_module("baftd.settings").load_settings().strict)
+        settings = import_module("baftd.settings").load_settings()
     except Exception:  # noqa: BLE001  baftd is missing or misconfigured here, which may be the error being reported
-        return os.environ.get("BAFTD_STRICT", "").lower() in ("1", "true", "yes", "on")
+        is_strict = os.environ.get("BAFTD_STRICT", "").lower() in ("1", "true", "yes", "on")
+        return tuple(os.environ.get("BAFTD_ACCEPT", "").replace(",", " ").split()), is_strict
+    return settings.accept, settings.strict
+
+
+class NothingAttached(Exception):
+    """A script under `--auto-attach` trains in a loop of its own."""
+
+
+class _OwnLoopWatch:
+    """Stops a process whose optimizer keeps running although the command has not reached any entry point or job."""
+
+    LIMIT, LIMIT_BESIDE_TRAINER = 3, 32
+    """Updates until the stop. A script that has imported a trainer may first fit something small by itself."""
+
+    def __init__(self) -> None:
+        self._updates = 0
+        self._is_over = False
+        self._removers: list[Callable[[], object]] = []
+
+    def watch_torch(self, module: Any) -> None:
+        """Count the steps of all PyTorch optimizers."""
+        if not self._is_over and hasattr(module, "register_optimizer_step_post_hook"):  # since PyTorch 2.0
+            self._removers.append(module.register_optimizer_step_post_hook(self._on_update).remove)
+
+    def watch_mindspore(self, module: Any) -> None:
+        """Count the calls of MindSpore's optimizers outside a compiled graph."""
+        owner = module.Optimizer
+        if self._is_over or "__call__" in vars(owner):
+            return
+
+        inherited = owner.__call__
+
+        def call(optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            self._on_update()
+            return inherited(optimizer, *args, **kwargs)
+
+        owner.__call__ = call
+        self._removers.append(lambda: delattr(owner, "__call__"))
+
+    def end(self) -> None:
+        """Remove the hooks, because the process has reached an entry point or attaches a job."""
+        self._is_over = True
+        while self._removers:
+            self._removers.pop()()
+
+    def _on_update(self, *_: Any) -> None:
+        if self._is_over:
+            return
+        self._updates += 1
+        has_trainer = any(name in sys.modules for name in ENTRY_POINTS)
+        if self._updates < (self.LIMIT_BESIDE_TRAINER if has_trainer else self.LIMIT):
+            return
+        self._is_over = True  # PyTorch is iterating over its hooks, so this one has to stay
+        if not _has_any_job():
+            reason = "--auto-attach supports only a framework's trainer. Call baftd's attach() in this loop."
+            fall_back("the script's own training loop", NothingAttached(reason), reason)
+
+
+def _has_any_job() -> bool:
+    """Return whether a process of the command has attached a job, or whether that is unknown."""
+    try:
+        return any(name.startswith(ATTACHED) for name in os.listdir(os.environ[DIRECTORY_VARIABLE]))
+    except (KeyError, OSError):  # the script has cleared its environment, or runs on another host
+        return True
+
+
+_own_loop = _OwnLoopWatch()
 
 
 def install() -> None:
@@ -126,8 +237,12 @@ def watch_imports(names: Collection[str], hook: Callable[[str, Any], object]) ->
 def _run_hook(name: str, module: Any) -> None:
     try:
         _HOOKS[name](module)
-    except Exception as error:  # noqa: BLE001  the script's import must succeed
-        fall_back(f"training with {name.partition('.')[0]}", error)
+    except Exception as error:  # noqa: BLE001  the script may never train with this module
+        entry_point = f"training with {name.partition('.')[0]}"
+        _, is_strict = _read_policy()
+        if awaited_job() or is_strict:
+            fall_back(entry_point, error)
+        report_unprotected(entry_point, _format_error(error))
 
 
 class _Finder:
@@ -192,6 +307,7 @@ def _route_to_adapter(original: Callable[..., Any], adapter: str, name: str, ent
 
     @wraps(original)
     def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        _own_loop.end()
         call, attributes = original.__get__(self), dict(vars(self))
         hook, started = None, False
 
@@ -228,6 +344,7 @@ def _wrap_megatron_set_up(module: Any) -> None:
 
     @wraps(original)
     def set_up(*args: Any, **kwargs: Any) -> Any:
+        _own_loop.end()
         try:
             run = import_module("baft_torch.integrations.megatron._auto").AutoRun()
         except Exception as error:  # noqa: BLE001  an unsupported version can fail in any way
@@ -256,6 +373,7 @@ def _record_sessions(module: Any) -> None:
 
     @wraps(original)
     def attach(*args: Any, **kwargs: Any) -> Any:
+        _own_loop.end()
         session = original(*args, **kwargs)
         record(ATTACHED, session.job)
         if session.job == awaited_job():
@@ -282,5 +400,8 @@ _HOOKS: dict[str, Callable[[Any], None]] = {
     "baft_client.session": _record_sessions,
     "megatron.training.training": _wrap_megatron_set_up,
     "mindspore": _load_mindspore_adapter,
+    "mindspore.experimental.optim.optimizer": _own_loop.watch_mindspore,
+    "mindspore.nn.optim.optimizer": _own_loop.watch_mindspore,
+    "torch.optim.optimizer": _own_loop.watch_torch,
     "torch": lambda module: record(IMPORTED, module.__name__),
 }

@@ -49,6 +49,7 @@ class GarbageCollector:
         self._timer: asyncio.TimerHandle | None = None
         context.reclaim = self.reclaimer.reclaim
         context.evict = self.reclaimer.evict
+        context.releasable_bytes = self.reclaimer.releasable_bytes
         context.take_optional_slots = partial(take_optional_slots, jobs)
 
     def start(self) -> None:

@@ -13,6 +13,7 @@ from typing import Literal, TypeVar
 
 from baftd.daemon.dispatch import ClientRoute, InShutdown, NodeRoute, Result, resolve
 from baftd.daemon.gc import GarbageCollector
+from baftd.daemon.handlers._durable_check import check_durable
 from baftd.daemon.handlers._keepalive import answer_idle_request
 from baftd.daemon.handlers._operator import OperatorHandler
 from baftd.daemon.handlers._roster import RosterHandler
@@ -35,11 +36,13 @@ from baftd.daemon.status.queries import QueryHandler
 from baftd.wire import messages as m
 from baftd.wire.messages import Message, Reply
 from baftd.wire.messages._chunk_lease import LeaseChunks
+from baftd.wire.messages._durable_check import CheckDurable
 from baftd.wire.messages._idle import IdleRequest
 from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages._operating import RunsRequest
 from baftd.wire.messages._roster import RosterRequest, RosterSync, WarmImports
 from baftd.wire.messages._shard_list import ListShards
+from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.nodes import (
     NodeReply,
     delegates,
@@ -117,6 +120,8 @@ def client_routes(handlers: Handlers) -> list[ClientRoute]:
         trainer(m.Restored, trainers.rendezvous.restored),
         trainer(m.Declare, trainers.declare, is_long=True),
         trainer(m.ReserveBuffers, reserve_buffers),
+        trainer(CheckDurable, check_durable),
+        trainer(StopNotice, handlers.rank_failures.on_stop_notice),
         trainer(m.Begin, trainers.begin, "drop", is_ordered=True),
         trainer(m.Seal, trainers.snapshots.seal, "drop", is_ordered=True),
         trainer(m.Skip, trainers.snapshots.skip, "drop", is_ordered=True),
@@ -198,6 +203,7 @@ def node_routes(handlers: Handlers) -> list[NodeRoute]:
         _node(snapshots.NodeSnapshotRequest, manager.requester.handle),
         _node(durable.ExpediteWrites, peers.expedite_writes),
         _node(durable.IdleProbe, peers.idle_times),
+        _node(durable.ShardSizeRequest, peers.shard_size),
         _node(durable.ReportParent, peers.report_parent),
         _node(durable.PersistNewest, local.persist_newest),
         _node(durable.PersistCheckpoint, local.persist_checkpoint),

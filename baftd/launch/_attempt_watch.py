@@ -9,7 +9,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import BadState, Evidence, Incident
+from baftd.checkpoint.model._incident import BadState, Evidence, Incident, Refusal
 from baftd.errors import Degraded, UsageError
 from baftd.launch import jobs
 from baftd.launch._evidence import EvidenceCollector
@@ -40,6 +40,7 @@ class AttemptWatch:
     Attributes:
         collector: What the ranks have shown.
         is_abandoned: Whether the ranks have no last step to save together, so that they need not wait for each other.
+        refusal: Why a restart would fail too, once the attempt has failed.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class AttemptWatch:
     ) -> None:
         self.collector = EvidenceCollector(membership.shared_time)
         self.is_abandoned = False
+        self.refusal: Refusal | None = None
         self._settings, self._limits, self._membership, self._link = settings, limits, membership, link
         self._record, self._report = record, report
         self._liveness = LivenessMonitor(limits, grace)
@@ -86,6 +88,7 @@ class AttemptWatch:
             unattended=self._limits.unattended,
             request=self._link.request,
             not_resumed=self._not_resumed,
+            refusal=self.refusal,
         )
 
     @property

@@ -182,7 +182,8 @@ class LauncherMembership(Membership):
         assert finding.history is not None
         incident = self._incident = replace(finding.incident, at=time.time())
         self._history = replace(finding.history, incidents=[*finding.history.incidents[:-1], incident])
-        adds_nothing = finding.nodes <= 1 and incident.kind in ("error", "unknown", "not_resumed", "not_resumable")
+        is_plain = incident.kind in ("error", "unknown", "not_resumed", "not_resumable", "refused")
+        adds_nothing = finding.nodes <= 1 and is_plain
         if not adds_nothing:
             self._report(f"attempt {self._attempts} is over: {incident.reason}.")
         action = self._history.action

@@ -24,11 +24,12 @@ from typing import NamedTuple
 
 from msgspec import structs
 
+from baftd.bootstrap._baftd_hooks import NOT_ATTACHED
 from baftd.checkpoint.model._account import Exit
 from baftd.checkpoint.model._incident import Evidence
 from baftd.checkpoint.model._roster import CachePlan
 from baftd.display import encodable
-from baftd.errors import BaftError, Degraded
+from baftd.errors import BaftError, Degraded, UsageError
 from baftd.launch import jobs
 from baftd.launch._attempt_watch import HANG_STATUS, AttemptWatch
 from baftd.launch._compile_cache import CompileCache
@@ -39,6 +40,7 @@ from baftd.launch._launchers import Assignment, configure
 from baftd.launch._limits import Limits
 from baftd.launch._member import Member
 from baftd.launch._membership import CANCELED, Membership, Notify, Start
+from baftd.launch._refusals import read_refusal
 from baftd.launch._relay import OutputRelay
 from baftd.launch._run_record import RunRecord
 from baftd.launch._torchrun_store import reopen_rendezvous
@@ -188,6 +190,9 @@ class Supervisor:
             status = error.exit_code if self._has_roster and isinstance(error, BaftError) else BaftError.exit_code
             end = Exit(status=status, reason=str(error))
         self._restart_costs.flush()
+        if not end.status and self._has_attached_nothing():
+            end = Exit(status=UsageError.exit_code, reason="--auto-attach has found nothing to attach")
+            self._report(f"{end.reason}. If that is intended, pass --accept {NOT_ATTACHED}.")
 
         is_canceled = end.outcome == CANCELED.outcome
         saved, is_safe = "", True
@@ -247,6 +252,7 @@ class Supervisor:
         try:
             with self._start(launch) as monitor:
                 outcome = watch.wait(monitor)
+                watch.refusal = read_refusal(launch.ranks.path) if outcome.status else None
                 membership.on_outcome(outcome.status, watch.evidence())
                 self._end(monitor, outcome, watch)
                 watch.collector.observe(time.monotonic(), monitor.read_ranks())
@@ -453,6 +459,16 @@ class Supervisor:
                 self._report(line)
         elif not self._record.attached:
             self._report("no process of the command attached to baftd on this node.")
+
+    def _has_attached_nothing(self) -> bool:
+        """Return whether a command under --auto-attach has run to its end without a job on this node or another."""
+        if self._auto_attach is None or self._signals.termination is not None or NOT_ATTACHED in self._settings.accept:
+            return False
+        if self._record.attached or self._auto_attach.report().attached:
+            return False
+        assert self._options.job is not None
+        is_known = self._membership.job_training_elsewhere() or jobs.has_finished(self._settings, self._options.job)
+        return not (is_known or self._membership.history.has_trained)
 
     def _jobs(self) -> dict[str, int | None]:
         """Return the jobs of this run with their epochs. --job counts only if no trainer has reported."""

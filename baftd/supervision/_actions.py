@@ -53,6 +53,7 @@ RULES = {
     ),
     "unknown": Rule(if_recurring="try spares"),
     "not_resumable": Rule(status=UsageError.exit_code),
+    "refused": Rule(status=UsageError.exit_code),
     "not_resumed": Rule(status=UsageError.exit_code),
 }
 """In the order of the table of incidents in docs/run.md."""
@@ -99,6 +100,8 @@ def _replace_nodes(
 ) -> Action:
     """Add the evictions, or else a trial of spares."""
     rule = RULES[incident.kind]
+    if incident.kind == "refused":
+        return _replace_refusing_nodes(action, incident, history, spares)
     if rule.evicts_after == 1 and incident.is_shared:
         return add_trial(action, incident, evidence, history, spares)
     if rule.evicts_after == 1:
@@ -117,6 +120,14 @@ def _replace_nodes(
     return action
 
 
+def _replace_refusing_nodes(action: Action, incident: Incident, history: History, spares: int) -> Action:
+    """Give spares one try. A second refusal suggests that the first one's nodes were not the cause."""
+    earlier = [old for old in history.incidents if old.kind == "refused"]
+    if not earlier and len(incident.suspects) <= spares:
+        return replace(action, evict=tuple(incident.suspects))
+    return replace(action, readmit=tuple(node for old in earlier for node in old.suspects))
+
+
 def _stop_or_advise(action: Action, incident: Incident, evidence: Mapping[str, Evidence], history: History) -> Action:
     """Add why the run ends or what the user should know, and note in `history` how to recognize a recurrence."""
     bad = find_bad_state(evidence)
@@ -126,7 +137,8 @@ def _stop_or_advise(action: Action, incident: Incident, evidence: Mapping[str, E
         if incident.is_recurring:
             return replace(action, stop=f"going back has not helped: {incident.reason}. {bad.advice}".rstrip(". "))
         return replace(action, advice=f"going back to step {bad.good_step}, the last good one.")
-    if incident.kind in ("not_resumed", "not_resumable"):
+    is_refused_for_good = incident.kind == "refused" and not action.evict
+    if incident.kind in ("not_resumed", "not_resumable") or is_refused_for_good:
         return replace(action, stop=incident.reason)
     if (place := _new_place(incident, evidence)) is not None:
         history.places = [*history.places, place][-MAX_PLACES:]

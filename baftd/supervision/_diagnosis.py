@@ -23,7 +23,13 @@ from baftd.checkpoint.model._incident import (
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.supervision._errors import signature
 from baftd.supervision._failures import TOGETHER, NodeFailure, failures_in_order, find_causes
-from baftd.supervision._recurrence import cleared_by_errors, compare_with_history, ongoing_outage, open_incidents
+from baftd.supervision._recurrence import (
+    FEW_STEPS,
+    cleared_by_errors,
+    compare_with_history,
+    ongoing_outage,
+    open_incidents,
+)
 from baftd.supervision._stalls import find_stall, remark_on_devices
 from baftd.supervision._text import name_nodes
 
@@ -118,6 +124,7 @@ class _Case:
         return (
             self._not_resumed()
             or self._not_resumable()
+            or self._refused()
             or self._lost(lost)
             or self._hardware()
             or self._unhealthy()
@@ -156,6 +163,23 @@ class _Case:
             if failed.failure.is_not_resumable:
                 return self._incident("not_resumable", self._describe(failed))
         return None
+
+    def _refused(self) -> Incident | None:
+        """A job that is under way is restarted after any error. Suspects are named only if all others are fine."""
+        may_be_under_way = self._history.has_trained or self._steps > FEW_STEPS
+        refusals = {
+            node: report.refusal
+            for node, report in sorted(self._evidence.items())
+            if report.refusal is not None and (report.refusal.is_of_new_job or not may_be_under_way)
+        }
+        if not refusals:
+            return None
+        node, first = next(iter(refusals.items()))
+        reason = f"{first.reason} (on node {node})" if self._has_several_nodes else first.reason
+        is_local = all(refusal.is_local for refusal in refusals.values())
+        has_other_nodes = len(refusals) < len(self._members) or not self._has_several_nodes
+        suspects = refusals if is_local and has_other_nodes and len(refusals) <= MAX_SUSPECTS else ()
+        return self._incident("refused", reason, suspects)
 
     def _lost(self, gone: Collection[str]) -> Incident | None:
         reported = {node for report in self._evidence.values() for node in report.lost}

@@ -28,7 +28,7 @@ def open_incidents(history: History, steps: int) -> list[Incident]:
 
 def compare_with_history(new: Incident, history: History) -> Incident:
     """Add what the earlier incidents say about this one."""
-    if new.kind in ("lost", "diverged", "not_resumed", "not_resumable"):
+    if new.kind in ("lost", "diverged", "not_resumed", "not_resumable", "refused"):
         return new
     earlier = open_incidents(history, new.steps)
     if new.kind == "unhealthy":

@@ -8,6 +8,7 @@ This works without a daemon and in any container that holds both processes, and 
     NAME.error   the rank's first failure, as JSON
     NAME.result  what became of its last step, as JSON
     probes       exists if `baftd run` may ask for probes
+    KIND.refusal why a restart would fail too, as text (`_baftd_hooks.record_refusal`)
     PID.paused   exists while a process evaluates before it has attached
     JOB.audited  exists if the job's ranks on this node passed their audits in an earlier attempt
 
@@ -29,6 +30,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import TypeVar
 
+from baftd.bootstrap._baftd_hooks import ATTEMPT_DIRECTORY_VARIABLE
 from baftd.deadline import call_with_deadline
 from baftd.errors import FormatError
 from baftd.supervision.rank_state import STOPPED_STATES, Phase, Probe, RankError, RankResult, RankState
@@ -44,7 +46,7 @@ __all__ = [
     "RankIdentity",
 ]
 
-DIRECTORY_VARIABLE = "BAFT_RUN_DIR"
+DIRECTORY_VARIABLE = ATTEMPT_DIRECTORY_VARIABLE
 _SCAN_TIMEOUT = 1.0
 PROBES_MARKER = "probes"
 AUDITED_SUFFIX = ".audited"

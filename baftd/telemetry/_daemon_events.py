@@ -41,6 +41,7 @@ LEADS = {
     "durable_throttled": "{path} is throttling requests, which delays {operation}",
     "durable_unreadable": "the durable tier< at {path}> cannot be read",
     "durable_write_canceled": "the durable write was canceled",
+    "durable_not_checked": "the durable tier could not be checked for a new job",
     "durable_write_failed": "the durable write failed",
     "ending": "the daemon stops when {when}. To stop it now, run `{or_else}`",
     "epoch_conflict": "the job's histories conflict",

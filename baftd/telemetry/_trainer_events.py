@@ -65,7 +65,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Pass the same tree to both, and keep values that change their structure in `extra`.",
         ),
         "cannot_resume": Entry(
-            "An auto-attached script has state that baftd cannot save or restore. Training continues.",
+            "A job that is under way, or accepts `not_attached`, has state that baftd cannot save or restore.",
             "Fix the cause that the message names. Until then, rely on the script's own checkpoints.",
         ),
         "own_tensors": Entry(
@@ -414,9 +414,14 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             lead="the snapshot schedule arrived too late",
         ),
         "not_declared": Entry(
-            "The daemon has not accepted the rank's tensors yet, often for lack of memory.",
+            "The daemon has not accepted the tensors of a job that is under way, often for lack of memory.",
             "If it persists, run `baftd doctor` and see [Memory](sizing.md#memory).",
             lead="the state could not be registered with the daemon",
+        ),
+        "stop_not_announced": Entry(
+            "The new job cannot be saved, and some ranks may not have learned that it stops.",
+            "End the remaining ranks, if the launcher does not.",
+            lead="the other ranks could not be told to stop",
         ),
         "per_rank_state": Entry(
             "Optimizer state differs between data-parallel ranks, so each rank saves its own.",

@@ -80,6 +80,7 @@ class StepRunner:
                 return Outcome(OutcomeKind.BEGAN, step)
             self.skips.withdraw_retryable_skip(step)
         self._raise_pending_at(step)
+        self._check_durable()
         if self.state.is_active:
             force = force or self.on_demand.is_requested(step)
         waits = self.run_reporter.begin_wait()  # registration and forced snapshots wait for the daemon
@@ -93,6 +94,7 @@ class StepRunner:
         if self.state.phase == "training":
             self.close_step()
             self._raise_pending_at(step)
+            self._check_durable()
             if error:
                 self.snapshots.standby.report("error", error)
             why = "the snapshot schedule that includes this step arrived too late"
@@ -111,10 +113,17 @@ class StepRunner:
         """End a step whose checkpoint might turn out to be incomplete. See `baft_client.policy`."""
         self.close_step()
         self._raise_pending_at(step)
+        self._check_durable()
         if self.state.is_active and self.snapshots.registrar.needs_registration:
             with self.run_reporter.waiting():
                 self.snapshots.registrar.register_early(step, sources, aux_state)
         return self._advance(step, Omit(step, _WITHHELD, "the script may have state that is not saved", expected=True))
+
+    def _check_durable(self) -> None:
+        if self.state.policy.is_new and self.snapshots.registrar.needs_durable_check:
+            self.timings.atypical = True
+            with self.run_reporter.waiting():
+                self.snapshots.registrar.check_durable()
 
     def _raise_pending_at(self, step: int) -> None:
         """Raise a deferred error. The boundary of `step` still counts, or only this rank would save the next one."""

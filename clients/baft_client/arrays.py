@@ -45,6 +45,7 @@ from baft_client.session import Session, check_pin
 from baft_client.source import Counters, Outcome, OutcomeKind, Source, SourceTable, dtype_tag
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
+from baftd.checkpoint.serialization.state_tree import check_size
 from baftd.errors import LayoutError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.settings import Settings
@@ -125,6 +126,7 @@ def attach_arrays(
             raise UsageError(f"{argument} names {sorted(unknown)}, which are not among the arrays.")
     sources = [_source(name, array, name in volatile, parts.get(name)) for name, array in arrays.items()]
     stored = dict(zip(arrays, check_entries([source.entry for source in sources]), strict=True))
+    check_size(extra, "extra")
     attached = Session.attach(
         job, rank=rank, world=world, settings=settings, strict=strict, audit=audit, framework="numpy", **session
     )
@@ -198,7 +200,6 @@ class ArrayCheckpointer:
         self._extra = extra
         self._load_extra = load_extra
         self._policy = session._state.policy
-        self._policy.on_stop = session.run_reporter.stopped
         session.run_specific.append(_MARK)
         self._objects = ArrayFramework(self._read_saved)
         self._search: ArrayLoopSearch | None = None
@@ -367,6 +368,7 @@ class ArrayCheckpointer:
         Raises:
             UsageError: Called before `resume()` or after `finish()`.
             NotResumable: The job is new, and its script has state that a restart would lose.
+            NotSavable: The job is new, and cannot be saved.
             BaftError: In strict mode, an earlier snapshot failed.
         """
         self._step += 1

@@ -25,7 +25,7 @@ from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter._unsaved.live import ArrayObjects, LiveObjects
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.adapter.extra import ExtraState
-from baft_client.connection.auto_attach_report import is_auto_attached, record_problem, record_stop
+from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
 from baft_client.policy import MARK
 from baft_client.process.exit_reason import describe_error
@@ -46,7 +46,7 @@ from baft_client.source import (
     Source,
     freeze_identities,
 )
-from baftd.errors import BaftError, Degraded, NotResumable, StateTreeError, UnsupportedTensor, UsageError
+from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
 from baftd.telemetry import get_logger
@@ -144,7 +144,6 @@ class LoopCheckpointer(ABC):
         """An adapter that sees a loss scaler tells it the outcome of each attempted update."""
         session.run_specific.append(f"{_OVERFLOWS}*")  # a device reports outcomes with a varying delay
         self._policy = session._state.policy
-        self._policy.on_stop = self._report_stop
         self._is_doubtful = False
         """Whether the policy allows the last step a snapshot only if the script asks for one."""
         self._withholds_step = False
@@ -375,6 +374,7 @@ class LoopCheckpointer(ABC):
         Raises:
             UsageError: Called before `resume()`, or the state can never be saved.
             NotResumable: The job is new, and its script has state that a restart would lose.
+            NotSavable: The job is new, and cannot be saved.
             RuntimeError: One of the script's operations has failed on the device.
             BaftError: In strict mode, a snapshot failed.
         """
@@ -414,7 +414,7 @@ class LoopCheckpointer(ABC):
         loop.has_ended = True
 
     def _end_step(self, step: int) -> None:
-        """Process the boundary of `step`, deferring errors to `_raise_pending`. Raises NotResumable instead."""
+        """Process the boundary of `step`, deferring errors to `_raise_pending`. A stop is raised instead."""
         self._is_doubtful = self._policy.end_step()
         self._step = step
         self._since_resume += 1
@@ -429,10 +429,6 @@ class LoopCheckpointer(ABC):
             self._handle_error(problem)
         self._large_tensors.sources = ()  # they may be temporary results of a state_dict()
         self._fingerprint = self._state_fingerprint()
-
-    def _report_stop(self, error: NotResumable) -> None:
-        self._session.run_reporter.stopped(error)
-        record_stop(self.job)
 
     def fence(self, *, blocking: bool = True) -> None:
         """Wait for the snapshot in progress, so that the next statement may change parameters or optimizer state.
@@ -691,7 +687,7 @@ class LoopCheckpointer(ABC):
         due = force or session.due(self._step, ended=True)
         if due:
             needs_state = True
-        elif self._is_unsavable:  # Such state is read again only for a snapshot, because reading it may be slow.
+        elif self._is_unsavable and not self._policy.is_new:  # reading such state again may be slow
             needs_state = session.requested(self._step)
         else:
             needs_state = session.needs_state(self._step)
@@ -898,9 +894,9 @@ class LoopCheckpointer(ABC):
     def _refuse(self, problem: BaftError) -> None:
         """Make the current or next `step()` raise `problem` even without strict mode, because it is permanent.
 
-        Auto-attach only reports it, because the script would have run without baftd.
+        Auto-attach only reports it for a job that is under way, because the script would have run without baftd.
         """
-        if self._session.strict or not is_auto_attached():
+        if self._session.strict or not is_auto_attached() or self._policy.can_stop("not_attached"):
             self._pending = problem
         else:
             self._report_unprotected(problem)

@@ -11,6 +11,10 @@ A stopped job must not keep a checkpoint that lacks the state in question, or it
 script has been corrected. Instead of deleting checkpoints, the policy withholds them while an adapter has a *doubt*
 that the next steps will settle. Each checkpoint of the first steps is marked, so that a relaunch is judged again.
 Imports and launches without a checkpoint begin a new job. The checkpoints of earlier releases have no mark.
+
+Rule 2 also covers an *obstacle*: a lasting reason why the job cannot be saved at all, such as slots that do not fit.
+An outage is no obstacle. Only some ranks may have one, and the others would wait for them in the next collective.
+Such a rank therefore has the daemons tell the others, trains one more step, and stops together with them.
 """
 
 from __future__ import annotations
@@ -20,9 +24,19 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from baftd.check._warnings import RESUME_WARNINGS, Effect
-from baftd.errors import NotResumable, SettingsError
+from baftd.errors import NotResumable, NotSavable, SettingsError
 
-__all__ = ["ACCEPTABLE", "EARLIEST_STOP", "FIRST_STEPS", "MARK", "Finding", "ResumePolicy", "subject_of"]
+__all__ = [
+    "ACCEPTABLE",
+    "EARLIEST_STOP",
+    "FIRST_STEPS",
+    "MARK",
+    "Finding",
+    "Obstacle",
+    "ResumePolicy",
+    "Stop",
+    "subject_of",
+]
 
 FIRST_STEPS = 32
 """The number of step boundaries of one launch after which a job is no longer new."""
@@ -39,13 +53,15 @@ STOP_A_NEW_JOB = (
     "late_write",
 )
 STOP_A_RESUME = ("other_samples", "other_experiment", "schedule_starts_over")
-ACCEPTABLE = (*STOP_A_NEW_JOB, *STOP_A_RESUME)
+OBSTACLES = ("slots_do_not_fit", "durable_unusable", "state_not_savable", "not_attached")
+ACCEPTABLE = (*STOP_A_NEW_JOB, *STOP_A_RESUME, *OBSTACLES)
 """The findings that can stop a job."""
 MARK = "first_steps"
 """The item of the auxiliary state that marks a checkpoint of a new job. Its value is `_MARK_VERSION`."""
 
 _MARK_VERSION = 1
 _MAX_SUBJECT_LENGTH = 64
+_MAX_REASON_LENGTH = 3000
 _MAX_NAMES = 64
 """The most names of one kind that a heartbeat carries."""
 _INEXACT = (Effect.DIFFERS, Effect.DIFFERS_UNLESS_COMPARED, Effect.DIFFERS_UNLESS_LOADED)
@@ -82,6 +98,26 @@ class Finding(NamedTuple):
         return f"{self.problem}. {self.remedy}"
 
 
+class Obstacle(NamedTuple):
+    """A reason why no checkpoint of the job can be saved, or made durable."""
+
+    name: str
+    """One of `OBSTACLES`."""
+    message: str
+    """The cause and the next step."""
+    is_local: bool = False
+    """Whether the job might be saved if another node took the place of this one."""
+
+
+class Stop(NamedTuple):
+    """The step boundary of this launch at which all ranks stop for an obstacle."""
+
+    boundary: int
+    reason: str
+    rank: int | None = None
+    """The rank that has the obstacle, unless it is this one."""
+
+
 def subject_of(expression: str) -> str:
     """Return one word for an object, such as "schedulers_0" for `self.schedulers[0]`."""
     words = re.findall(r"[^\W_]+(?:_+[^\W_]+)*", expression)
@@ -96,10 +132,12 @@ class ResumePolicy:
         is_new: Whether the job is in its first steps, and can be stopped.
         accepted: The labels of the findings whose risk the user has taken.
         unrepaired: The names of the other warnings that announce an inexact resume.
-        on_stop: Called with the error that is about to stop the job.
+        obstacle: What is about to stop the job on this rank, if anything.
+        on_stop: Called with the error that is about to stop the job for its findings.
+        on_obstacle: Called once if this rank has an obstacle. It returns when the other ranks know of the stop.
     """
 
-    def __init__(self, job: str, accept: Collection[str]) -> None:
+    def __init__(self, job: str, accept: Collection[str], *, has_other_ranks: bool = False) -> None:
         """Raise SettingsError if `accept` has a name that is not `ACCEPTABLE`."""
         if unknown := [entry for entry in accept if entry.partition(":")[0] not in ACCEPTABLE]:
             raise SettingsError(
@@ -109,7 +147,14 @@ class ResumePolicy:
         self.is_new = False
         self.accepted: tuple[str, ...] = ()
         self.unrepaired: tuple[str, ...] = ()
+        self.obstacle: Obstacle | None = None
         self.on_stop: Callable[[NotResumable], None] = lambda _error: None
+        self.on_obstacle: Callable[[Obstacle, Stop], None] = lambda _obstacle, _stop: None
+        self._has_other_ranks = has_other_ranks
+        self._is_announced = False
+        self._stops: list[Stop] = []
+        self._failed_boundaries: set[int] = set()
+        """The boundaries at which this rank has met an obstacle since it has last begun a snapshot."""
         self._is_enforced = False
         self._job = job
         self._accept = accept
@@ -130,7 +175,8 @@ class ResumePolicy:
 
     def can_stop(self, name: str) -> bool:
         """Return whether evidence of this name would stop the job."""
-        is_in_time = self._is_enforced if name in STOP_A_RESUME else self.is_new and name in STOP_A_NEW_JOB
+        stops_new_job = name in STOP_A_NEW_JOB or name in OBSTACLES
+        is_in_time = self._is_enforced if name in STOP_A_RESUME else self.is_new and stops_new_job
         return is_in_time and name not in self._accept
 
     def judge(self, finding: Finding) -> bool:
@@ -162,6 +208,25 @@ class ResumePolicy:
         elif saved_step is not None:
             self.note_doubtful_save(saved_step)
 
+    def note_obstacle(self, obstacle: Obstacle, *, tries: int) -> bool:
+        """Record a failure that stops a new job once it has occurred at `tries` boundaries. Return whether it can."""
+        if obstacle.name in self._accept:
+            self.accepted = _adding(self.accepted, obstacle.name)
+        if not self.can_stop(obstacle.name):
+            return False
+        self._failed_boundaries.add(self._boundaries)
+        if len(self._failed_boundaries) >= tries:
+            self.obstacle = self.obstacle or obstacle
+        return True
+
+    def note_stop(self, stop: Stop) -> None:
+        """Record another rank's stop. Any thread may call this."""
+        self._stops.append(stop)
+
+    def note_snapshot(self) -> None:
+        """Record that a snapshot has begun, so that the failures before it have passed."""
+        self._failed_boundaries.clear()
+
     def note_warning(self, name: str) -> None:
         """Record any warning that has been logged."""
         if name in _MAYBE_INEXACT or (name in RESUME_WARNINGS and RESUME_WARNINGS[name].effect in _INEXACT):
@@ -175,12 +240,13 @@ class ResumePolicy:
         """Pass a step boundary, and return whether its snapshot must be withheld.
 
         Raises:
-            NotResumable: The job is stopped.
+            NotResumable, NotSavable: The job is stopped.
         """
         self._boundaries += 1
-        if not (self.is_new or self._evidence or self._doubts):
+        if not (self.is_new or self._evidence or self._doubts or self.obstacle or self._stops):
             return False
         if self._boundaries >= EARLIEST_STOP:
+            self._stop_at_obstacle()
             self.stop_if_wrong()
         self.is_new &= self._boundaries < FIRST_STEPS
         is_withheld = bool(self._evidence) or any(map(self.can_stop, self._doubts))
@@ -190,6 +256,22 @@ class ResumePolicy:
     def note_doubtful_save(self, step: int) -> None:
         """Record that the script has asked for a snapshot that was withheld. It may be correct, so it gets it."""
         self._doubtful_step = step
+
+    def _stop_at_obstacle(self) -> None:
+        """Raise NotSavable. Unlike `stop_if_wrong`, this never cuts short the script's work after its last step."""
+        if self.obstacle is not None and not self._is_announced:
+            self._is_announced = True
+            names = ",".join([*self._accept, self.obstacle.name])
+            cause = self.obstacle.message[:_MAX_REASON_LENGTH]
+            reason = f"{cause}\nTo train in spite of that, set BAFTD_ACCEPT={names}"
+            boundary = self._boundaries + 1 if self._has_other_ranks else self._boundaries
+            own = Stop(min([boundary, *(stop.boundary for stop in self._stops)]), reason)
+            self._stops.insert(0, own)
+            self.on_obstacle(self.obstacle, own)
+        for stop in self._stops:
+            if stop.boundary <= self._boundaries:
+                where = "" if stop.rank is None else f"on rank {stop.rank}, "
+                raise NotSavable(f"job {self._job} cannot be saved, so baftd has stopped it: {where}{stop.reason}")
 
     def stop_if_wrong(self) -> None:
         """Raise NotResumable if there is any evidence."""

@@ -33,15 +33,18 @@ from baft_client._counts import to_count
 from baft_client._shutdown import Shutdown
 from baft_client._step import StepRunner
 from baft_client.connection._step_state import StepPhase
+from baft_client.connection.auto_attach_report import record_no_checkpoint, record_stop
 from baft_client.connection.boundaries import Boundaries
 from baft_client.connection.handshake import Handshake
 from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread
 from baft_client.connection.pins import check_pin
+from baft_client.connection.refusal import record_obstacle
 from baft_client.connection.state import Identity, SessionState
 from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
+from baft_client.policy import Obstacle, Stop
 from baft_client.process import exit_status, fork_hooks, sigterm
 from baft_client.process._nodes import next_attempt_id
 from baft_client.process.check_probe import CheckProbe
@@ -64,7 +67,7 @@ from baft_client.windows.recorder import Recorder
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.errors import BaftError, UsageError
+from baftd.errors import BaftError, NotResumable, UsageError
 from baftd.settings import Settings, load_settings
 from baftd.settings.isolation import isolate
 from baftd.supervision.rank_file import RankIdentity, Reporting
@@ -72,6 +75,7 @@ from baftd.supervision.rank_state import Phase
 from baftd.system.procfs import start_time
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Saved, ScheduleInfo
+from baftd.wire.messages._stop import StopNotice
 
 __all__ = ["SAVE_TIMEOUT", "Session", "check_pin"]
 
@@ -95,6 +99,9 @@ class _RankField(Generic[_T]):
 
     def __set__(self, session: Session, value: _T) -> None:
         setattr(session._rank_info, self._name, value)
+
+
+_STOP_NOTICE_TIMEOUT = 15.0
 
 
 class Session:
@@ -198,6 +205,8 @@ class Session:
             self._reporting,
         )
         """Reports this rank's progress to `baftd run`."""
+        self._state.policy.on_stop = self._report_stop
+        self._state.policy.on_obstacle = self._announce_stop
         self._handshake.waiting = self.run_reporter.waiting
         self._state.is_waiting = self.run_reporter.is_waiting
         self._state.work = self.run_reporter.work
@@ -214,6 +223,22 @@ class Session:
         self._shutdown = Shutdown(
             self, self._runner, self._saver, self._handshake, self.windows, self._rank_info, settings, self._log
         )
+
+    def _report_stop(self, error: NotResumable) -> None:
+        self.run_reporter.stopped(error)
+        record_stop(self.job)
+
+    def _announce_stop(self, obstacle: Obstacle, stop: Stop) -> None:
+        record_obstacle(obstacle.message, is_local=obstacle.is_local)
+        record_no_checkpoint(self.job)
+        if self.world == 1:
+            return
+        notice = StopNotice(rank=self.rank, boundary=stop.boundary, reason=stop.reason)
+        try:
+            with self.run_reporter.waiting():
+                self._link.request(notice, _STOP_NOTICE_TIMEOUT, patient=False)
+        except BaftError as error:
+            self._log.warning("stop_not_announced", why=str(error))
 
     # ------------------------------------------------------------------------------------ set by adapters
 

@@ -24,6 +24,7 @@ from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 
 pytestmark = pytest.mark.slow
 
+ACCEPT_UNSAVED = {"BAFTD_ACCEPT": "slots_do_not_fit,durable_unusable"}
 INCARNATIONS = ["1" * 32, "2" * 32, "3" * 32]
 
 
@@ -283,7 +284,7 @@ def test_full_durable_directory_costs_a_warning_and_a_counter(run_dirs: RunDirs)
     run_dirs.durable.rmdir()
     run_dirs.durable.write_text("a file is in the way")
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="1 steps") as daemon:
-        with TrainerProcess(run_dirs, steps=6, wait_at="end", fresh=True) as trainer:
+        with TrainerProcess(run_dirs, steps=6, wait_at="end", fresh=True, environ=ACCEPT_UNSAVED) as trainer:
             trainer.wait_for("waiting")
             wait_until(lambda: daemon.status().jobs[0].counters["durable_failed"] > 0, "a durable write has failed")
             (job,) = daemon.status().jobs
@@ -388,7 +389,7 @@ def test_a_job_that_never_fits_costs_no_other_job_its_slots(run_dirs: RunDirs) -
     slots = look_for(run_dirs.shm, "other/*.slot-*")
     assert slots
     with Daemon(run_dirs, memory_reserve="100000 GB"):
-        with TrainerProcess(run_dirs, steps=3, settle=False) as trainer:
+        with TrainerProcess(run_dirs, steps=3, settle=False, environ=ACCEPT_UNSAVED) as trainer:
             assert trainer.wait() == 0, trainer.events
             finished = trainer.last("finished")
             assert finished is not None
@@ -398,7 +399,7 @@ def test_a_job_that_never_fits_costs_no_other_job_its_slots(run_dirs: RunDirs) -
 
 def test_slots_that_do_not_fit_are_skipped_with_the_sum(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, memory_reserve="100000 GB") as daemon:
-        with TrainerProcess(run_dirs, steps=3, settle=False) as trainer:
+        with TrainerProcess(run_dirs, steps=3, settle=False, environ=ACCEPT_UNSAVED) as trainer:
             assert trainer.wait() == 0, trainer.events
             finished = trainer.last("finished")
             assert finished is not None

@@ -250,7 +250,7 @@ def test_advice_to_match_by_order_resumes_with_the_edited_rate(script: Any) -> N
 @pytest.mark.parametrize(("fault", "warning"), [("state", "is NOT checkpointed"), ("optimizer_state", "cannot_resume")])
 def test_advice_to_save_plain_data_gives_an_exact_resume(script: Any, fault: str, warning: str) -> None:
     job = script("lightning", fault=fault)
-    assert warning in job.run().check().output
+    assert warning in job.run(BAFTD_ACCEPT="not_attached,state_not_savable").check().output
     job.new_command()
     job.scenario["plain_options"] = True
     job.run(kill_at="0:9").check_killed()
@@ -324,9 +324,9 @@ def test_callback_that_attaches_is_left_alone(script: Any) -> None:
 )
 def test_unsupported_configuration(script: Any, name: str, scenario: dict[str, Any], reason: str) -> None:
     job = script(name, **scenario)
-    assert set(job.run(BAFTD_STRICT="true").codes) == {1}
+    assert set(job.run().codes) == {1}
     assert not job.weights
-    assert "is NOT checkpointed" in job.run().check().output
+    assert "is NOT checkpointed" in job.run(BAFTD_ACCEPT="not_attached").check().output
     assert job.weights == job.reference()
     assert not job.report.attached
     assert reason in job.report.summary()

@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from baftd.launch._refusals import read_refusal
 from baftd.launch.auto_attach import AutoAttach
 
 TRAIN = "from transformers.trainer import Trainer; print(Trainer().train(3))"
+ACCEPTED = {"BAFTD_ACCEPT": "not_attached"}
 
 
 @pytest.fixture
@@ -71,14 +73,15 @@ def test_python_that_ignores_the_hooks(auto: AutoAttach, bare_python: str, tmp_p
 
 def test_environment_without_baftd(auto: AutoAttach, bare_python: str, tmp_path: Path) -> None:
     write_framework(tmp_path)
-    result = run(auto, tmp_path, bare_python, "-c", TRAIN)
+    result = run(auto, tmp_path, bare_python, "-c", TRAIN, **ACCEPTED)
     assert (result.returncode, result.stdout) == (0, "6\n")
     assert "is NOT checkpointed" in result.stderr
-    strict = run(auto, tmp_path, bare_python, "-c", TRAIN, BAFTD_STRICT="true")
-    assert (strict.returncode, strict.stdout) == (1, "")
     report = auto.report()
-    assert not report.attached
     assert len(report.refused) == 1
+    for settings in ({}, {"BAFTD_STRICT": "true", **ACCEPTED}):
+        stopped = run(auto, tmp_path, bare_python, "-c", TRAIN, **settings)
+        assert (stopped.returncode, stopped.stdout) == (1, "")
+    assert not report.attached
     assert f"{bare_python} cannot load baftd's integration" in report.summary()
 
 
@@ -94,12 +97,20 @@ def test_adapter_that_fails_before_training_is_undone(auto: AutoAttach, bare_pyt
     )
     write_adapter(tmp_path, "trainer.hook = trainer.own = 'hook'; trainer._renamed_in_this_version")
     code = "from transformers.trainer import Trainer; t = Trainer(); t.own = 1; print(t.train(3))"
-    result = run(auto, tmp_path, bare_python, "-c", code)
+    result = run(auto, tmp_path, bare_python, "-c", code, **ACCEPTED)
     assert (result.returncode, result.stdout) == (0, "(3, {'own': 1}, None)\n")
     assert "is NOT checkpointed" in result.stderr
     assert "_auto.py:2 (AttributeError" in auto.report().summary()
-    strict = run(auto, tmp_path, bare_python, "-c", code, BAFTD_STRICT="true")
-    assert (strict.returncode, strict.stdout) == (1, "")
+    stopped = run(auto, tmp_path, bare_python, "-c", code)
+    assert (stopped.returncode, stopped.stdout) == (1, "")
+
+
+@pytest.mark.parametrize(("error", "is_lasting"), [("AttributeError", True), ("ConnectionResetError", False)])
+def test_only_a_lasting_failure_of_the_set_up_is_a_refusal(auto, bare_python, tmp_path, error, is_lasting) -> None:
+    write_framework(tmp_path)
+    write_adapter(tmp_path, f"raise {error}")
+    assert run(auto, tmp_path, bare_python, "-c", TRAIN, BAFT_RUN_DIR=str(tmp_path)).returncode == 1
+    assert (read_refusal(tmp_path) is not None) == is_lasting
 
 
 def test_training_that_fails_is_not_run_again(auto: AutoAttach, bare_python: str, tmp_path: Path) -> None:
@@ -123,7 +134,7 @@ def test_failing_import_hook_does_not_fail_the_import(auto: AutoAttach, bare_pyt
 def test_script_that_clears_its_environment(auto: AutoAttach, bare_python: str, tmp_path: Path) -> None:
     write_framework(tmp_path)
     result = run(auto, tmp_path, bare_python, "-c", f"import os; os.environ.clear(); {TRAIN}")
-    assert (result.returncode, result.stdout) == (0, "6\n")
+    assert (result.returncode, result.stdout) == (1, "")
     assert "is NOT checkpointed" in result.stderr
 
 

@@ -5,7 +5,7 @@ import signal
 import pytest
 from msgspec import msgpack, to_builtins
 
-from baftd.checkpoint.model._incident import BadState, Evidence, Failure, History, Progress
+from baftd.checkpoint.model._incident import BadState, Evidence, Failure, History, Progress, Refusal
 from baftd.checkpoint.model._roster import Eviction
 from baftd.coordination._roster import SECOND_CHANCE, drain
 from baftd.coordination.stored_roster import decode_roster
@@ -97,6 +97,42 @@ def test_a_broken_replacement_is_evicted_too(first, second, steps):
         run.fail("b", first)
         run.fail("c", second, steps=steps)
     assert (run.fail("c", second), list(run.roster.evicted)) == ("ad", ["b", "c"])
+
+
+NO_ROOM = Refusal(reason="the slots do not fit", is_local=True, is_of_new_job=True)
+MISUSE = Refusal(reason="extra is a list")
+
+
+def refuse(run, nodes, refusal, **fields):
+    for node in run.roster.members:
+        own = {"refusal": refusal} if node in nodes else {}
+        run.report([node], "ended", status=1, evidence=run.evidence(node, ERROR if own else FOLLOWS, **own, **fields))
+    run.turn()
+    return run.roster.history.action
+
+
+@pytest.mark.parametrize(
+    ("nodes", "refusing", "refusal", "evicted"),
+    [("abc", "b", NO_ROOM, ("b",)), ("ab", "b", NO_ROOM, ()), ("abcd", "ab", NO_ROOM, ()), ("abc", "b", MISUSE, ())],
+)
+def test_a_refusal_ends_the_run_unless_spares_can_replace_its_nodes(nodes, refusing, refusal, evicted):
+    action = refuse(Run(nodes, 2), refusing, refusal, steps=2)
+    assert (action.evict, refusal.reason in action.stop) == (evicted, not evicted)
+
+
+def test_a_refusal_on_the_spare_too_ends_the_run_and_clears_the_first_node():
+    run = Run("abcd", 2)
+    refuse(run, "b", NO_ROOM, steps=2)
+    assert run.start() == "ac"
+    assert NO_ROOM.reason in refuse(run, "c", NO_ROOM, steps=2).stop
+    assert not run.roster.evicted
+
+
+def test_a_usage_error_of_a_job_that_is_under_way_is_restarted():
+    run = Run("ab", 2)
+    for steps in (500, 0):
+        assert not refuse(run, "b", MISUSE, steps=steps).stop
+        assert run.start() == "ab"
 
 
 def test_a_bug_in_the_script_protects_no_other_node():

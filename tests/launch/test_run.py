@@ -406,7 +406,8 @@ def test_a_daemon_outage_is_not_a_hang(launch: Launch, daemon: Daemon) -> None:
 @pytest.mark.full
 def test_auto_attach_says_when_nothing_attached(daemon: Daemon) -> None:
     command = [*BAFTD_RUN, "--job=demo", "--auto-attach", "--", sys.executable, "-c", "pass"]
-    result = subprocess.run(command, env=daemon.environ(), capture_output=True, text=True, timeout=TIMEOUT, check=True)
+    result = subprocess.run(command, env=daemon.environ(), capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert result.returncode == 2
     assert "auto-attach: nothing attached" in result.stderr
 
 

@@ -21,10 +21,11 @@ def shared_daemon() -> Iterator[Daemon]:
 
 
 def attach(
-    daemon: Daemon, job: str, model: Any, optimizer: Any, **options: Any
+    daemon: Daemon, job: str, model: Any, optimizer: Any, *, accept: str = "", **options: Any
 ) -> AbstractContextManager[baft_torch.Checkpointer]:
     """Attach a job that is left unfinished at the end of the block, as after a crash."""
-    return closing(baft_torch.attach(model, optimizer, job=job, settings=daemon.dirs.settings(), **options))
+    settings = daemon.dirs.settings(accept=accept) if accept else daemon.dirs.settings()
+    return closing(baft_torch.attach(model, optimizer, job=job, settings=settings, **options))
 
 
 def make_model(seed: int = 0) -> nn.Module:

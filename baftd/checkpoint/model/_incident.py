@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 KINDS = (
     "hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "not_resumed", "not_resumable",
-    "unknown",
+    "refused", "unknown",
 )  # fmt: skip
 MAX_SUSPECTS = 128
 ALL_RANKS = -1
@@ -49,6 +49,16 @@ class Failure(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether a death's `at` is when it printed its abort. Otherwise that is when it was last seen alive."""
     is_not_resumable: bool = False
     """Whether baftd has stopped a new job whose script would not resume exactly."""
+
+
+class Refusal(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A process's report of a failure that a restart would only repeat."""
+
+    reason: str
+    is_local: bool = False
+    """Whether another node might not have it."""
+    is_of_new_job: bool = False
+    """Whether the job is known to be in its first steps."""
 
 
 class RankEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -139,6 +149,7 @@ class Evidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the attempt has run without the configured compile cache."""
     is_sweep: bool = False
     """Whether the command has finished another job than that of `bad_state`."""
+    refusal: Refusal | None = None
 
 
 class Incident(Struct, frozen=True, kw_only=True, omit_defaults=True):

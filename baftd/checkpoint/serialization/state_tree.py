@@ -47,7 +47,17 @@ from baftd.errors import FormatError, StateTreeError
 if TYPE_CHECKING:
     from baftd.checkpoint.serialization.shard import BytesLike
 
-__all__ = ["MAX_DEPTH", "MAX_TREE_BYTES", "TreeTensor", "all_equal", "decode", "encode", "transform", "validate"]
+__all__ = [
+    "MAX_DEPTH",
+    "MAX_TREE_BYTES",
+    "TreeTensor",
+    "all_equal",
+    "check_size",
+    "decode",
+    "encode",
+    "transform",
+    "validate",
+]
 
 MAGIC: Final = b"BST1"
 MAX_DEPTH: Final = 64
@@ -58,6 +68,9 @@ MAX_DIMENSIONS: Final = 64
 _TUPLE, _SET, _FROZENSET, _INT, _COMPLEX, _BYTEARRAY, _ARRAY, _SCALAR, _TENSOR, _ENUM, _ORDERED, _DEFAULT = range(1, 13)
 _Shortcut = Callable[[object, Callable[[object, int], bytes]], bytes]
 _PLAIN = frozenset({NoneType, bool, float, str, bytes})
+_SCALARS = frozenset({NoneType, bool, int, float})
+_CONTAINERS = frozenset({list, tuple, dict, OrderedDict, defaultdict})
+_SIZE_HINT = "Plain data is limited to 1 GiB per rank. Keep large values in tensors, which have no limit."
 _PAIR = struct.Struct("<dd")
 _LOW, _HIGH = -(1 << 63), (1 << 64) - 1
 _FACTORIES: dict[str, type] = {
@@ -125,10 +138,39 @@ def encode(value: object, path: str = "", *, shortcut: _Shortcut | None = None) 
             hint="Only plain data can be saved. Store its contents as numbers, strings, lists, dicts or arrays.",
         ) from None
     except (ValueError, MemoryError) as error:
-        raise StateTreeError(f"{path or 'auxiliary state'}: too large to encode ({error}).") from error
+        cause = str(error) or "the process is out of memory"
+        raise StateTreeError(f"{path or 'auxiliary state'}: too large to encode ({cause}).", hint=_SIZE_HINT) from error
     if len(data) > MAX_TREE_BYTES:
-        raise StateTreeError(f"{path or 'auxiliary state'}: {len(data)} bytes exceed the limit of {MAX_TREE_BYTES}.")
+        raise _too_large(path, len(data))
     return data
+
+
+def check_size(value: object, path: str = "") -> None:
+    """Raise `StateTreeError` if the plain containers, strings and bytes in `value` alone exceed the limit.
+
+    This visits each container once. Encoding repeats a shared one for every reference, which may never end.
+    """
+    sizes: dict[int, int] = {}
+
+    def min_size(item: object, depth: int) -> int:
+        if type(item) in (str, bytes, bytearray):
+            return 1 + len(cast("bytes", item))
+        if type(item) not in _CONTAINERS or depth >= MAX_DEPTH:
+            return 1
+        if id(item) not in sizes:
+            sizes[id(item)] = 1  # `encode` names a cycle
+            parts = item.values() if isinstance(item, dict) else cast("Collection[object]", item)
+            is_flat = _SCALARS.issuperset(map(type, parts))
+            sizes[id(item)] += len(parts) if is_flat else sum(min_size(part, depth + 1) for part in parts)
+        return sizes[id(item)]
+
+    if (size := min_size(value, 0)) > MAX_TREE_BYTES:
+        raise _too_large(path, size)
+
+
+def _too_large(path: str, size: int) -> StateTreeError:
+    message = f"{path or 'auxiliary state'}: {size} bytes exceed the limit of {MAX_TREE_BYTES}."
+    return StateTreeError(message, hint=_SIZE_HINT)
 
 
 def validate(value: object, path: str = "") -> None:

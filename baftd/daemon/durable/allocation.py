@@ -8,7 +8,7 @@ from typing import TypeVar
 from baftd.checkpoint.node.leftovers import Purpose
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import NoRoom
+from baftd.errors import NoRoom, NoRoomYet
 
 __all__ = ["allocate"]
 
@@ -46,10 +46,12 @@ async def allocate(
                 may_take_slots = await context.take_optional_slots(job.name, max(1, error.missing))
                 exhausted = not may_take_slots
             elif context.evict is None or not await context.evict(job.name, max(1, error.missing), purpose):
-                raise _denial(context, error, holders) from error
+                releasable = context.releasable_bytes(job.name) if context.releasable_bytes is not None else 0
+                is_passing = purpose is Purpose.SNAPSHOT and 0 < error.missing <= releasable
+                raise _denial(context, error, holders, NoRoomYet if is_passing else NoRoom) from error
 
 
-def _denial(context: DaemonContext, error: NoRoom, holders: list[str]) -> NoRoom:
+def _denial(context: DaemonContext, error: NoRoom, holders: list[str], kind: type[NoRoom]) -> NoRoom:
     """Add the other jobs' memory use to an allocation error."""
     message, hint = error.message, error.hint
     if holders:
@@ -57,4 +59,4 @@ def _denial(context: DaemonContext, error: NoRoom, holders: list[str]) -> NoRoom
         message += f" On node {context.node}, {'; '.join(holders[:MAX_JOBS_LISTED])}{more}."
         action = "set durable_dir and restart the daemon" if context.tier is None else "see `baftd status`"
         hint += f" An idle job's memory is freed once its newest checkpoint is durable: {action}."
-    return NoRoom(message, hint=hint.strip(), missing=error.missing)
+    return kind(message, hint=hint.strip(), missing=error.missing)

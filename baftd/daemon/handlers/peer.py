@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 import msgpack
 
 from baftd.daemon.handlers._delegate import DelegateHandler
+from baftd.daemon.handlers._durable_check import local_shard_bytes
 from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.handlers.slot_holds import SlotHolds
 from baftd.daemon.job.local_job import LocalJob
@@ -33,6 +34,8 @@ from baftd.wire.messages.nodes.durable import (
     IdleProbe,
     IdleTimes,
     ReportParent,
+    ShardSizeReply,
+    ShardSizeRequest,
     WritesExpedited,
 )
 from baftd.wire.messages.nodes.inventory import (
@@ -267,6 +270,11 @@ class PeerHandler:
     def idle_times(self, message: IdleProbe) -> IdleTimes:
         """Report when this node last moved a job's data."""
         return IdleTimes(self._context.workers.progress.idle(message.job))
+
+    async def shard_size(self, message: ShardSizeRequest) -> ShardSizeReply:
+        """Report the size of this node's part of a checkpoint."""
+        job = await self._find_job(message.job)
+        return ShardSizeReply(0 if job is None else local_shard_bytes(job, read_token(message.token)))
 
     async def report_parent(self, message: ReportParent) -> Ack:
         """Report shards to the coordinator as restored, and wait until it has the reports."""

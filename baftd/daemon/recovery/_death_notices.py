@@ -43,7 +43,8 @@ class DeathNotices:
 
     async def spread(self, request: SpreadDeath) -> SpreadReply:
         """Notify the live nodes that have not been, concurrently, and return which kinds of nodes are left."""
-        now, key = self._context.clock(), (request.job, request.token, request.failed, request.final)
+        now = self._context.clock()
+        key = (request.job, request.token, request.failed, request.final, request.stop is not None)
         self._notices = {key: notice for key, notice in self._notices.items() if now - notice.used_at < RETENTION}
         notice = self._notices.setdefault(key, _Notice())
         notice.used_at = now
@@ -80,6 +81,7 @@ class DeathNotices:
             failed=request.failed,
             final=request.final,
             origin=request.node,
+            stop=request.stop,
         )
         try:
             await context.ask(node, message, timeout=REQUEST_TIMEOUT)

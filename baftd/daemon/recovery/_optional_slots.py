@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from baftd.checkpoint.node.pool import is_busy
 from baftd.daemon.job.local_job import LocalJob
 
-__all__ = ["take_optional_slots"]
+__all__ = ["optional_bytes", "take_optional_slots"]
 
 IDLE_TIMEOUT = 10.0
 """Seconds to wait for slots that no durable write or replication holds."""
@@ -22,7 +22,7 @@ POLL_INTERVAL = 0.5
 
 async def take_optional_slots(jobs: Mapping[str, LocalJob], requester: str, need: int) -> bool:
     """Have other jobs free `need` bytes, if their optional slots are enough. Return whether to retry the allocation."""
-    offers = {job: _optional_bytes(job) for job in jobs.values() if job.name != requester and not job.closed}
+    offers = {job: optional_bytes(job) for job in jobs.values() if job.name != requester and not job.closed}
     if sum(offers.values()) < need:
         return False
     asked: list[LocalJob] = []
@@ -35,10 +35,11 @@ async def take_optional_slots(jobs: Mapping[str, LocalJob], requester: str, need
         asked.append(job)
     for job in asked:
         await _wait_until_released(job)
-    return any(job.closed or _optional_bytes(job) < offers[job] for job in asked)
+    return any(job.closed or optional_bytes(job) < offers[job] for job in asked)
 
 
-def _optional_bytes(job: LocalJob) -> int:
+def optional_bytes(job: LocalJob) -> int:
+    """Return the memory that a job can give up for another."""
     slots = job.machine.allocator.optional_slots()
     return sum(count * int(job.layouts[rank]["capacity"]) for rank, count in slots.items() if rank in job.layouts)
 

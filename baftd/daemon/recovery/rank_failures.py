@@ -17,6 +17,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Fenced
 from baftd.wire.messages import Ack, RankLost
+from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.nodes.delegates import SpreadDeath, SpreadReply
 from baftd.wire.messages.nodes.rendezvous import RankDied
 
@@ -59,6 +60,23 @@ class RankFailureNotifier:
         if left == [client] and job.end.lost_rank is None:
             self._start_broadcast(job, token, client.rank)
 
+    async def on_stop_notice(self, job: LocalJob, client: Client, notice: StopNotice) -> Ack:
+        """Pass a local trainer's notice on to the attempt's trainers, and reply when all nodes have it."""
+        if client.token is None or client.token != job.token:
+            return Ack()
+        self._send_stop(job, notice)
+        if self._context.coordinator.is_multi_node:
+            token = wire_token(client.token)
+            request = SpreadDeath(node=self._context.node, job=job.name, token=token, rank=client.rank, stop=notice)
+            await self._broadcast(job, request)
+        return Ack()
+
+    def _send_stop(self, job: LocalJob, notice: StopNotice) -> None:
+        unsolicited = StopNotice(rank=notice.rank, boundary=notice.boundary, reason=notice.reason)  # without its ID
+        for client in job.clients.of_job(job.name):
+            if client.is_present and client.token == job.token and client.rank != notice.rank:
+                self._context.server.send(client.peer, unsolicited)
+
     async def on_remote_death(self, job: LocalJob, message: RankDied) -> Ack:
         """Handle the death of a trainer on another node. Raises `Fenced` if it belongs to an older attempt."""
         token, origin = read_token(message.token), message.origin or message.node
@@ -67,7 +85,9 @@ class RankFailureNotifier:
             if message.final:  # this node may have been lost, and its `baftd run` may still be running that attempt
                 job.end_of(token).on_failure(failure)
             raise Fenced(f"fencing epoch {token.epoch} of job {job.name} has ended: another run has taken over.")
-        if token == job.token:
+        if token == job.token and message.stop is not None:
+            self._send_stop(job, message.stop)
+        elif token == job.token:
             # All nodes are notified of the first death, so later ones in this attempt need no broadcast.
             job.end.lost_rank = message.rank
             if message.failed:

@@ -9,6 +9,7 @@ from baftd.checkpoint.node.eviction import checkpoint_at_risk
 from baftd.checkpoint.node.leftovers import Purpose
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._optional_slots import optional_bytes
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.eviction import evict_leftovers
 from baftd.daemon.runtime.clients import Client, ClientTable
@@ -99,6 +100,15 @@ class MemoryReclaimer:
         return freed, [
             f"job {name} holds {format_bytes(size)} ({reasons.get(name) or 'running'})" for size, name in usage if size
         ]
+
+    def releasable_bytes(self, requester: str) -> int:
+        """Return what other jobs release once their writes end: optional slots, and all memory of idle jobs."""
+        root = self._context.root
+        optional = sum(optional_bytes(job) for job in self._jobs.values() if job.name != requester and not job.closed)
+        if self._context.tier is None:
+            return optional
+        idle = [name for name in root.jobs() if name != requester and not self.is_active(name)]
+        return optional + sum(root.job(name).usage() for name in idle)
 
     async def evict(self, name: str, need: int, purpose: Purpose) -> bool:
         """Try to free `need` bytes that the job itself holds, and return whether to retry the allocation."""

@@ -151,6 +151,8 @@ class DaemonContext:
     """Frees bytes of a job's own leftovers. See `evict_leftovers`."""
     reclaim: Callable[[str, int], Awaitable[tuple[int, list[str]]]] | None = None
     """`MemoryReclaimer.reclaim`. Set by the garbage collector."""
+    releasable_bytes: Callable[[str], int] | None = None
+    """`MemoryReclaimer.releasable_bytes`. Set by the garbage collector."""
     take_optional_slots: Callable[[str, int], Awaitable[bool]] | None = None
     """See `baftd.daemon.recovery._optional_slots`. Set by the garbage collector."""
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from baftd.errors import BaftError, Degraded, NoRoom
 
-__all__ = ["translate_os_error", "translating_os_errors"]
+__all__ = ["StoreRefused", "translate_os_error", "translating_os_errors"]
 
 _HINTS = {
     errno.EROFS: "The file system is read-only: mount it writable or {another}.",
@@ -42,6 +42,15 @@ _EXPORT = {
 }
 
 
+_LASTING = frozenset(
+    {errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EEXIST, errno.ENAMETOOLONG, errno.ELOOP}
+)
+
+
+class StoreRefused(Degraded):
+    """The store has refused a request, and will keep doing so until someone changes it or its settings."""
+
+
 def translate_os_error(
     error: OSError, what: str, path: str, *, need: int = 0, free: int | None = None, export: bool = False
 ) -> BaftError:
@@ -64,7 +73,8 @@ def translate_os_error(
             hint=phrases["room"],
         )
     hint = _HINTS.get(error.errno or 0, phrases["else"]).format(**phrases)
-    return Degraded(f"{what} failed: {path}: {reason}.", hint=hint)
+    kind = StoreRefused if error.errno in _LASTING else Degraded
+    return kind(f"{what} failed: {path}: {reason}.", hint=hint)
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import asyncio
 import re
 
 from baftd.errors import BaftError, Degraded, NoRoom
+from baftd.storage.base.os_errors import StoreRefused
 from baftd.storage.objectstore.addressing import STYLE_VARIABLE, is_virtual_hosted
 from baftd.storage.objectstore.credentials import find_region
 
@@ -133,13 +134,13 @@ def translate_store_error(error: Exception, what: str, url: str) -> BaftError:
         hint = "Create it, or set another durable_url."
         if scheme == "s3" and is_virtual_hosted():
             hint += f" Because {STYLE_VARIABLE} is set, the host name of durable_endpoint must include the bucket."
-        return Degraded(f"{failed}: the bucket does not exist.", hint=hint)
+        return StoreRefused(f"{failed}: the bucket does not exist.", hint=hint)
     if _PATH_STYLE_REFUSED.search(text):
-        return Degraded(f"{failed}: the store accepts only virtual-hosted requests.", hint=_VIRTUAL_HOST_HINT)
+        return StoreRefused(f"{failed}: the store accepts only virtual-hosted requests.", hint=_VIRTUAL_HOST_HINT)
     if _LISTING_TAKEN_FOR_OBJECT.search(text):
-        return Degraded(f"{failed}: the endpoint already names a bucket.", hint=_VIRTUAL_HOST_HINT)
+        return StoreRefused(f"{failed}: the endpoint already names a bucket.", hint=_VIRTUAL_HOST_HINT)
     if scheme == "s3" and _WRONG_REGION.search(text):
-        return Degraded(
+        return StoreRefused(
             f"{failed}: the bucket is not in the region in use, {find_region()}.",
             hint="Set AWS_REGION to the bucket's region in the daemon's environment, and restart the daemon.",
         )
@@ -158,7 +159,7 @@ def translate_store_error(error: Exception, what: str, url: str) -> BaftError:
         return Degraded(f"{failed}: the upload failed, and the store refused to abort it ({response}).", hint=hint)
     if kind in _AUTH_ERRORS or isinstance(error, PermissionError):
         hint = "The credentials need permission to list, read, write and delete under the prefix."
-        return Degraded(f"{failed}: the store denied access{f' ({response})' if response else ''}.", hint=hint)
+        return StoreRefused(f"{failed}: the store denied access{f' ({response})' if response else ''}.", hint=hint)
     if response:
         return Degraded(f"{failed}: the store returned {response}.", hint="Run `baftd doctor` to test the store.")
     if is_timeout(error):

@@ -16,12 +16,14 @@ from typing import TypeAlias
 import msgspec
 
 from baftd.wire.messages._chunk_lease import ChunksLeased, LeaseChunks
+from baftd.wire.messages._durable_check import CheckDurable, DurableChecked
 from baftd.wire.messages._equality import Comparison, PerRankState
 from baftd.wire.messages._idle import IdleReply, IdleRequest
 from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
 from baftd.wire.messages._operating import RunsReply, RunsRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply, WarmImports
 from baftd.wire.messages._shard_list import ListShards, ShardList
+from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.answers import (
     Ack,
     Cadence,
@@ -242,7 +244,8 @@ Request: TypeAlias = (
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | RestoreQuery | GcRequest | PrefetchRequest | StopRequest | ManagementRequest
     | HangReport | AttemptEnded | RestartNotice | TerminationAhead | FailuresRequest | HeadRequest | IncidentSync
-    | RosterSync | RosterRequest | WarmImports | RunsRequest | IdleRequest | LeaseChunks | ListShards
+    | RosterSync | RosterRequest | WarmImports | RunsRequest | IdleRequest | LeaseChunks | ListShards | CheckDurable
+    | StopNotice
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""
 
@@ -252,7 +255,8 @@ Reply: TypeAlias = (
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
     | SnapshotRequest | SaveReply | FailuresReply | HeadReply | RosterSyncReply | RosterReply | WarmImports
     | RunsReply | RestoreState | PartialForkReply
-    | Comparison | PerRankState | IncidentSyncReply | IdleReply | ChunksLeased | ShardList
+    | Comparison | PerRankState | IncidentSyncReply | IdleReply | ChunksLeased | ShardList | DurableChecked
+    | StopNotice
 )  # fmt: skip
 """Messages that a daemon sends to clients."""
 

@@ -11,7 +11,7 @@ from baft_client.adapter._counters import ScriptCounters
 from baft_client.adapter._large_tensors import MAX_KEPT_BYTES, LiveState, LiveTensor
 from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter._values import Walker, accessors
-from baftd.checkpoint.serialization.state_tree import validate
+from baftd.checkpoint.serialization.state_tree import check_size, validate
 from baftd.errors import ModelMismatch, StateTreeError, UsageError
 from baftd.formats._extra_tensors import map_leaves
 
@@ -63,6 +63,7 @@ class ExtraState:
                     f"extra[{name!r}] is a {type(value).__name__}, which has no state_dict() and load_state_dict().",
                     hint="A plain value would not be read again at the next step: keep it in a dict.",
                 )
+        check_size(self._values, "extra")
         validate(state := _replace_live(self.borrow(), lambda _: None))
         self._counters = ScriptCounters()
         self._counters.start(state)

@@ -21,8 +21,9 @@ from baft_client.connection.boundaries import Boundaries
 from baft_client.connection.health import PERMANENT, ProblemReporter, StallDetector
 from baft_client.connection.io_thread import ConnectionHandler, IoThread
 from baft_client.connection.outbox import Outbox
+from baft_client.connection.refusal import record_obstacle
 from baft_client.connection.shared_memory import SharedMemoryMount
-from baft_client.policy import ResumePolicy
+from baft_client.policy import FIRST_STEPS, Obstacle, ResumePolicy, Stop
 from baftd import __version__
 from baftd.checkpoint.model import cadence as model
 from baftd.checkpoint.model._overflows import OverflowTracker
@@ -62,6 +63,7 @@ from baftd.wire.messages import (
 )
 from baftd.wire.messages._equality import Comparison, PerRankState
 from baftd.wire.messages._idle import IdleReply, IdleRequest
+from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.keepalive import Problem, Work
 
 __all__ = ["Identity", "SessionState"]
@@ -74,6 +76,10 @@ SAVE_TIMEOUT = 600.0
 """Seconds without progress after which `save` and `finish` time out."""
 MIN_STALL_SECONDS = 10.0
 """Work that holds a slot may pause this long, whatever the timeout. It is throttled, and reports once per chunk."""
+OBSTACLE_TRIES = 2
+"""The step boundaries at which a registration or an encoding must fail to stop a new job."""
+READ_TRIES = FIRST_STEPS // 2
+"""The same for a `state_dict()` that has never worked. It may need a first update."""
 
 
 @dataclass(frozen=True)
@@ -140,7 +146,7 @@ class SessionState(ConnectionHandler):
         self.committed: dict[str, int] = {}
         self.data_seconds = 0.0
         self.overflows = OverflowTracker()
-        self.policy = ResumePolicy(identity.job, accept)
+        self.policy = ResumePolicy(identity.job, accept, has_other_ranks=identity.world > 1)
         self.needs_slot = False
         """See `Ping.needs_slot`."""
         self.pause_depth = 0
@@ -212,8 +218,22 @@ class SessionState(ConnectionHandler):
         """Count state that could not be read or encoded toward a stall, even if no snapshot is due."""
         with self.changed:
             self.progress.record_skip(step, error.code, str(error), time.monotonic())
-        if error.code in PERMANENT:
+        self.record_bad_state(error)
+
+    def record_bad_state(self, error: BaftError) -> None:
+        """Report state that could not be read or encoded to the policy."""
+        is_permanent = error.code in PERMANENT
+        obstacle = Obstacle("state_not_savable", str(error))
+        can_stop = self.record_obstacle(obstacle, tries=OBSTACLE_TRIES if is_permanent else READ_TRIES)
+        if is_permanent and not can_stop:
             record_problem(self.identity.job, str(error))
+
+    def record_obstacle(self, obstacle: Obstacle, *, tries: int = OBSTACLE_TRIES) -> bool:
+        """See `ResumePolicy.note_obstacle`."""
+        can_stop = self.policy.note_obstacle(obstacle, tries=tries)
+        if can_stop and self.identity.strict:  # the session raises the error itself, before the policy does
+            record_obstacle(obstacle.message, is_local=obstacle.is_local)
+        return can_stop
 
     def problems(self) -> list[Problem]:
         """Return the reasons why this rank's work is not protected."""
@@ -569,6 +589,8 @@ class SessionState(ConnectionHandler):
             self._fence(reply.reason)
         elif isinstance(reply, PerRankState):
             self._log.warning("per_rank_state", why=reply.message, note="it resumes exactly, but cannot be resharded")
+        elif isinstance(reply, StopNotice):
+            self.policy.note_stop(Stop(reply.boundary, reply.reason, reply.rank))
         elif isinstance(reply, RankLost | SnapshotRequest):
             self._on_demand(reply)
         elif isinstance(reply, Grant):

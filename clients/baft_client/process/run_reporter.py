@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from baft_client.connection.refusal import record_usage_error
 from baft_client.process import _stack
 from baft_client.process._device_watch import DeviceWatch
 from baft_client.process._empty_loop import EmptyLoop
@@ -143,6 +144,7 @@ class RunReporter:
         note = self.empty_loop.explain(error)
         if (file := self._take_error_file()) is None:
             return
+        record_usage_error(error)
         what = f"left: {reason or 'no reason given'}" if error is None else f"raised {describe_error(error)}"
         summary = without_stacks(f"rank {file.identity.rank} {what}")[: 500 - len(note)] + note
         self._write_error(file, RankError(now, summary, _format_traceback(error)))

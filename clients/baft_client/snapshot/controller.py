@@ -335,6 +335,7 @@ class SnapshotController:
         self._layout.publish(updates=snapshot.updates)
         self._counters.began += 1
         self._reported_misses.clear()
+        self._state.policy.note_snapshot()
         return Begin(
             token=token, rank=rank, step=step, slot=snapshot.slot, generation=snapshot.generation,
             max_stride=self._state.boundaries.max_stride,

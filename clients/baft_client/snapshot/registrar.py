@@ -13,6 +13,7 @@ from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import SessionState
 from baft_client.device.copier import StreamCopier
+from baft_client.policy import Obstacle
 from baft_client.snapshot._replicas import Peek, ReplicaReader
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.registration import RegisteredLayout
@@ -21,11 +22,22 @@ from baft_client.snapshot.spare_slots import SpareSlots
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.health._equality import is_optimizer_state
 from baftd.checkpoint.planning.node_dedup import can_deduplicate
-from baftd.errors import BaftError, Degraded, StateTreeError, TryAgain, Unreachable
+from baftd.errors import (
+    BaftError,
+    Degraded,
+    NoRoom,
+    NoRoomYet,
+    ProtocolError,
+    StateTreeError,
+    TryAgain,
+    Unreachable,
+    UsageError,
+)
 from baftd.settings import Settings
 from baftd.settings._explicit import is_explicit
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Declare, Declared, ReserveBuffers, ScheduleInfo, WireToken
+from baftd.wire.messages._durable_check import CheckDurable, DurableChecked
 from baftd.wire.messages._equality import DeclaredFingerprints, DigestsNeeded
 
 __all__ = ["LayoutRegistrar", "RankDescription"]
@@ -34,6 +46,8 @@ REGISTER_RETRY_DELAY = 30.0
 """Seconds before a layout registration that the daemon rejected is retried."""
 DEVICE_TIMEOUT = 600.0
 """Seconds that a registration waits for the device before it hashes the optimizer state. Steps may be queued first."""
+DURABLE_CHECK_TIMEOUT = 15.0
+"""Seconds that a new job waits for the check of its durable tier. The daemon gives up sooner."""
 
 
 @dataclass(eq=False)
@@ -84,6 +98,7 @@ class LayoutRegistrar:
         self._wait_idle = wait_idle
         self._on_registered = on_registered
         self._error: BaftError | None = None
+        self._is_durable_checked = False
         self._can_register_early = True
         """Whether to register the layout before the first snapshot is due."""
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
@@ -99,7 +114,7 @@ class LayoutRegistrar:
         """Register the layout at a step without a snapshot.
 
         This makes the job known to the daemon, and reports insufficient memory now instead of hours later. A failure is
-        not retried until a snapshot is due. A strict session raises it at its next call.
+        not retried until a snapshot is due, unless it may stop the job. A strict session raises it at its next call.
         """
         token, self._can_register_early = self._state.token, False
         assert token is not None
@@ -113,7 +128,8 @@ class LayoutRegistrar:
         elif problem is not None:
             note = "snapshots cannot be taken yet; registration is retried when the first one is due"
             why = f"{type(problem).__name__}: {problem}"
-            self._log.warning("not_declared", step=step, why=why, note=note)
+            if not self._can_register_early:  # otherwise the next step succeeds, or the job stops with this error
+                self._log.warning("not_declared", step=step, why=why, note=note)
             if not isinstance(problem, BaftError):
                 job, rank = self._state.identity.job, self._state.identity.rank
                 problem = BaftError(f"job {job}, rank {rank}, step {step}: layout registration failed: {why}")
@@ -155,9 +171,14 @@ class LayoutRegistrar:
                 caller_copies=rank_info.caller_copies,
                 peek=rank_info.peek,
             )
-        except BaftError as error:
+        except BaftError as caught:
+            obstacle = _as_obstacle(caught)
+            # Warnings and metrics have one code for a lack of memory.
+            error = NoRoom(caught.message, hint=caught.hint) if isinstance(caught, NoRoomYet) else caught
             if not isinstance(error, TryAgain):
                 self._error, self.retry_at = error, self._clock() + REGISTER_RETRY_DELAY
+            if obstacle is not None and self._state.record_obstacle(obstacle):
+                self.retry_at, self._can_register_early = 0.0, True  # the next step shows whether it lasts
             self._state.must_register |= not isinstance(error, TryAgain)  # the old slots may have been freed
             return error
         self._error = None
@@ -172,6 +193,28 @@ class LayoutRegistrar:
             report()
             pinner.start(report, self._reserve_buffers)
         return None
+
+    @property
+    def needs_durable_check(self) -> bool:
+        """Whether `check_durable` should be called now."""
+        has_tried = self._layout.writer is not None or self._error is not None
+        if self._is_durable_checked or not has_tried:
+            return False
+        return self._state.policy.can_stop("durable_unusable") and self._link.state is LinkState.UP
+
+    def check_durable(self) -> None:
+        """Ask once whether the durable tier can take the job's checkpoints.
+
+        Call this a step after the registration, when the other ranks have registered their sizes too.
+        """
+        self._is_durable_checked = True
+        try:
+            reply = self._link.request(CheckDurable(), DURABLE_CHECK_TIMEOUT, patient=False)
+        except BaftError as error:  # an outage, which has warnings of its own
+            self._log.debug("durable_not_checked", why=str(error))
+            return
+        if isinstance(reply, DurableChecked) and reply.problem:
+            self._state.record_obstacle(Obstacle("durable_unusable", reply.problem, reply.is_local), tries=1)
 
     def _declare(self, sources: SourceTable, message: Declare) -> Declared:
         """Send the registration, and again with the digests of the optimizer state if the daemon asks for them."""
@@ -207,3 +250,12 @@ class LayoutRegistrar:
         else:
             state.report_buffers()
         return True
+
+
+def _as_obstacle(error: BaftError) -> Obstacle | None:
+    """Return the obstacle that a failed registration shows, or None if its cause may pass."""
+    if isinstance(error, NoRoom) and not isinstance(error, NoRoomYet):
+        return Obstacle("slots_do_not_fit", str(error), is_local=True)
+    if isinstance(error, UsageError | ProtocolError):
+        return Obstacle("state_not_savable", str(error))
+    return None

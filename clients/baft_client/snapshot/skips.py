@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 
-from baft_client.connection.auto_attach_report import record_problem
 from baft_client.connection.health import BACKPRESSURE
 from baft_client.connection.state import SessionState
 from baft_client.snapshot.shard_writer import Snapshot, Torn
@@ -146,7 +145,7 @@ class SkipReporter:
     def record_failure(self, step: int, error: Exception, slot_owner: Snapshot | Grant | None) -> Outcome:
         """Record an exception at a step boundary or staging barrier as a skipped snapshot."""
         if isinstance(error, StateTreeError):
-            record_problem(self._state.identity.job, str(error))
+            self._state.record_bad_state(error)
         if isinstance(error, BaftError):
             return self.skip(step, error.code, str(error), error, slot_owner=slot_owner)
         reason = f"{type(error).__name__}: {error}"

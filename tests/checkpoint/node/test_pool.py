@@ -6,7 +6,7 @@ from typing import Any
 
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node import commands
-from baftd.checkpoint.node.pool import IDLE_LINGER_TICKS, LINGER_TICKS, MIN_SLOTS, RETRY_TICKS
+from baftd.checkpoint.node.pool import IDLE_LINGER_TICKS, LINGER_TICKS, MIN_SLOTS, RETRY_TICKS, YIELD_TICKS
 from tests.checkpoint.node_machine import FREE, NodeMachine
 
 
@@ -137,6 +137,20 @@ def test_a_slot_that_is_needed_repeatedly_is_no_longer_released() -> None:
         rank.train(3)
         rank.wait(4 * LINGER_TICKS)
     assert rank.allocations == 4
+
+
+def test_needed_slot_gives_way_to_another_job_and_comes_back_later() -> None:
+    rank = started()
+    rank.miss()
+    assert rank.core.allocator.optional_slots() == {0: 1}
+    rank.do("give_way")
+    for _ in range(3):
+        rank.train(1)
+        rank.miss()
+    assert len(rank.memory) == MIN_SLOTS
+    rank.wait(YIELD_TICKS)
+    rank.miss()
+    assert len(rank.memory) == MIN_SLOTS + 1
 
 
 def test_release_consumes_a_generation() -> None:

@@ -369,6 +369,19 @@ def test_garbage_is_an_error_or_a_tree_that_can_be_encoded(data: bytes, tree: An
         encode(value)
 
 
+def test_a_container_of_any_length_loads() -> None:
+    count = (1 << 24) + 1
+    assert len(decode(MAGIC + msgpack.Packer().pack_array_header(count) + bytes(count))) == count
+
+
+def test_a_dtype_that_would_not_load_is_refused() -> None:
+    dtype = np.dtype("i4")
+    for _ in range(12):
+        dtype = np.dtype([("inner", dtype)])
+    with pytest.raises(StateTreeError, match="cannot be restored"):
+        encode(np.zeros(1, dtype))
+
+
 def test_numpy_is_imported_only_for_arrays() -> None:
     script = (
         "import sys; from baftd.checkpoint.serialization.state_tree import encode, decode; "

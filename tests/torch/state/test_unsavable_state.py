@@ -20,12 +20,13 @@ from torch.optim import SGD
 
 from baft_client.connection import health
 from baftd.checkpoint.serialization import state_tree
-from baftd.errors import StateTreeError, UnsupportedTensor, UsageError
+from baftd.errors import NotSavable, StateTreeError, UnsupportedTensor, UsageError
 from baftd.launch.auto_attach import AutoAttach
 from scripts.harness.daemon import Daemon, wait_until
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update
 
 VARIABLE = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
+ACCEPTED = "not_attached,state_not_savable"
 
 
 @pytest.fixture(scope="module")
@@ -111,10 +112,31 @@ def test_later_step_reports_it_before_a_snapshot_is_due(daemon, job, unsavable, 
 
 
 @pytest.mark.sample(1)
-def test_auto_attach_reports_it_and_trains_on(daemon, job, auto, unsavable, caplog):
+def test_auto_attach_stops_as_the_explicit_call_does(daemon, job, auto, unsavable):
+    make, error, text = unsavable
+    model, optimizer = build()
+    with attach(daemon, job, model, optimizer) as ckpt:
+        ckpt.resume()
+        with pytest.raises(error, match=text):
+            train(ckpt, model, optimizer, 1, make())
+
+
+@pytest.mark.sample(1)
+def test_state_that_stays_unsavable_from_a_later_first_step_stops_the_job(daemon, job, unsavable):
     make, _, text = unsavable
     model, optimizer = build()
     with attach(daemon, job, model, optimizer) as ckpt:
+        ckpt.resume()
+        train(ckpt, model, optimizer, 4)
+        with pytest.raises(NotSavable, match=text):
+            train(ckpt, model, optimizer, 20, make())
+
+
+@pytest.mark.sample(1)
+def test_auto_attach_reports_it_and_trains_on_if_that_is_accepted(daemon, job, auto, unsavable, caplog):
+    make, _, text = unsavable
+    model, optimizer = build()
+    with attach(daemon, job, model, optimizer, accept=ACCEPTED) as ckpt:
         ckpt.resume()
         train(ckpt, model, optimizer, 1, make())
         await_problem(daemon, job, text)
@@ -201,7 +223,7 @@ def test_fp8_state_that_would_not_load_stops_the_first_step(daemon, job, engine,
 def test_fp8_state_is_reported_and_saved_if_the_job_must_not_stop(daemon, job, engine, request, caplog, warm_up):
     auto = None if warm_up else request.getfixturevalue("auto")
     model, optimizer = build(DelayedScaling(warm_up))
-    with attach(daemon, job, model, optimizer) as ckpt:
+    with attach(daemon, job, model, optimizer, accept=ACCEPTED) as ckpt:
         ckpt.resume()
         train(ckpt, model, optimizer, 3)
         ckpt.save(durable=False)

@@ -21,6 +21,8 @@ from baftd.wire.messages.nodes.durable import (
     PersistCheckpoint,
     PersistNewest,
     ReportParent,
+    ShardSizeReply,
+    ShardSizeRequest,
     WritesExpedited,
 )
 from baftd.wire.messages.nodes.interim import (
@@ -100,6 +102,7 @@ NodeRequest: TypeAlias = (
     | ReplicaProbeRequest | ParticipationRequest | ReplicateRequest | EncodeParityRequest | RebuildRequest
     | RankStatesRequest | NodeSnapshotRequest
     | ExpediteWrites | IdleProbe | ReportParent | PersistNewest | PersistCheckpoint | PersistAfterLoss | FinalizeRequest
+    | ShardSizeRequest
     | CatalogRequest | ForwardedPin | UpdateTags | CopyShard | CommitFork | DropMemory | DeleteDurable
     | CapacityRequest | NodeStatusRequest | LeaseExpired
     | RunProbe | EvidenceRequest | GatherRequest | NodeRunRequest | Relay
@@ -114,7 +117,7 @@ NodeReply: TypeAlias = (
     | LoadShardsReply | ShardSourcesReply | OperationReply | ShardWorkReply
     | FetchOffer | RebuildOffer
     | ReplicaProbeReply | ParticipationReply | ReplicateReply
-    | RankStatesReply | WritesExpedited | IdleTimes | SaveReply
+    | RankStatesReply | WritesExpedited | IdleTimes | ShardSizeReply | SaveReply
     | NodeCatalog | ShardCopied | PinReply
     | CapacityReply | NodeStatusReply | LeaseExpiredReply
     | RunProbeReply | EvidenceReply | GatherReply | RunsReply | RelayReply

@@ -6,6 +6,7 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
+from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.common import Count, Job, Message, Name, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage, WireCheckpoint
 from baftd.wire.messages.saving import MAX_SAVE_TIMEOUT
@@ -71,6 +72,7 @@ class SpreadDeath(NodeMessage, tag="spread_death"):
     rank: Rank
     failed: bool = False
     final: bool = False
+    stop: StopNotice | None = None
 
 
 class SpreadReply(Message, tag="spread_reply"):

@@ -32,6 +32,20 @@ class IdleTimes(Message, tag="idle_times"):
     """The time since each kind of work last made progress."""
 
 
+class ShardSizeRequest(NodeMessage, tag="shard_size_request"):
+    """Ask how much a node writes for each durable checkpoint of an attempt. Reply: `ShardSizeReply`."""
+
+    job: Job
+    token: WireToken
+
+
+class ShardSizeReply(Message, tag="shard_size_reply"):
+    """Reply to `ShardSizeRequest`."""
+
+    nbytes: Count
+    """A lower bound for the shards of the ranks that have registered."""
+
+
 class ReportParent(NodeMessage, tag="report_parent"):
     """Report these ranks' shards of the checkpoint that an attempt starts from, although none has loaded. Reply: `Ack`.
 

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.model.launch import Launch
+from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.answers import ErrorReply
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage
@@ -77,3 +78,5 @@ class RankDied(NodeMessage, tag="rank_died"):
     """`baftd run` has ended the attempt on the sending node, so no launcher will restart the rank."""
     origin: Text = ""
     """The rank's node, if a delegate sends this for it."""
+    stop: StopNotice | None = None
+    """If set, the rank is still alive, and this goes to the trainers."""

@@ -22,7 +22,7 @@ from baft_client.adapter.extra import TRAINING_RECORD
 from baft_client.process import sigterm
 from baft_client.process.fork_hooks import active_sessions
 from baftd.bootstrap import _baftd_hooks as hooks
-from baftd.errors import ModelMismatch, UsageError
+from baftd.errors import Degraded, ModelMismatch
 from baftd.settings import load_settings
 from baftd.system.procfs import start_time, stat_fields
 
@@ -89,7 +89,7 @@ class Training:
             any_rank: Returns, for each flag, whether it is set on any rank.
 
         Raises:
-            UsageError: Rank 0 failed. That rank raises its own error.
+            Degraded: Rank 0 failed. That rank raises its own error.
         """
         number = 0
         try:
@@ -101,7 +101,7 @@ class Training:
                 number = int.from_bytes(broadcast(number.to_bytes(16, "little")), "little")
                 self._any_rank = any_rank
         if not number:
-            raise UsageError(_OTHER_RANK_FAILED)
+            raise Degraded(_OTHER_RANK_FAILED)
         self._number = number
         self.job = job_name(self._base, self._number)
         if self._any_rank([self._record is not None and self._record.edited])[0]:
@@ -121,7 +121,7 @@ class Training:
             True on success. After False, the caller continues the framework's training without baftd.
 
         Raises:
-            Exception: The error of `action`, if `strict` is on or the job has an interrupted run to resume.
+            Exception: The error of `action`, unless the user has accepted that and the job has no run to resume.
         """
         error: Exception | None = None
         try:
@@ -133,7 +133,7 @@ class Training:
         )
         if not failed:
             return True
-        error = error or UsageError(_OTHER_RANK_FAILED)
+        error = error or Degraded(_OTHER_RANK_FAILED)
         undo()
         if was_interrupted:
             _warn(
