@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from _cpu import process_cpu_seconds
 from _report import Report, interleave, make_parser, median, ratio
 from _restores import CASES, SHARDS, Case, Restore, jobs
 
@@ -66,6 +67,8 @@ class Bench:
     def __init__(self, source: int, target: int, nbytes: int) -> None:
         self.target = target
         self.nbytes = nbytes
+        self.plain_cpu: list[float] = []
+        self.tls_cpu: list[float] = []
         noise = os.urandom(MIB)
         for slot in (source, target):
             for offset in range(0, nbytes, MIB):
@@ -99,19 +102,25 @@ class Bench:
 
     def ours(self) -> float:
         """Time `fetch`, from the first connection to the last verified chunk."""
-        return self._fetch(Peer("bench", self.address, self._ticket(), "the shard"))
+        return self._fetch(Peer("bench", self.address, self._ticket(), "the shard"), self.plain_cpu)
 
     def encrypted(self) -> float:
-        """Time `fetch` with `bulk_tls`."""
-        return self._fetch(
-            Peer("bench", self.tls_address, self._ticket(self.certificate.public), "the shard", self.tls)
-        )
+        """Time `fetch` with TLS."""
+        ticket = self._ticket(self.certificate.public)
+        return self._fetch(Peer("bench", self.tls_address, ticket, "the shard", self.tls), self.tls_cpu)
 
-    def _fetch(self, peer: Peer) -> float:
+    def _fetch(self, peer: Peer, cpu_series: list[float]) -> float:
+        """Return the duration of a fetch, and append the CPU seconds of both processes to `cpu_series`."""
         missing = MissingChunks(self.lengths, self.digests)
+        cpu_before = self._cpu_seconds()
         began = time.perf_counter()
         fetch(peer, missing, FileRange(self.target, HEADER, self.nbytes))
-        return time.perf_counter() - began
+        seconds = time.perf_counter() - began
+        cpu_series.append(self._cpu_seconds() - cpu_before)
+        return seconds
+
+    def _cpu_seconds(self) -> float:
+        return time.process_time() + process_cpu_seconds(self.sender.pid)
 
     def bare(self) -> float:
         """Time the baseline: `sendfile` on the sender and `recv_into` a prefaulted mapping here, without
@@ -178,6 +187,24 @@ def bench_transfer(report: Report, *, nbytes: int, rounds: int) -> None:
         better="higher",
         how="throughput with bulk_tls relative to plaintext",
     )
+    plain_cpu, tls_cpu = fixture.plain_cpu[-rounds:], fixture.tls_cpu[-rounds:]  # without the warm-up
+    report.add(
+        "tls_cpu_ratio",
+        ratio(tls_cpu, plain_cpu),
+        unit="",
+        goal=1.8,
+        better="lower",
+        how="CPU time of sender and receiver with TLS, relative to bulk_tls = false",
+    )
+    for name, cpu_series, how in (("tls", tls_cpu, "with TLS"), ("plain", plain_cpu, "with bulk_tls = false")):
+        report.add(
+            f"{name}_cpu_s_per_gb",
+            median([seconds / size for seconds in cpu_series]),
+            unit="s",
+            goal=None,
+            better="lower",
+            how=f"CPU time of sender and receiver {how}",
+        )
     report.warn_if_noisy("bulk_ratio", series["bare"])
 
 
