@@ -29,6 +29,7 @@ from itertools import accumulate
 
 from baftd.errors import Degraded, ProtocolError, TryAgain
 from baftd.peers import tls
+from baftd.peers.certificate import Certificate
 from baftd.peers.file_range import FileRange, GeneratedRange
 from baftd.peers.frames import (
     HAS_ALL,
@@ -129,7 +130,7 @@ class BulkServer:
         timeouts: TransferTimeouts | None = None,
         limiter: Callable[[int], float] | None = None,
         counters: Counters | None = None,
-        certificate: tls.Certificate | None = None,
+        certificate: Certificate | None = None,
         allowed: Callable[[str], bool] = lambda node: True,
     ) -> None:
         """Create the server without listening.

@@ -9,59 +9,25 @@ keys, nothing has to be distributed, renewed or revoked.
 from __future__ import annotations
 
 import os
-import secrets
 import socket
 import ssl
-import subprocess
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 
-from baftd.errors import UsageError
+from baftd.peers.certificate import Certificate
 from baftd.system.syscalls import memfd_create
 
-__all__ = ["RECORD", "Certificate", "context", "make_certificate", "permanent_failure", "receive"]
+__all__ = ["RECORD", "context", "permanent_failure", "receive"]
 
 RECORD = 0x16
 """The first byte of a TLS handshake."""
 
-_CONFIG = b"[req]\ndistinguished_name=name\nx509_extensions=own\n[name]\n[own]\nbasicConstraints=CA:FALSE\n"
-_BEGIN = b"-----BEGIN CERTIFICATE-----"
-_FLAGS = ssl.VerifyFlags(0x200000 | 0x080000)
-"""OpenSSL verification flags. Validity periods are ignored, because a certificate lives as long as its daemon and node
-clocks may differ. Each certificate is matched in full (partial chain); otherwise one with another's name would lock
-that one out.
-"""
+_FLAGS = ssl.VERIFY_X509_PARTIAL_CHAIN
+"""Match each certificate in full. Otherwise one with another's name would lock that one out."""
 _REASONS = {
     "PROTOCOL_VERSION": "does not accept encrypted connections: bulk_tls must have the same value on all nodes",
     "UNKNOWN_CA": "does not trust this daemon's certificate",
 }
-
-
-@dataclass(frozen=True)
-class Certificate:
-    """This daemon's certificate and private key. `public` is the DER certificate that is sent to peers."""
-
-    public: bytes
-    secret: bytes = field(repr=False)
-    """The key and certificate in PEM format."""
-
-
-def make_certificate() -> Certificate:
-    """Generate a certificate in memory. Blocks for a few milliseconds. Raise `UsageError` if `openssl` fails."""
-    hint = "Install the openssl package, or set bulk_tls = false on all nodes."
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-    subject = f"/CN=baftd-{secrets.token_hex(16)}"
-    paths = ["-config", "/dev/stdin", "-keyout", "/dev/stdout", "-out", "/dev/stdout"]
-    try:
-        result = subprocess.run([*command, "-subj", subject, *paths], input=_CONFIG, capture_output=True, timeout=60)
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise UsageError(f"cannot create a certificate for the bulk channel: openssl: {error}.", hint=hint) from error
-    at = result.stdout.find(_BEGIN)
-    if result.returncode != 0 or at < 0:
-        stderr = result.stderr.decode(errors="replace").strip()[-300:]
-        raise UsageError(f"cannot create a certificate for the bulk channel: openssl failed: {stderr}", hint=hint)
-    return Certificate(ssl.PEM_cert_to_DER_cert(result.stdout[at:].decode("ascii")), result.stdout)
 
 
 def context(own: Certificate, others: Iterable[bytes], *, server: bool) -> ssl.SSLContext:

@@ -474,7 +474,9 @@ class Settings:
         kind="auto or address",
     )  # fmt: skip
     bulk_tls: bool = _setting(
-        _boolean, "false", "encrypt shard transfers between nodes; requires keys, and must match on all nodes",
+        _boolean, "true",
+        "encrypt shard transfers between nodes that have keys; must match on all nodes; false: use less CPU, but "
+        "anyone on the network can read and forge checkpoints",
         kind="true or false", show=_show_boolean,
     )  # fmt: skip
     keys_dir: Path | None = _setting(

@@ -24,6 +24,7 @@ from _restores import CASES, SHARDS, Case, Restore, jobs
 
 from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.peers import tls
+from baftd.peers.certificate import make_certificate
 from baftd.peers.fetch import Peer, fetch
 from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
@@ -52,7 +53,7 @@ def send(fd: int, nbytes: int) -> None:
                     at += os.sendfile(line.fileno(), fd, at, end - at)
 
     threading.Thread(target=bare, daemon=True).start()
-    plaintext, encrypted = BulkServer("127.0.0.1:0"), BulkServer("127.0.0.1:0", certificate=tls.make_certificate())
+    plaintext, encrypted = BulkServer("127.0.0.1:0"), BulkServer("127.0.0.1:0", certificate=make_certificate())
     print(listener.getsockname()[1], plaintext.start(), encrypted.start(), encrypted.public.hex(), flush=True)
     for line in sys.stdin:
         server, certificate = encrypted if line.strip() else plaintext, bytes.fromhex(line)
@@ -87,7 +88,7 @@ class Bench:
         )
         port, self.address, self.tls_address, certificate = self._read_line().split()
         self.port = int(port)
-        self.certificate = tls.make_certificate()
+        self.certificate = make_certificate()
         self.tls = tls.context(self.certificate, [bytes.fromhex(certificate)], server=False)
 
     def _read_line(self) -> str:

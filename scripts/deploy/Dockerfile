@@ -6,10 +6,10 @@
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS base
-# openssl makes the certificate for bulk_tls. Debian removes superseded versions, so they are not pinned.
+# Debian removes superseded versions, so they are not pinned.
 # hadolint ignore=DL3008
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates openssl python3 tini \
+    && apt-get install -y --no-install-recommends ca-certificates python3 tini \
     && rm -rf /var/lib/apt/lists/*
 
 FROM base AS build

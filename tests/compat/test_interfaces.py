@@ -19,7 +19,10 @@ pytestmark = pytest.mark.timeout(600)
 
 VARYING_KEYS = {"message", "hint", "reason", "lines", "notes", "passed_over", "seconds", "estimate_seconds"}
 REPRODUCIBLE_KINDS = {"checkpoints", "checkpoint", "verification", "restore_plan", "export", "error"}
-ANNOUNCED = {("setting launch_callback", "default was 'false', now 'auto'")}
+ANNOUNCED = {
+    ("setting bulk_tls", "default was 'false', now 'true'"),
+    ("setting launch_callback", "default was 'false', now 'auto'"),
+}
 """The changes for which the changelog gives an upgrade step."""
 
 

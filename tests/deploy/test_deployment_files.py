@@ -115,7 +115,7 @@ def test_the_daemon_pod_keeps_its_data_outside_the_pod() -> None:
     assert host_path(pod, settings.shm_dir).is_relative_to("/dev/shm")
     assert host_path(pod, settings.state_dir).is_relative_to("/var")
     assert "persistentVolumeClaim" in locate(pod, settings.durable_dir)[0]
-    for secret in (settings.keys, settings.redis_password_file):
+    for secret in (settings.keys, settings.redis_password_file, settings.redis_ca):
         assert locate(pod, secret)[0]["emptyDir"] == {"medium": "Memory"}
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert (ports["control"], ports["http"]) == (CONTROL_PORT, parse_address(settings.http_listen)[1])
@@ -251,7 +251,14 @@ def test_the_batch_scripts_use_existing_settings() -> None:
 
 
 def submit(
-    directory: Path, script: Path, *options: str, launcher: str = "exit 0", state: str = "RUNNING", **variables: str
+    directory: Path,
+    script: Path,
+    *options: str,
+    launcher: str = "exit 0",
+    state: str = "RUNNING",
+    init: str = ":",
+    redis: str = "",
+    **variables: str,
 ) -> subprocess.CompletedProcess[str]:
     """Run a batch script for four nodes, with stand-ins for Slurm's commands, baftd and Redis."""
     programs = {
@@ -259,9 +266,9 @@ def submit(
         "squeue": f"echo {state}",
         "scontrol": 'echo "scontrol $*"',
         "scancel": 'echo "scancel $*"',
-        "baftd": f'[ "$1" = run ] || exit 0; printf "<%s>" "$@"; {launcher}',
+        "baftd": f'[ "$1" != init ] || {init}; [ "$1" = run ] || exit 0; printf "<%s>" "$@"; {launcher}',
         "torchrun": "",
-        "redis-server": "",
+        "redis-server": redis,
         "python3": f'exec {shlex.quote(sys.executable)} -S "$@"',
     }
     for name, body in programs.items():
@@ -386,9 +393,27 @@ def test_a_login_host_gets_the_settings_and_the_outcome(tmp_path: Path) -> None:
     assert (job / "incidents.jsonl").read_text() == "{}\n{}\n"
 
 
+MAIN = "import sys; from baftd.cli.main import main; sys.exit(main())"
+REAL_BAFTD = f'PYTHONPATH={shlex.quote(os.pathsep.join(sys.path))} exec {shlex.quote(sys.executable)} -c "{MAIN}" "$@"'
+
+
+@pytest.mark.parametrize(("tls", "scheme", "directive"), [("", "rediss", "tls-port"), ("false", "redis", "port")])
+def test_the_batch_job_and_its_redis_agree_on_tls(tls: str, scheme: str, directive: str, tmp_path: Path) -> None:
+    launcher = 'echo "$BAFTD_REDIS"; cat "$BAFTD_KEYS_DIR/redis.conf" "$BAFTD_REDIS_CA"'
+    output = submit(tmp_path, SBATCH, launcher=launcher, init=REAL_BAFTD, REDIS_TLS=tls).stdout
+    [port] = re.findall(rf"{scheme}://.*:(\d+)", output)
+    assert f"\n{directive} {port}\n" in output
+    assert ("BEGIN CERTIFICATE" in output) == (scheme == "rediss")
+
+
+def test_a_batch_job_stops_if_redis_lacks_tls(tmp_path: Path) -> None:
+    done = submit(tmp_path, SBATCH, redis="echo Bad directive or wrong number of arguments >&2; exit 1")
+    assert (done.returncode, "REDIS_TLS=false" in done.stderr) == (2, True)
+
+
 def test_git_ignores_the_secrets_of_a_running_batch_job(tmp_path: Path) -> None:
     launcher = 'git init -q; git add .; git ls-files; echo "password: $(wc -c <"$BAFTD_REDIS_PASSWORD_FILE")"'
-    output = submit(tmp_path, SBATCH, launcher=launcher).stdout
+    output = submit(tmp_path, SBATCH, launcher=launcher, init=REAL_BAFTD).stdout
     assert "my run/jobs/12/baftd.toml\n" in output
     assert "password: 65\n" in output
     assert ".secrets" not in output

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from baftd.peers import tls
+from baftd.peers.certificate import make_certificate
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
 from baftd.system import syscalls
@@ -106,11 +107,10 @@ def test_pidfd_fallback_reports_errno(monkeypatch: pytest.MonkeyPatch) -> None:
         syscalls.pidfd_open(2**30)
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 def test_bulk_tls_without_os_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.delattr(os, "MFD_CLOEXEC", raising=False)
-    certificate = tls.make_certificate()
+    certificate = make_certificate()
     assert tls.context(certificate, [certificate.public], server=True).cert_store_stats()["x509"] == 1
 
 

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from baftd.errors import Degraded, ProtocolError, Unreachable, UsageError, VerificationFailed
+from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers import tls
+from baftd.peers.certificate import make_certificate
 from baftd.peers.fetch import fetch
 from baftd.peers.server import MAX_PENDING
 from scripts.harness.daemon import wait_until
@@ -79,7 +80,7 @@ def test_a_side_that_says_nothing_is_named(one: Shard, offer: Offering) -> None:
 
 def test_a_stolen_ticket_is_of_no_use_to_another_node(one: Shard, offer: Offering) -> None:
     """It has a certificate that is believed, and an offer of its own."""
-    thief = tls.make_certificate()
+    thief = make_certificate()
     stolen = offer.ticket()
     offer.ticket("node-c", thief)
     peer = replace(offer.peer(ticket=stolen), tls=tls.context(thief, [offer.server.public], server=False))
@@ -91,7 +92,7 @@ def test_a_stolen_ticket_is_of_no_use_to_another_node(one: Shard, offer: Offerin
 
 
 def test_an_unknown_certificate_is_refused(one: Shard, offer: Offering) -> None:
-    stranger = tls.make_certificate()
+    stranger = make_certificate()
     peer = replace(offer.peer(), tls=tls.context(stranger, [offer.server.public], server=False))
     with pytest.raises(Unreachable, match="does not trust this daemon's certificate"):
         fetch(peer, one.missing(), one.part)
@@ -100,7 +101,7 @@ def test_an_unknown_certificate_is_refused(one: Shard, offer: Offering) -> None:
 
 def test_another_daemon_at_that_address_is_noticed(one: Shard, offer: Offering) -> None:
     assert offer.own is not None
-    other = tls.make_certificate()
+    other = make_certificate()
     peer = replace(offer.peer(), tls=tls.context(offer.own, [other.public], server=False))
     with pytest.raises(Unreachable, match="presented a different certificate than it announced"):
         fetch(peer, one.missing(), one.part)
@@ -110,8 +111,8 @@ def test_a_certificate_with_the_name_of_another_keeps_it_out_of_nothing(
     one: Shard, offer: Offering, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """OpenSSL looks certificates up by their names, which anybody may choose."""
-    monkeypatch.setattr(tls.secrets, "token_hex", lambda nbytes: "ab" * nbytes)
-    offer.own, *others = [tls.make_certificate() for _ in range(3)]
+    monkeypatch.setattr("secrets.token_hex", lambda nbytes: "ab" * nbytes)
+    offer.own, *others = [make_certificate() for _ in range(3)]
     offer.ticket("node-c", others[0])
     peer = offer.peer()
     offer.ticket("node-d", others[1])
@@ -120,7 +121,7 @@ def test_a_certificate_with_the_name_of_another_keeps_it_out_of_nothing(
 
 
 def test_a_certificate_that_is_none_spoils_nothing(one: Shard, offer: Offering) -> None:
-    nonsense = replace(tls.make_certificate(), public=b"\x30\x82nonsense")
+    nonsense = replace(make_certificate(), public=b"\x30\x82nonsense")
     with pytest.raises(ProtocolError, match="node node-c"):
         offer.ticket("node-c", nonsense)
     fetch(offer.peer(), one.missing(), one.part)
@@ -137,7 +138,7 @@ def test_one_side_encrypts_and_the_other_does_not(one: Shard, offer: Offering) -
         with pytest.raises(Unreachable, match=r"does not accept encrypted connections: bulk_tls"):
             fetch(replace(clear.peer(), tls=offer.peer().tls), one.missing(), one.part)
         with pytest.raises(Degraded, match=r"node-c encrypts .* and this node does not"):
-            clear.ticket("node-c", tls.make_certificate())
+            clear.ticket("node-c", make_certificate())
 
 
 def test_half_a_greeting_keeps_nobody_out(one: Shard, offer: Offering) -> None:
@@ -157,9 +158,7 @@ def test_half_a_greeting_keeps_nobody_out(one: Shard, offer: Offering) -> None:
 
 
 def test_a_certificate_is_on_no_disk_and_not_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    made = tls.make_certificate()
+    monkeypatch.setenv("PATH", "/nowhere")  # It needs no program.
+    made = make_certificate()
     assert "PRIVATE" not in repr(made)
     assert b"PRIVATE KEY" in made.secret
-    monkeypatch.setenv("PATH", "/nowhere")
-    with pytest.raises(UsageError, match=r"openssl.*Install the openssl package"):
-        tls.make_certificate()

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from baftd.peers import tls
+from baftd.peers.certificate import Certificate, make_certificate
 from baftd.peers.fetch import Peer
 from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
@@ -91,7 +92,7 @@ def offering(
     allowed: Callable[[str], bool] = lambda node: True,
 ) -> Iterator[Offering]:
     """Run a server in this process."""
-    certificates = [tls.make_certificate() for _ in range(2)] if encrypted else [None, None]
+    certificates = [make_certificate() for _ in range(2)] if encrypted else [None, None]
     server = BulkServer("127.0.0.1:0", timeouts=timeouts, limiter=limiter, certificate=certificates[0], allowed=allowed)
     server.start()
     try:
@@ -106,11 +107,11 @@ class Offering:
 
     shard: Shard
     server: BulkServer
-    own: tls.Certificate | None = None
+    own: Certificate | None = None
     """The certificate of the fetching node, node-a, or None without TLS."""
     ended: queue.SimpleQueue[str] = field(default_factory=queue.SimpleQueue)
 
-    def ticket(self, to: str = "node-a", own: tls.Certificate | None = None) -> bytes:
+    def ticket(self, to: str = "node-a", own: Certificate | None = None) -> bytes:
         """Offer the shard again and return the ticket."""
         own = own or self.own
         certificate = own.public if own is not None else b""

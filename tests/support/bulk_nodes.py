@@ -77,7 +77,6 @@ class Node:
             state_dir=directory / "state",
             shm_dir=directory,
             memory_reserve=0,
-            bulk_tls=bulk_tls,
         )
         root = ArenaRoot(directory)
         root.create()

@@ -18,12 +18,12 @@ from baftd.daemon.replication.patches import held_slot, offer_patches
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.slots.replica_store import LocalShard
-from baftd.errors import Degraded, UsageError
+from baftd.errors import Degraded
 from baftd.memory.copy_files import StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
+from baftd.peers.certificate import make_certificate
 from baftd.peers.file_range import FileRange, GeneratedRange
 from baftd.peers.server import BulkServer
-from baftd.peers.tls import make_certificate
 from baftd.settings import Settings
 from baftd.telemetry.counters import Counters
 from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest
@@ -39,20 +39,18 @@ async def open_bulk(
 ) -> BulkServer:
     """Start the bulk transfer server. Its `address` goes into `NodeInfo.bulk`.
 
-    `keys` is whether this node has keys. `allowed` is passed to `BulkServer`.
+    `keys` is whether this node has keys. Without them, it talks only to daemons on its own host, and does not encrypt.
+    `allowed` is passed to `BulkServer`.
 
     Raises:
         Degraded: The address cannot be bound.
         Unreachable: The listen address cannot be resolved.
-        UsageError: The configured encryption is not available.
     """
-    if settings.bulk_tls and not keys:
-        hint = "Run `baftd keygen` on every node: certificates are exchanged over the channel that the keys protect."
-        raise UsageError("bulk_tls is on, but this daemon has no keys.", hint=hint)
+    encrypts = keys and settings.bulk_tls
     server = BulkServer(
         await resolve_bulk_address(settings.bulk_listen, settings.redis, keys=keys),
         counters=counters,
-        certificate=await asyncio.to_thread(make_certificate) if settings.bulk_tls else None,
+        certificate=await asyncio.to_thread(make_certificate) if encrypts else None,
         allowed=allowed,
     )
     server.start()

@@ -44,6 +44,7 @@ spec:
               install -d -o 741 -g 741 -m 755 /run/baftd /baftd/shm
               install -d -o 741 -g 741 -m 700 /var/lib/baftd /secrets/keys
               install -o 741 -g 741 -m 600 /secret/node.key /secret/allowed /secret/redis-password /secrets/keys
+              install -o 741 -g 741 -m 600 /secret/redis-ca.pem /secrets/keys
               chown 741:741 /checkpoints || echo "UID 741 must be able to write to the checkpoints volume" >&2
           securityContext:
             runAsUser: 0

@@ -50,6 +50,11 @@ spec:
             - -ec
             - |
               exec redis-server - <<EOF
+              port 0
+              tls-port 6379
+              tls-cert-file /tls/redis-key.pem
+              tls-key-file /tls/redis-key.pem
+              tls-auth-clients no
               dir /data
               appendonly yes
               maxmemory-policy noeviction
@@ -67,7 +72,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             exec:
-              command: [sh, -c, redis-cli ping | grep -qx PONG]
+              command: [sh, -c, redis-cli --tls --cacert /tls/redis-ca.pem ping | grep -qx PONG]
             periodSeconds: 2
             timeoutSeconds: 2
           securityContext:
@@ -80,6 +85,15 @@ spec:
             limits: {memory: 512Mi}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: tls, mountPath: /tls, readOnly: true}
+      volumes:
+        - name: tls
+          secret:
+            secretName: baftd
+            defaultMode: 0440
+            items:
+              - {key: redis-key.pem, path: redis-key.pem}
+              - {key: redis-ca.pem, path: redis-ca.pem}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -8,6 +8,7 @@
 # DIRECTORY must be on a file system that all nodes share. The checkpoints go to DIRECTORY/checkpoints.
 # Run `baftd status` or `baftd cancel` in DIRECTORY/jobs/JOBID, where incidents.jsonl also records the outcome.
 # baftd, torchrun and redis-server must be on PATH. NPROC_PER_NODE [gpu] sets the number of ranks per node.
+# REDIS_TLS=false is for a redis-server without TLS. Anyone on the network can then read its password.
 #
 #SBATCH --job-name=train
 #SBATCH --nodes=2
@@ -110,32 +111,35 @@ rm -f "$BAFT_JOB_DIR"/status.*
 # When Slurm ends the job, keep this script and Redis running until the trainers have saved their last step.
 trap : TERM
 
-# One key and one Redis password for this allocation.
+# The key, and Redis's password and certificate, last for this allocation.
 secrets=$(mktemp -d "$directory/.secrets.XXXXXX")
 trap clean_up EXIT
 echo '*' >"$secrets/.gitignore"
-baftd keygen --shared --keys-dir "$secrets" >/dev/null 2>"$secrets/keygen.log" || die "$(cat "$secrets/keygen.log")"
-(umask 077 && python3 -c 'import secrets; print(secrets.token_hex(32))' >"$secrets/redis-password")
+export BAFTD_KEYS_DIR=$secrets BAFTD_REDIS_PASSWORD_FILE=$secrets/redis-password
+redis_address=$(hostname):$(free_port)
+if [ "${REDIS_TLS:-true}" = false ]; then
+    export BAFTD_REDIS=redis://$redis_address BAFTD_REDIS_CA=off
+    init=(baftd init --no-redis-tls)
+else
+    export BAFTD_REDIS=rediss://$redis_address BAFTD_REDIS_CA=$secrets/redis-ca.pem
+    init=(baftd init)
+    if [[ $(redis-server --port 0 --tls-port 0 2>&1) == *"Bad directive"* ]]; then
+        die "redis-server was built without TLS. Install another build, or on a trusted network submit with REDIS_TLS=false"
+    fi
+fi
+(cd "$secrets" && "${init[@]}" >/dev/null 2>init.log) || die "$(cat "$secrets/init.log")"
 
 # Redis needs no persistence: the next allocation resumes from the checkpoints directory.
-redis_port=$(free_port)
-with_sigterm_blocked redis-server - >"$directory/logs/$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}.redis.log" <<EOF &
-port $redis_port
-save ""
-maxmemory-policy noeviction
-requirepass $(cat "$secrets/redis-password")
-EOF
+with_sigterm_blocked redis-server "$secrets/redis.conf" --daemonize no --appendonly no --logfile "" \
+    >"$directory/logs/$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}.redis.log" &
 redis_pid=$!
 disown
 
-head_node=$(hostname)
-export BAFTD_REDIS=redis://$head_node:$redis_port BAFTD_REDIS_PASSWORD_FILE=$secrets/redis-password
-export BAFTD_KEYS_DIR=$secrets
 # Port 0 is any free port, since jobs may share a node. Submit with BAFTD_BULK_LISTEN=ib0:0 to replicate over ib0.
 export BAFTD_LISTEN=0.0.0.0:0 BAFTD_BULK_LISTEN=${BAFTD_BULK_LISTEN:-0.0.0.0:0}
 export CANCELED TERMINATED LOG_DIR=$directory/logs
 
-write_settings redis redis_password_file keys_dir durable_dir
+write_settings redis redis_password_file redis_ca keys_dir durable_dir
 echo "train.sbatch: to inspect or cancel this job, run baftd in $BAFT_JOB_DIR"
 
 status=0

@@ -2,9 +2,11 @@
 
 import os
 import socket
+import ssl
 import stat
 import subprocess
 import tempfile
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -18,7 +20,7 @@ from baftd.system._interfaces import Interface
 from scripts.harness.daemon import wait_until
 from scripts.harness.redis_server import free_port, needs_server
 
-FILES = ["baftd.toml", "redis-password", "redis.conf", "keys/node.key", "keys/allowed"]
+FILES = ["baftd.toml", "redis-password", "redis-key.pem", "redis-ca.pem", "redis.conf", "keys/node.key", "keys/allowed"]
 SETTINGS_OF_0_6_0 = """\
 redis = "redis://127.0.0.1:1"
 redis_password_file = "DIRECTORY/redis-password"
@@ -64,6 +66,53 @@ def test_redis_and_doctor_accept_the_files_in_an_odd_directory(cli, monkeypatch,
     assert settings.durable_dir.samefile("checkpoints")
 
 
+@pytest.mark.parametrize("host_name", ["127.0.0.1", "localhost"])
+def test_redis_answers_only_clients_that_encrypt(cli, host_name):
+    port = free_port()
+    assert "--no-redis-tls" in cli("init", "--redis", f"redis://{host_name}:{port}")[1]
+    settings, log = load_settings(), Path("redis-data/redis.log")
+    assert settings.redis == f"rediss://{host_name}:{port}"
+    context = ssl.create_default_context(cafile=settings.redis_ca)
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
+    with subprocess.Popen([needs_server(), "redis.conf", "--daemonize", "no", "--bind", "127.0.0.1"]) as server:
+        try:
+            wait_until(lambda: log.exists() and "Ready to accept" in log.read_text(), "Redis starts")
+            with context.wrap_socket(
+                socket.create_connection(("127.0.0.1", port), 30), server_hostname=host_name
+            ) as sock:
+                sock.sendall(b"PING\r\n")
+                assert sock.recv(100).startswith(b"-NOAUTH")
+            plain = replace(settings, redis=f"redis://127.0.0.1:{port}")
+            assert [finding.state for finding in check_redis(plain)] == ["fail"]
+        finally:
+            server.kill()
+
+
+def test_the_advice_for_going_without_tls_and_back_works(cli):
+    for flags, scheme in [([], "rediss"), (["--no-redis-tls"], "redis"), ([], "rediss")]:
+        for repeated in (flags, [], ["--redis", "redis://10.0.0.5:6379"]):
+            code, out, _ = cli("init", *repeated)
+            assert (code, load_settings().redis) == (0, f"{scheme}://10.0.0.5:6379")
+            assert ("can read its password" in out) == (scheme == "redis")
+        assert ("tls-port 6379" in Path("redis.conf").read_text()) == (scheme == "rediss")
+        os.unlink("baftd.toml")
+        os.unlink("redis.conf")
+
+
+def test_a_certificate_for_another_host_is_reported(cli):
+    cli("init")
+    os.unlink("baftd.toml")
+    os.unlink("redis.conf")
+    code, _, err = cli("init", "--redis", "rediss://other")
+    assert (code, "its certificate for other" in err) == (2, True)
+
+
+def test_a_variable_that_would_override_tls_is_refused(cli, monkeypatch):
+    monkeypatch.setenv("BAFTD_REDIS", "redis://10.0.0.5:6379")
+    code, _, err = cli("init")
+    assert (code, "--no-redis-tls" in err, os.listdir()) == (2, True, [])
+
+
 def test_redis_persists_only_where_checkpoints_cannot_fill_its_disk(cli, tmp_path, monkeypatch):
     other = next(path for path in ("/dev/shm", "/var/tmp") if os.stat(path).st_dev != tmp_path.stat().st_dev)
     with tempfile.TemporaryDirectory(dir=other) as elsewhere:
@@ -104,7 +153,7 @@ def test_secrets_are_private_and_the_next_commands_are_printed(cli):
         os.umask(umask)
     assert (code, sorted(contents())) == (0, sorted([*FILES, ".gitignore"]))
     modes = [stat.S_IMODE(os.stat(name).st_mode) for name in [*FILES, "keys", "redis-data"]]
-    assert modes == [0o644, 0o600, 0o600, 0o600, 0o644, 0o700, 0o700]
+    assert modes == [0o644, 0o600, 0o600, 0o644, 0o600, 0o600, 0o644, 0o700, 0o700]
     assert "redis-server redis.conf" in out
     assert "baftd run --job NAME --nnodes N" in out
     assert Path("redis-password").read_text().strip() not in out
@@ -114,7 +163,7 @@ def test_secrets_are_private_and_the_next_commands_are_printed(cli):
 def test_the_default_address_is_never_loopback(cli, monkeypatch, resolved, chosen):
     monkeypatch.setattr(socket, "gethostbyname", lambda name: resolved)
     assert cli("init")[0] == 0
-    assert load_settings().redis == f"redis://{chosen}:6379"
+    assert load_settings().redis == f"rediss://{chosen}:6379"
 
 
 def test_the_settings_have_plain_values(cli, tmp_path):
@@ -123,7 +172,7 @@ def test_the_settings_have_plain_values(cli, tmp_path):
 
 
 def test_the_file_of_0_5_0_and_0_6_0_means_the_same_as_a_new_one(cli, tmp_path):
-    assert cli("init", "--redis", "redis://127.0.0.1:1")[0] == 0
+    assert cli("init", "--redis", "redis://127.0.0.1:1", "--no-redis-tls")[0] == 0
     expected = load_settings()
     Path("baftd.toml").write_text(SETTINGS_OF_0_6_0.replace("DIRECTORY", str(tmp_path)))
     assert load_settings() == expected
@@ -136,13 +185,13 @@ def test_an_object_store_replaces_the_default_directory(cli):
     assert (load_settings().durable_place, os.path.exists("checkpoints")) == ("s3://bucket/prefix", False)
 
 
-@pytest.mark.parametrize("name", sorted(set(FILES) - {"keys/node.key"}))
+@pytest.mark.parametrize("name", sorted(set(FILES) - {"keys/node.key", "redis-key.pem"}))
 def test_a_missing_file_is_derived_from_the_others(cli, name):
     cli("init", "--redis", "redis://172.17.0.1:7000")
     before = contents()
     os.unlink(name)
     code, out, _ = cli("init")
-    assert (code, out.count("wrote "), out.count("kept "), contents()) == (0, 1, 4, before)
+    assert (code, out.count("wrote "), out.count("kept "), contents()) == (0, 1, 6, before)
 
 
 @pytest.mark.parametrize("name", FILES)
@@ -171,11 +220,16 @@ def test_nothing_is_written_through_a_dangling_symlink(cli, tmp_path, name):
 @pytest.mark.parametrize(
     ("name", "text", "flags", "cause"),
     [
-        ("baftd.toml", "durable_keep = 5\n", [], 'redis = "redis://10.0.0.5:6379"'),
+        ("baftd.toml", "durable_keep = 5\n", [], 'redis = "rediss://10.0.0.5:6379"'),
         ("redis-password", "\n", [], "is empty"),
         ("redis-password", "another", [], "the password in"),
-        ("redis.conf", "requirepass secret\nport 7000", [], "port 6379"),
-        ("redis.conf", "requirepass 'secret'\nbind 127.0.0.1 -::1", [], "does not bind 10.0.0.5"),
+        ("redis.conf", "requirepass secret\ntls-port 7000", [], "tls-port 6379"),
+        ("redis.conf", "requirepass secret\nport 6379", [], "tls-port 6379"),
+        ("redis-key.pem", "", [], "does not hold a key and its certificate for 10.0.0.5"),
+        ("redis-ca.pem", "", [], "does not hold the certificate in redis-key.pem"),
+        ("redis-password", "secret", ["--no-redis-tls"], "--no-redis-tls disagrees"),
+        ("redis-password", "secret", ["--no-redis-tls", "--redis", "redis://10.0.0.5:6379"], "disagrees with --redis"),
+        ("redis.conf", "requirepass 'secret'\ntls-port 6379\nbind 127.0.0.1 -::1", [], "does not bind 10.0.0.5"),
         ("keys/allowed", "", [], "keygen --shared"),
         ("redis-password", "secret", ["--redis", "redis://other"], "disagrees with --redis"),
     ],
@@ -192,7 +246,7 @@ def test_files_that_disagree_are_reported_and_kept(cli, name, text, flags, cause
 
 @pytest.mark.parametrize(
     "flag",
-    ["--redis=rediss://a", "--redis=redis://:hunter2@a", "--redis=redis://a:0", "--redis=a", "--durable-dir=\udcff"],
+    ["--redis=unix:///a", "--redis=redis://:hunter2@a", "--redis=redis://a:0", "--redis=a", "--durable-dir=\udcff"],
 )
 def test_unusable_values_are_refused_before_anything_is_written(cli, flag):
     code, _, err = cli("init", flag)

@@ -32,7 +32,14 @@ def write(*names):
 def test_init_leaves_only_public_files_to_git(cli):
     assert cli(*INIT)[0] == 0
     write("checkpoints/job/shard", "compile-cache/job/kernel", "redis-data/redis.log", "src/checkpoints/save.py")
-    assert staged() == {".gitignore", "baftd.toml", "keys/allowed", "train.py", "src/checkpoints/save.py"}
+    assert staged() == {
+        ".gitignore",
+        "baftd.toml",
+        "keys/allowed",
+        "redis-ca.pem",
+        "train.py",
+        "src/checkpoints/save.py",
+    }
 
 
 @pytest.mark.parametrize("before", [b"*.log", b"# \xe9\r\n*.log\r\n", b"*.log\n!redis.conf\n"])
@@ -43,14 +50,14 @@ def test_init_adds_to_an_existing_file_once(cli, before):
     after = Path(".gitignore").read_bytes()
     assert after.startswith(before)
     assert (cli(*INIT)[0], Path(".gitignore").read_bytes()) == (0, after)
-    assert staged() == {".gitignore", "baftd.toml", "keys/allowed", "train.py"}
+    assert staged() == {".gitignore", "baftd.toml", "keys/allowed", "redis-ca.pem", "train.py"}
 
 
 def test_init_ignores_the_paths_that_the_user_has_chosen(cli, tmp_path, monkeypatch):
     monkeypatch.setenv("BAFTD_REDIS_PASSWORD_FILE", f"{tmp_path}/#pass[1] \\ ")
     assert cli(*INIT, "--durable-dir", "runs/a\n*")[0] == 0
     write("runs/a\n*/shard", "runs/a-notes")
-    assert staged() == {".gitignore", "baftd.toml", "keys/allowed", "train.py", "runs/a-notes"}
+    assert staged() == {".gitignore", "baftd.toml", "keys/allowed", "redis-ca.pem", "train.py", "runs/a-notes"}
 
 
 def test_init_writes_no_secret_if_git_cannot_be_told(cli, tmp_path):
