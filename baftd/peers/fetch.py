@@ -18,7 +18,7 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -28,6 +28,7 @@ from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFaile
 from baftd.peers import tls
 from baftd.peers._mapped import MappedHasher, map_range, resident
 from baftd.peers._streams import MIN_STREAMS, StreamBudget
+from baftd.peers._tls_stream import TlsStream
 from baftd.peers.file_range import FileRange
 from baftd.peers.frames import ABORT, HAS_ALL, REQUEST, Answer, hello
 from baftd.peers.missing import MissingChunks, Run
@@ -71,9 +72,11 @@ class Peer:
     def __str__(self) -> str:
         return f"node {self.node} ({self.address})"
 
-    def connect(self, timeout: float) -> socket.socket:
+    @contextlib.contextmanager
+    def connect(self, timeout: float) -> Iterator[socket.socket | TlsStream]:
         """Open a connection and perform the TLS handshake, if any, allowing `timeout` seconds for each.
 
+        A receive on the connection raises `BlockingIOError` after a `TICK` without data.
         Raises `OSError`, or `ProtocolError` if the address is invalid.
         """
         try:
@@ -81,9 +84,14 @@ class Peer:
         except ValueError as error:  # The resolver also raises this for an invalid name.
             why = f"node {self.node} sent an invalid address for {self.what}: {error}."
             raise ProtocolError(why, field="address") from error
-        if self.tls is None:
-            return sock
-        return self.tls.wrap_socket(sock)  # Closes the socket on failure.
+        with sock:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            stream = TlsStream(self.tls, sock, server=False) if self.tls is not None else None
+            if stream is not None:
+                stream.handshake()
+            sock.settimeout(None)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TICK)
+            yield stream or sock
 
 
 class _ConnectionLost(Exception):
@@ -236,13 +244,7 @@ class _Connection:
                 self._requested, self._unverified = [], 0
             work.pause(RECONNECT_DELAY)
 
-    def _transfer(self, sock: socket.socket) -> None:
-        if self._work.peer.tls is None:
-            sock.settimeout(None)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TICK)
-        else:
-            sock.settimeout(TICK)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    def _transfer(self, sock: socket.socket | TlsStream) -> None:
         sock.sendall(hello(self._work.peer.ticket))
         self._request(sock, self._requested[0])
         self._request_next(sock)  # Keep one extra request in flight so that the connection is never idle.
@@ -285,15 +287,15 @@ class _Connection:
         self._requested.append(run)
         return True
 
-    def _request_next(self, sock: socket.socket) -> None:
+    def _request_next(self, sock: socket.socket | TlsStream) -> None:
         if self._take_run():
             self._request(sock, self._requested[-1])
 
-    def _request(self, sock: socket.socket, run: Run) -> None:
+    def _request(self, sock: socket.socket | TlsStream, run: Run) -> None:
         starts = self._work.missing.starts
         sock.sendall(REQUEST.pack(starts[run.start], starts[run.stop] - starts[run.start]))
 
-    def _receive_chunks(self, sock: socket.socket, sink: ChunkSink) -> None:
+    def _receive_chunks(self, sock: socket.socket | TlsStream, sink: ChunkSink) -> None:
         """Receive the oldest requested run, and pass on only verified chunks, since the sink cannot undo a write."""
         work, run = self._work, self._requested[0]
         for number in run:
@@ -310,7 +312,7 @@ class _Connection:
                 sink(chunk, start)
         del self._requested[0]
 
-    def _receive(self, sock: socket.socket, target: FileRange | memoryview) -> None:
+    def _receive(self, sock: socket.socket | TlsStream, target: FileRange | memoryview) -> None:
         """Receive the oldest requested run into the file or its mapping."""
         work, run = self._work, self._requested[0]
         starts = work.missing.starts
@@ -349,17 +351,17 @@ class _Connection:
             raise VerificationFailed(f"{work.peer} sent corrupt data for {work.peer.what}: {error}") from error
         return valid
 
-    def _fill(self, sock: socket.socket, piece: memoryview, *, counts: bool = True) -> None:
+    def _fill(self, sock: socket.socket | TlsStream, piece: memoryview, *, counts: bool = True) -> None:
         """Fill `piece` from the socket. `counts` marks shard data, which counts as progress."""
         work, done = self._work, 0
         last_received = time.monotonic()
         while done < len(piece):
             work.check()
             try:
-                if work.peer.tls is None:
+                if isinstance(sock, socket.socket):
                     got = sock.recv_into(piece[done:], 0, socket.MSG_WAITALL)
                 else:
-                    got = tls.receive(sock, piece[done:], TICK)
+                    got = sock.recv_into(piece[done:])
             except BlockingIOError:  # The receive timed out after one tick.
                 if (
                     time.monotonic() - last_received >= work.timeouts.idle / 3

@@ -29,6 +29,7 @@ from itertools import accumulate
 
 from baftd.errors import Degraded, ProtocolError, TryAgain
 from baftd.peers import tls
+from baftd.peers._tls_stream import TlsStream
 from baftd.peers.certificate import Certificate
 from baftd.peers.file_range import FileRange, GeneratedRange
 from baftd.peers.frames import (
@@ -60,9 +61,7 @@ MAX_CONNECTIONS = 16
 MAX_OFFERS = 256
 """Maximum open offers per node. Each holds a descriptor and a slot."""
 SEND_BYTES = 4 << 20
-"""Bytes per `sendfile` call."""
-TLS_BUFFER_BYTES = 256 << 10
-"""Bytes read and encrypted at a time, small enough to stay in the CPU cache."""
+"""Bytes sent between checks of the pace and the rate limit."""
 MAX_SEND_FACTOR, SEND_ALLOWANCE = 3, 256 << 20
 """An offer ends after sending this multiple of its size, plus an allowance for broken connections."""
 _RESET = struct.pack("ii", 1, 0)
@@ -114,10 +113,17 @@ class _PendingConnection:
     host: str
     since: float
     received: bytes = b""
+    encrypted: TlsStream | None = None
+    """The stream over `sock`, once a TLS handshake has begun."""
     handshake_done: bool = False
     """It presented a known node's certificate, or TLS is off."""
     refused: bool = False
     """It was sent a rejection and should close first. Closing from this side could discard the rejection."""
+
+    @property
+    def stream(self) -> socket.socket | TlsStream:
+        """Return what carries the protocol's messages."""
+        return self.encrypted or self.sock
 
 
 class BulkServer:
@@ -252,7 +258,11 @@ class BulkServer:
             return
         certificates = {**self._certificates, node: certificate}
         try:
-            self._tls = tls.context(self.certificate, certificates.values(), server=True)
+            if node in self._certificates:  # A context cannot drop a certificate.
+                self._tls = tls.context(self.certificate, certificates.values(), server=True)
+            else:  # A new context for each of many nodes would take quadratic time.
+                assert self._tls is not None
+                self._tls.load_verify_locations(cadata=certificate)
         except ssl.SSLError as error:
             why = f"node {node} sent an invalid certificate: {error.reason}."
             raise ProtocolError(why, field="certificate") from error
@@ -323,13 +333,13 @@ class BulkServer:
         """Read from a pending connection: the TLS handshake, if enabled, and then HELLO."""
         try:
             if caller.refused:
-                if not socket.socket.recv(caller.sock, 4096):
+                if not caller.sock.recv(4096):
                     self._disconnect(selector, caller)
                 return
             if not caller.handshake_done and not self._handshake(selector, caller):
                 return
             while len(caller.received) < HELLO_BYTES:
-                data = caller.sock.recv(HELLO_BYTES - len(caller.received))
+                data = caller.stream.recv(HELLO_BYTES - len(caller.received))
                 if not data and not caller.received:  # A reachability probe.
                     self._disconnect(selector, caller)
                     return
@@ -337,10 +347,10 @@ class BulkServer:
                     self._refuse(selector, caller, "disconnected before completing its request")
                     return
                 caller.received += data
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError:
             return
-        except ssl.SSLError as error:
-            self._refuse(selector, caller, f"is not from a node that requested a shard: {error.reason}")
+        except ssl.SSLError as error:  # The stream has sent an alert.
+            self._refuse(selector, caller, f"is not from a node that requested a shard: {error.reason}", alerted=True)
             return
         except OSError as error:
             self._refuse(selector, caller, f"disconnected: {error.strerror}")
@@ -349,18 +359,18 @@ class BulkServer:
 
     def _handshake(self, selector: selectors.BaseSelector, caller: _PendingConnection) -> bool:
         """Continue the TLS handshake. Return True once it is complete."""
-        if not isinstance(caller.sock, ssl.SSLSocket):
+        if caller.encrypted is None:
             first = caller.sock.recv(1, socket.MSG_PEEK)
+            if not first:  # A reachability probe.
+                self._disconnect(selector, caller)
+                return False
             if first != bytes([tls.RECORD]):
                 why = "is not encrypted, but bulk_tls is on here: it must have the same value on all nodes"
                 self._refuse(selector, caller, why, bytes([Answer.ENCRYPTED]))
                 return False
             assert self._tls is not None
-            plain = caller.sock
-            caller.sock = self._tls.wrap_socket(plain, server_side=True, do_handshake_on_connect=False)
-            selector.unregister(plain)
-            selector.register(caller.sock, selectors.EVENT_READ, caller)
-        caller.sock.do_handshake()
+            caller.encrypted = TlsStream(self._tls, caller.sock, server=True)
+        caller.encrypted.handshake()
         caller.handshake_done = True
         return True
 
@@ -379,14 +389,14 @@ class BulkServer:
             offer = self._offers.get(ticket)
             if offer is None:
                 why = "has no valid ticket"
-            elif isinstance(sock, ssl.SSLSocket) and sock.getpeercert(binary_form=True) != offer.certificate:
+            elif caller.encrypted is not None and caller.encrypted.peer_certificate() != offer.certificate:
                 why = f"has the ticket of node {offer.to} but a different certificate"
             elif offer.host not in ("", caller.host):
                 why = f"has the ticket of node {offer.to}, which {offer.host} has already presented"
             elif len(offer.connections) >= MAX_CONNECTIONS:
                 why = f"exceeds the limit of {MAX_CONNECTIONS} connections per ticket"
             else:
-                sender = threading.Thread(target=self._serve, args=(offer, sock), name="baftd-send", daemon=True)
+                sender = threading.Thread(target=self._serve, args=(offer, caller), name="baftd-send", daemon=True)
                 try:
                     sender.start()  # The thread takes the lock before it releases anything.
                 except RuntimeError as error:
@@ -402,15 +412,21 @@ class BulkServer:
         self._refuse(selector, caller, why, answer)
 
     def _refuse(
-        self, selector: selectors.BaseSelector, caller: _PendingConnection, why: str, answer: bytes = b""
+        self,
+        selector: selectors.BaseSelector,
+        caller: _PendingConnection,
+        why: str,
+        answer: bytes = b"",
+        *,
+        alerted: bool = False,
     ) -> None:
         """Reject a connection. `why` is a phrase that follows "a connection from <host>"."""
         if not caller.refused:
             self._record_refusal(f"a connection from {caller.host}", f"{why}.")
-            if answer:
+            if answer or alerted:
                 with contextlib.suppress(OSError):  # The client is no longer waiting for the answer.
-                    caller.sock.send(answer)
-                    socket.socket.shutdown(caller.sock, socket.SHUT_WR)
+                    caller.stream.sendall(answer)
+                    caller.sock.shutdown(socket.SHUT_WR)
                     caller.refused = True
                     return
         self._disconnect(selector, caller)
@@ -453,9 +469,7 @@ class BulkServer:
             del self._offers[offer.ticket]
             for sock in offer.connections:
                 with contextlib.suppress(OSError):  # The peer closed it first.
-                    # Wake the sender thread. Do not use `SSLSocket.shutdown`: it drops the encryption first, so data
-                    # that the thread sends meanwhile would go out in plaintext.
-                    socket.socket.shutdown(sock, socket.SHUT_RDWR)
+                    sock.shutdown(socket.SHUT_RDWR)  # Wakes the sender thread.
             unused = not offer.connections
         if unused:
             self._release(offer, why)
@@ -467,12 +481,13 @@ class BulkServer:
 
     # ------------------------------------------------------------------ sender threads
 
-    def _serve(self, offer: _Offer, sock: socket.socket) -> None:
+    def _serve(self, offer: _Offer, caller: _PendingConnection) -> None:
+        sock = caller.sock
         try:
             sock.setblocking(True)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.sendall(bytes([Answer.READY]))
-            self._serve_requests(offer, sock)
+            caller.stream.sendall(bytes([Answer.READY]))
+            self._serve_requests(offer, caller.stream)
         except OSError:
             # The connection broke. The peer reconnects, or the offer times out. Unsent data still refers to the file's
             # pages, so discard it instead of sending it later.
@@ -486,7 +501,7 @@ class BulkServer:
                 self._release(offer, end)
             self._senders.discard(threading.current_thread())
 
-    def _serve_requests(self, offer: _Offer, sock: socket.socket) -> None:
+    def _serve_requests(self, offer: _Offer, sock: socket.socket | TlsStream) -> None:
         while len(request := _next_request(sock)) == REQUEST.size:
             offset, length = REQUEST.unpack(request)
             if length == 0:
@@ -500,9 +515,8 @@ class BulkServer:
                 self._end(offer, "could not fetch all data: the file was truncated")
                 return
 
-    def _send(self, offer: _Offer, sock: socket.socket, offset: int, length: int) -> bool:
+    def _send(self, offer: _Offer, sock: socket.socket | TlsStream, offset: int, length: int) -> bool:
         """Send a range. Return False if a file ended before the range did."""
-        buffer = memoryview(bytearray(min(TLS_BUFFER_BYTES, length))) if isinstance(sock, ssl.SSLSocket) else None
         end, number = offset + length, bisect_right(offer.starts, offset) - 1
         while offset < end:
             while offset >= offer.starts[number + 1]:
@@ -522,11 +536,10 @@ class BulkServer:
             if isinstance(part, GeneratedRange):
                 sock.sendall(data)
                 sent = piece
-            elif buffer is None:
+            elif isinstance(sock, socket.socket):
                 sent = os.sendfile(sock.fileno(), part.fd, part.offset + at, piece)
             else:
-                sent = os.preadv(part.fd, [buffer[:piece]], part.offset + at)
-                sock.sendall(buffer[:sent])
+                sent = sock.sendfile(part.fd, part.offset + at, piece)
             if sent == 0:
                 return False
             offset += sent
@@ -546,7 +559,7 @@ def _acknowledged_bytes(sock: socket.socket) -> int:
         return 0
 
 
-def _next_request(sock: socket.socket) -> bytes:
+def _next_request(sock: socket.socket | TlsStream) -> bytes:
     """Read one request. A short result means that the peer has disconnected."""
     request = b""
     while len(request) < REQUEST.size and (data := sock.recv(REQUEST.size - len(request))):

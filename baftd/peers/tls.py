@@ -9,15 +9,13 @@ keys, nothing has to be distributed, renewed or revoked.
 from __future__ import annotations
 
 import os
-import socket
 import ssl
-import time
 from collections.abc import Iterable
 
 from baftd.peers.certificate import Certificate
 from baftd.system.syscalls import memfd_create
 
-__all__ = ["RECORD", "context", "permanent_failure", "receive"]
+__all__ = ["RECORD", "context", "permanent_failure"]
 
 RECORD = 0x16
 """The first byte of a TLS handshake."""
@@ -57,26 +55,3 @@ def permanent_failure(error: ssl.SSLError) -> str:
         return "presented a different certificate than it announced: another daemon is listening there"
     reason = error.reason or ""
     return next((words for name, words in _REASONS.items() if reason.endswith(name)), "")
-
-
-def receive(sock: socket.socket, piece: memoryview, timeout: float) -> int:
-    """Read into `piece` for up to `timeout` seconds. Return the byte count, or 0 at the end of the stream.
-
-    `sock` must be a TLS socket with a timeout. Each read returns at most 16 KiB. Raises `BlockingIOError` if no data
-    arrived.
-    """
-    until = time.monotonic() + timeout
-    done = 0
-    while done < len(piece):
-        try:
-            got = sock.recv_into(piece[done:])
-        except TimeoutError:
-            got = -1
-        if got <= 0:
-            if done == 0 and got < 0:
-                raise BlockingIOError
-            break
-        done += got
-        if time.monotonic() >= until:
-            break
-    return done
