@@ -19,8 +19,10 @@ if TYPE_CHECKING:
 
 THREAD_DIGEST_RATE, THREAD_DISK_RATE, STREAM_RATE = 4e9, 1.5e9, 1.5e9
 """Assumed bytes per second of one thread. They limit nodes with few ranks or few cores."""
-CPU_SECONDS_PER_BYTE, TLS_CPU_SECONDS_PER_BYTE = 1.1e-9, 3.9e-9
-"""What replicating a byte costs its sender and its holder together, as measured over loopback. Every node is both."""
+CPU_SECONDS_PER_BYTE, TLS_CPU_SECONDS_PER_BYTE = 1.1e-9, 3.3e-9
+"""What replicating a byte costs its sender and its holder together, over loopback on a slow core. Every node is both.
+The second figure is the first times three, the ratio that `scripts/bench/cluster.py --only bulk` finds, rounded.
+"""
 
 
 @dataclass(frozen=True)

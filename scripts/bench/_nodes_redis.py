@@ -2,7 +2,7 @@
 
 Real daemons with eight ranks first train on the simulated site, which records their calls. Stand-ins then repeat those
 through the real `RedisCoordinator`, whose own tasks send the heartbeats and read the job's stream. Redis is real,
-without persistence, and has three TCP connections from each node. It gets one command at a time, which is its least
+without persistence, and has three TLS connections from each node. It gets one command at a time, which is its least
 efficient case. The stand-ins share one copy of the node registry, which does not change while the job trains.
 
 Two rates depend on the job's size, and come from the code that decides them: that of roster reports, and that of
@@ -16,12 +16,14 @@ import itertools
 import json
 import random
 import resource
+import ssl
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -47,8 +49,9 @@ from baftd.coordination._node_cache import NodeCache
 from baftd.coordination.calls import Propose
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.launch._roster_link import RosterLink
+from baftd.peers.certificate import make_certificate
 from scripts.bench._virtual_redis import TIMEOUT, VirtualAddress, VirtualLoop
-from scripts.harness.redis_server import RedisServer
+from scripts.harness.redis_server import RedisServer, free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 JOB = "gpt"
@@ -259,14 +262,27 @@ async def run_job(nodes: int, mix: Mix, address: VirtualAddress) -> Cost:
     return Cost(measuring.result() / nodes, rebuild / nodes, memory)
 
 
-def measure_cost(nodes: int, mix: Mix) -> Cost:
+@contextmanager
+def tls_server() -> Iterator[tuple[RedisServer, int, ssl.SSLContext]]:
+    """Start a server with a certificate like that of `baftd init`. Yield it, its TLS port and a client's context."""
+    certificate, port = make_certificate("127.0.0.1"), free_port()
+    with tempfile.NamedTemporaryFile() as key:
+        key.write(certificate.secret)
+        key.flush()
+        options = {"tls-port": str(port), "tls-cert-file": key.name, "tls-key-file": key.name, "tls-auth-clients": "no"}
+        with RedisServer(append_only=False, tcp=True, options=options) as server:
+            yield server, port, ssl.create_default_context(cadata=certificate.public)
+
+
+def measure_cost(nodes: int, mix: Mix, *, tls: bool = True) -> Cost:
     """Run a job of this size with a new server."""
     with (
-        RedisServer(append_only=False, tcp=True) as server,
+        tls_server() as (server, tls_port, context),
         server.client(timeout=TIMEOUT) as client,
         closing(VirtualLoop()) as loop,
     ):
-        address = VirtualAddress(server.url, port=server.port, control=client)
+        port = tls_port if tls else server.port
+        address = VirtualAddress(server.url, port=port, control=client, tls=context if tls else None)
         return loop.run_until_complete(run_job(nodes, mix, address))
 
 
@@ -285,10 +301,13 @@ def measure(quick: bool) -> dict[str, float]:
     mix = record_mix(quick)
     rounds = [measure_cost(small, mix) for _ in range(1 if quick else SMALL_ROUNDS)]
     costs = {small: Cost(*map(statistics.median, zip(*rounds, strict=True))), large: measure_cost(large, mix)}
+    plain = measure_cost(large, mix, tls=False)
     calls = sum(sum(by_node.values()) for by_node in mix.calls.values())
     figures = {
         "redis_cpu_growth": costs[large].step / costs[small].step,
         "redis_core_share": costs[large].step * large / mix.step_seconds,
+        "redis_core_share_without_tls": plain.step * large / mix.step_seconds,
+        f"redis_mb_{large}_without_tls": plain.memory / 1e6,
         "redis_calls_per_node_and_step": calls / len(mix.reports) / mix.steps,
         f"redis_mb_{large}": costs[large].memory / 1e6,
     }

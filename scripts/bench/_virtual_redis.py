@@ -8,7 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import selectors
+import socket
+import ssl
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import redis
@@ -50,10 +53,22 @@ class VirtualAddress(Address):
     port: int
     control: redis.Redis
     """Ends the blocking reads whose virtual time is up."""
+    tls: ssl.SSLContext | None = None
 
     def connection(self, *, timeout: float) -> Any:
         """Return an unopened connection."""
         return _Connection(self)
+
+
+class _TlsConnection(redis.Connection):
+    """Shares one context with all others. `redis.SSLConnection` would load the system's CAs for each."""
+
+    def __init__(self, context: ssl.SSLContext, **options: Any) -> None:
+        super().__init__(**options)
+        self._context = context
+
+    def _connect(self) -> socket.socket:
+        return self._context.wrap_socket(super()._connect(), server_hostname=self.host)  # type: ignore[no-untyped-call]
 
 
 class _Connection:
@@ -62,7 +77,8 @@ class _Connection:
     _writer = None
 
     def __init__(self, address: VirtualAddress) -> None:
-        self._real: Any = redis.Connection(host="127.0.0.1", port=address.port, socket_timeout=TIMEOUT, protocol=2)
+        kind = partial(_TlsConnection, address.tls) if address.tls else redis.Connection
+        self._real: Any = kind(host="127.0.0.1", port=address.port, socket_timeout=TIMEOUT, protocol=2)
         self._control = address.control
         self._client_id = 0
         self._block_seconds = 0.0

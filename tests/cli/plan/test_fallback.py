@@ -52,9 +52,10 @@ def test_a_node_with_a_small_stage_stands_in_for_a_full_one():
     assert plan.memory["a"].received == 0
 
 
-@pytest.mark.parametrize(("tls", "cpu_seconds"), [("false", 11), ("true", 39)])
+@pytest.mark.parametrize(("tls", "cpu_seconds"), [("false", 11), ("true", 33), (None, 33)])
 def test_replication_takes_cores(cli, monkeypatch, tls, cpu_seconds):
-    monkeypatch.setenv("BAFTD_BULK_TLS", tls)
+    if tls is not None:
+        monkeypatch.setenv("BAFTD_BULK_TLS", tls)
     forecast = cli.json("plan", *JOB, "--interval=10 steps", "--cores=2")[1]["forecast"]
     assert forecast["replication_cores"] == pytest.approx(cpu_seconds / 60)
     assert forecast["replication_seconds"] == pytest.approx(cpu_seconds / 2)
