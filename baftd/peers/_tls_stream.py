@@ -106,7 +106,7 @@ class TlsStream:
         done, length, read = 0, len(buffer), self._tls.read
         with contextlib.suppress(ssl.SSLWantReadError):
             while done < length:
-                count: int = read(length - done, buffer[done:])  # type: ignore[arg-type,assignment]
+                count: int = read(length - done, buffer[done:])  # type: ignore[assignment]
                 if not count:
                     raise ConnectionResetError(errno.ECONNRESET, "the other side ended the TLS session")
                 done += count

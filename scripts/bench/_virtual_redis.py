@@ -64,7 +64,7 @@ class _TlsConnection(redis.Connection):
     """Shares one context with all others. `redis.SSLConnection` would load the system's CAs for each."""
 
     def __init__(self, context: ssl.SSLContext, **options: Any) -> None:
-        super().__init__(**options)
+        super().__init__(**options)  # type: ignore[no-untyped-call]
         self._context = context
 
     def _connect(self) -> socket.socket:

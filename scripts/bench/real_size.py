@@ -40,7 +40,7 @@ FIGURES = {
     "plan_final_save_ratio": (None, "likewise for preempt_durable_s"),
     "plan_memory_ratio": (None, "likewise for peak_memory_ratio"),
 }
-"""The goal on the reference site, and the definition."""
+"""The goal on the reference site with `bulk_tls = false`, and the definition."""
 UNITS = {"steps": "steps", "percent": "%", "s": "s", "ratio": ""}
 QUICK = {"nodes": 2, "ranks_per_node": 2, "shard_gb": 4, "seconds": 60}
 PROCESSES = {"nodes": 2, "seconds": 270}

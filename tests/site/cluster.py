@@ -46,6 +46,8 @@ class Node:
         """Whether a firewall refuses connections to its bulk port."""
         flags = {f"{kind}_dir": str(site.root / name / kind) for kind in ("run", "state", "shm", "keys")}
         flags |= {"node": name, "durable_dir": str(site.root / "durable"), **site.spec.settings}
+        if not site.spec.encrypted:
+            flags["bulk_tls"] = "false"
         flags |= site.spec.node_settings.get(name, {})
         if site.spec.nodes > 1 or site.spec.nnodes:
             address = IPv4Address("127.0.1.0") + int(name[1:])

@@ -74,6 +74,8 @@ class Spec:
     rates: Rates = field(default_factory=Rates)
     devices_share_memory: bool = False
     """Whether `node_memory` also limits the devices' copies. Otherwise it limits what the host's threads move."""
+    encrypted: bool = True
+    """Whether `bulk_tls` keeps its default, which limits the streams of a node."""
     settings: dict[str, str] = field(default_factory=dict)
     trainer_settings: dict[str, str] = field(default_factory=dict)
     """Settings that `baftd run` and the ranks have, and the daemons do not."""
@@ -97,7 +99,16 @@ class Spec:
 
 
 REFERENCE_RATES = Rates(disk=1.5, node_memory=100, node_disk=12, node_network=25)
-REFERENCE = {"ranks_per_node": 8, "shard_gb": 48, "step_seconds": 3.0, "skew": 0.6, "rates": REFERENCE_RATES}
-"""The nodes of the reference site, which has four. Its job is a stress test, which needs 16 GB/s per device."""
+REFERENCE = {
+    "ranks_per_node": 8,
+    "shard_gb": 48,
+    "step_seconds": 3.0,
+    "skew": 0.6,
+    "rates": REFERENCE_RATES,
+    "encrypted": False,
+}
+"""The nodes of the reference site, which has four. Its job is a stress test, which needs 16 GB/s per device.
+It must fill the link, which TLS cannot do.
+"""
 TYPICAL = {"shard_gb": 11, "step_seconds": 6.0, "devices_share_memory": True}
 """A job like the published ones, for the same nodes. docs/benchmarks.md assumes exactly the values of both."""

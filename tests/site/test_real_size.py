@@ -15,7 +15,7 @@ pytestmark = pytest.mark.timeout(TIMEOUT + 10)
 
 @pytest.mark.full
 def test_the_reference_site_meets_its_goals():
-    site = ["--nodes=4", "--ranks-per-node=8", "--shard-gb=48", "--seconds=900"]
+    site = ["--nodes=4", "--ranks-per-node=8", "--shard-gb=48", "--seconds=900", "--set=bulk_tls=false"]
     figures = bench.quick("real_size", *site, timeout=TIMEOUT)["figures"]
     goals = [one for one in figures if one["goal"] is not None]
     assert len(goals) == 7
@@ -25,7 +25,7 @@ def test_the_reference_site_meets_its_goals():
 
 @pytest.mark.full
 def test_a_typical_job_commits_every_step_within_its_budget(redis_server):
-    figures = measure(Measurement(**TYPICAL), 0, redis_server)
+    figures = measure(Measurement(**TYPICAL, settings={"bulk_tls": "false"}), 0, redis_server)
     assert (figures["missed_steps"], figures["wasted_snapshots_percent"]) == (0, 0)
     assert figures["commit_gap_steps"] <= 4, "steps 82 to 84 are early probes"
     assert figures["overhead_percent"] < 1

@@ -27,10 +27,15 @@ def forecast(cli, *flags):
         (["--node-memory=2000GB", "--bounce-buffers"], 5, "memory", 6),
     ],
 )
-def test_interval_and_memory(cli, flags, steps, limit, copies):
+def test_interval_and_memory(cli, monkeypatch, flags, steps, limit, copies):
+    monkeypatch.setenv("BAFTD_BULK_TLS", "false")
     found = forecast(cli, *JOB, *flags)
     assert (found["interval_steps"], found["limited_by"]) == (steps, limit)
     assert found["peak_memory_bytes"] == pytest.approx(copies * STATE, rel=1e-3)
+
+
+def test_tls_limits_the_rate_of_replication_by_default(cli):
+    assert forecast(cli, *JOB)["replication_seconds"] == pytest.approx(STATE / (4 * 1.5e9), rel=1e-3)
 
 
 def test_bounce_buffers_can_exceed_the_limit(cli):

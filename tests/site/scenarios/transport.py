@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from tests.site.registry import scenario
-from tests.site.spec import REFERENCE, REFERENCE_RATES
+from tests.site.spec import REFERENCE, REFERENCE_RATES, TYPICAL
 
 SLOW_LINK = REFERENCE | {"shard_gb": 80, "step_seconds": 30.0, "rates": replace(REFERENCE_RATES, node_network=1.25)}
 
@@ -53,6 +53,12 @@ def replication_fills_the_link(site):
     *first, third = _time_rounds(site, 3)
     assert max(first) <= 30, first
     assert third <= 20, third
+
+
+@scenario(nodes=[2], **REFERENCE | TYPICAL | {"encrypted": True}, settings={"interval": "8 steps"}, full=True)
+def replication_with_tls(site):
+    """Four streams need 14.7 s, and the link would need 3.5 s."""
+    assert 13 <= _time_rounds(site, 3)[-1] <= 20
 
 
 @scenario(nodes=[2], **REFERENCE | {"ranks_per_node": 1, "shard_gb": 384}, settings={"interval": "16 steps"}, full=True)
