@@ -32,6 +32,7 @@ from baftd.daemon.runtime._fanout import answer_idle_query, answer_shard_count, 
 from baftd.daemon.runtime._gatherer import Gatherer
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.stores import delete_in_stores, tag_in_stores
 from baftd.daemon.status.queries import QueryHandler
 from baftd.wire import messages as m
 from baftd.wire.messages import Message, Reply
@@ -236,6 +237,8 @@ def node_routes(handlers: Handlers) -> list[NodeRoute]:
         shared(delegates.IdleQuery, partial(answer_idle_query, context)),
         shared(delegates.ShardCountQuery, partial(answer_shard_count, context)),
         shared(delegates.DelegatedSave, manager.saver.save_here),
+        shared(delegates.DelegatedKeep, partial(tag_in_stores, context)),
+        shared(delegates.DelegatedShed, partial(delete_in_stores, context)),
         shared(delegates.DelegatedFlush, delegate.flush),
         shared(delegates.DelegatedParentWrite, delegate.write_parent),
     ]

@@ -168,6 +168,15 @@ def _slots(value: object) -> int | str:
         raise ValueError(f'{error}; expected "auto" or the number of slots per rank') from None
 
 
+def _durable_keep(value: object) -> int | None:
+    if _keyword(value) in ("auto", None):
+        return None
+    try:
+        return _integer(1, 1 << 20)(value)
+    except ValueError as error:
+        raise ValueError(f'{error}; expected "auto" or the number of checkpoints') from None
+
+
 def _steps_or_off(value: object) -> int:
     if _keyword(value) in ("off", "0", 0) and not isinstance(value, bool):
         return 0
@@ -585,9 +594,12 @@ class Settings:
         kind="duration", default_text="`30 min` without progress", show=format_duration,
     )  # fmt: skip
     durable_every: Every = _setting(parse_every, "10 min", "steps or time between durable checkpoints", kind="interval")
-    durable_keep: int = _setting(
-        _integer(1, 1 << 20), "3", "number of recent durable checkpoints to keep", kind="number"
-    )
+    durable_keep: int | None = _setting(
+        _durable_keep, "auto",
+        "number of recent durable checkpoints to keep; auto: 3 and, while there is space, those that were requested "
+        "and one from about an hour and a day ago",
+        kind="auto or number", show=lambda count: str(count or "auto"),
+    )  # fmt: skip
     durable_keep_every: int = _setting(
         _steps_or_off, "off", "also keep the first durable checkpoint at or after each multiple of this step",
         kind="steps or off", show=lambda steps: str(Every(steps=steps)) if steps else "off",

@@ -122,6 +122,7 @@ LEADS = {
     "remains_not_known": "it is unknown which checkpoints have survived",
     "removed": "removed a durable checkpoint< of {bytes}>",
     "removed_by_operator": "checkpoints were removed on request",
+    "removed_for_space": "a requested checkpoint was removed, because the durable tier is short of space",
     "replica_not_fetched": "replicated data could not be fetched",
     "replica_not_reused": "the local peer replica could not be used",
     "replicas_not_surveyed": "the other nodes could not be asked for their digests",

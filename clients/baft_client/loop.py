@@ -483,7 +483,8 @@ class LoopCheckpointer(ABC):
                 step's snapshot, a `stale_state` warning is logged, and a second pin protects the checkpoint.
 
         Returns:
-            The checkpoint's directory, or an empty string if `durable` is False.
+            The checkpoint's directory, or an empty string if `durable` is False. Without `pin`, retention keeps the
+            newest 100 such checkpoints while there is space, unless `durable_keep` is set.
 
         Raises:
             UsageError: No durable tier is configured, or `pin` is invalid.

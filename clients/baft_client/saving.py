@@ -107,7 +107,7 @@ class StepSaver:
             return Saved(step=step, tier="memory")
         token = self.require_token(timeout)
         with waiting:
-            message = Save(token=token, rank=identity.rank, step=step)
+            message = Save(token=token, rank=identity.rank, step=step, keep=pin is None)
             saved = request_reply(self._link, message, limit, Saved, log=self._log, fixed=self.fixed_timeouts)
         if saved.tier == "durable":
             self.durable_step = saved.step

@@ -66,6 +66,7 @@ from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, R
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import Windows
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import BaftError, NotResumable, UsageError
 from baftd.settings import Settings, load_settings
@@ -264,6 +265,7 @@ class Session:
         settings: Settings | None = None,
         strict: bool | None = None,
         framework: str = "",
+        framework_limit: FrameworkLimit | None = None,
         audit: int | None = None,
         engine: str | None = None,
         witnesses: frozenset[str] = ALL_MUTATION_CHECKS,
@@ -280,6 +282,7 @@ class Session:
             settings: Settings to use. By default they are loaded the same way as for the CLI.
             strict: Whether a skipped snapshot makes the next call raise. Defaults to the `strict` setting.
             framework: Framework name to show in `baftd status`.
+            framework_limit: How many checkpoints the framework would keep, if this session replaces its saves.
             audit: Compare every N-th snapshot with the state byte by byte; 0 disables audits. Defaults to the `audit`
                 setting (automatic).
             engine: Copy engine: "auto", "native" or "python". Defaults to the `engine` setting.
@@ -319,6 +322,7 @@ class Session:
             framework=framework,
             strict=strict,
             exit_wait=settings.exit_wait,
+            framework_limit=framework_limit,
         )
         session = cls(
             identity,

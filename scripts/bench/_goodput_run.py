@@ -27,7 +27,7 @@ JOB_NAME = "goodput"
 STARTUP_TIMEOUT = 300.0
 STEP_TIMEOUT = 30.0
 POLL_INTERVAL = 0.01
-DEFAULT_SETTINGS = {"interval": "auto", "durable_every": "10 min", "durable_keep": "3"}
+DEFAULT_SETTINGS = {"interval": "auto", "durable_every": "10 min", "durable_keep": "auto"}
 """Undoes the overrides of `Service`."""
 _DLROVER_AGENT = "from dlrover.trainer.torch.flash_checkpoint.engine import start_async_save; start_async_save()"
 

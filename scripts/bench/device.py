@@ -25,7 +25,7 @@ from _report import Report, make_parser, mean, median
 from _service import Service
 
 RANK_PROGRAM = Path(__file__).with_name("ranks") / "device_stage.py"
-DEFAULT_SETTINGS = {"interval": "auto", "durable_every": "10 min", "durable_keep": "3"}
+DEFAULT_SETTINGS = {"interval": "auto", "durable_every": "10 min", "durable_keep": "auto"}
 """Undoes the settings that `Service` changes."""
 LEADS = {"lead_0": 0.0, "lead_quarter": 0.25, "lead_half": 0.5, "lead_whole": 1.0}
 PARTS = ("pipeline", "overlap", "slow", "reads", "host")

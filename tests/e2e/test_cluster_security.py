@@ -100,6 +100,8 @@ FIELDS: dict[str, dict[str, Any]] = {
     "twin_query": {"checkpoint": (1, 3), "tree_digest": bytes(16)},
     "delegated_save": {"timeout": 1.0},
     "delegated_flush": {},
+    "delegated_keep": {"checkpoint": (1, 3)},
+    "delegated_shed": {"checkpoint": (1, 3), "token": TOKEN},
     "delegated_parent_write": {},
 }
 """What each request about a job needs; one that is new must be tried here as well."""

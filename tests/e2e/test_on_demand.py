@@ -190,6 +190,7 @@ def test_save_signal(jobs: Jobs, node: Daemon, tmp_path: Path, reference: Refere
     with job.holding(STEP, faults=[(rank, STEP, "SIGUSR1") for rank in range(2)]) as run:
         wait_until(lambda: f"event=saved_on_signal job={job.name}" in node.log, lambda: node.log[-3000:])
         assert job.durable_steps(jobs.dirs.durable) == [STEP]
+        assert (jobs.dirs.durable / job.name / f"TAG-requested-step-{STEP}.e1").exists()
     run.result().check()
     assert job.states() == reference(False)
     assert node.log.count(f"event=saved_on_signal job={job.name}") == 1

@@ -86,7 +86,8 @@ def test_epoch_selects_among_branches(node_zygote, tmp_path):
 
 
 def test_only_milestones_and_pins_outlive_the_grace_period(node_zygote):
-    with deploy("single", node_zygote, abandoned_retention="1 s", durable_keep_every="4 steps") as site:
+    limits = {"abandoned_retention": "1 s", "durable_keep": "3", "durable_keep_every": "4 steps"}
+    with deploy("single", node_zygote, **limits) as site:
         site.train(until=6, save=[4, 5, 6])
         site.cli("pin", 5)
         site.train(until=1, fresh=True, save=[1])

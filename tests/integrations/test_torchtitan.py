@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, Run, framework_path
 from tests.support.rollback import ABANDONED, roll_back
@@ -138,3 +138,19 @@ def test_a_subclass_that_extends_the_folder_checkpoints_is_named(jobs: Jobs) -> 
 def test_attach_takes_the_containers(jobs: Jobs, reference: Reference, world: int) -> None:
     jobs.run(world=world, attach=True, until=5).check_killed()
     assert outcome(jobs.run(world=world, attach=True)) == (5, 10, reference(world))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("background", "keep"), [(False, 4), (True, 2)])
+def test_keep_latest_k_limits_the_durable_checkpoints(
+    zygote: Zygote, run_dirs: RunDirs, background: bool, keep: int
+) -> None:
+    def stored() -> list[Path]:
+        return list(run_dirs.durable.glob("job/step-*"))
+
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="1 h"):
+        for until in (2, 4, 6, 8, 10):  # Each run makes its last step durable.
+            options = {"job": "job", "background": background, "keep_latest_k": keep}
+            Jobs(zygote, PROGRAM, run_dirs).run(until=until, **options).check()
+        expected = {f"step-{step}" for step in (2, 4, 6, 8, 10)[-keep:]}
+        wait_until(lambda: {path.stem for path in stored()} == expected, lambda: f"retention: {stored()}")

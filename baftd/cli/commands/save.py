@@ -46,7 +46,9 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.wire.messages import SaveReply, SaveRequest
 
     label = "" if arguments.pin is None else check_pin_label(arguments.pin)
-    request = SaveRequest(arguments.job, arguments.timeout, arguments.memory, label, arguments.follows_progress)
+    request = SaveRequest(
+        arguments.job, arguments.timeout, arguments.memory, label, arguments.follows_progress, keep=not label
+    )
     advice = f"`baftd list --job {request.job}` shows the result."
     if label:
         advice += f" The label {label} then moves to that step, and `baftd pin` moves it back."

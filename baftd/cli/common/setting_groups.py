@@ -10,7 +10,7 @@ EVERYDAY = {
     "durable_dir": "directory for durable checkpoints",
     "durable_url": "object store instead, such as s3://bucket/prefix",
     "durable_every": "steps or time between durable checkpoints",
-    "durable_keep": "durable checkpoints to keep",
+    "durable_keep": "limit on the durable checkpoints to keep",
     "interval": "steps or time between in-memory snapshots",
     "overhead_budget": "maximum increase in step time",
     "memory_limit": "maximum shared memory on this node",

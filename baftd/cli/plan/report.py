@@ -12,6 +12,7 @@ from baftd.cli.common.render import print_line, print_table
 from baftd.cli.plan.rows import merged_saver_rows, merged_stage_rows
 from baftd.display import format_bytes, pluralize
 from baftd.errors import NoRoom
+from baftd.storage.base.retention import Limits
 
 if TYPE_CHECKING:
     from baftd.checkpoint.redundancy.modes import ModeEstimate
@@ -58,6 +59,8 @@ def print_plan(plan: CapacityPlan, ranks: range, rank: int | None, *, bubbles: b
     print_line(f"redundancy: {_format_choice(plan)}")
     for line in (_format_windows(plan, bubbles), _format_network(plan), *_memory_lines(plan), _format_commit(plan)):
         print_line(line)
+    if plan.offer.tolerance.durable:
+        print_line(_format_durable_space(plan))
     print_line("node failures:")
     for sentence in survival_sentences(plan):
         print_line(f"  {sentence}")
@@ -77,6 +80,14 @@ def print_plan(plan: CapacityPlan, ranks: range, rank: int | None, *, bubbles: b
             [[name, where, format_bytes(nbytes)] for name, where, nbytes in shares],
             right=["size"],
         )
+
+
+def _format_durable_space(plan: CapacityPlan) -> str:
+    size, limits = plan.offer.assignment.total, Limits.of(None)
+    least, full = format_bytes(size * limits.min_space), format_bytes(size * limits.full_space)
+    return (
+        f"durable tier: {format_bytes(size)} per checkpoint; by default at least {least}, and {full} to roll back a day"
+    )
 
 
 def _print_modes(plan: CapacityPlan) -> None:

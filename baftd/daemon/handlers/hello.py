@@ -61,6 +61,7 @@ class HelloHandler:
             validate_new_rank(job.name, client.rank, client.pid, client.world, self._context.node, others)
         client = job.clients.add(client)
         client.exit_wait = message.exit_wait
+        client.framework_limit = message.framework_limit
         client.duplicates.on_hello(message)
         self._context.server.filter_duplicates(peer, client.duplicates)
         job.on_orphan_reconnect(client.writer)

@@ -474,6 +474,8 @@ class SnapshotHandler:
         view, table = job.view, job.machine.tables.get(client.rank)
         if view is not None and view.restored is not None and view.restored.step == message.step:
             path = await persist_parent(self._context, job, view.restored)
+            if message.keep:
+                await job.durable.retention.keep_requested(view.restored)
             self._context.server.send(client.peer, Saved(id=message.id, step=message.step, tier="durable", path=path))
             return
         committed = view.committed if view is not None else None
@@ -484,6 +486,8 @@ class SnapshotHandler:
                 f"({job.stats.last_skip or 'it was not taken'})."
             )
         outcome = await job.durable.wait(Request(Reason.SAVE, token, message.step))
+        if message.keep and outcome.status == "durable" and outcome.checkpoint is not None:
+            await job.durable.retention.keep_requested(outcome.checkpoint)
         self._context.server.send(client.peer, job.durable.reply(outcome, message.id))
 
     async def finish(self, job: LocalJob, client: Client, message: Finish) -> None:

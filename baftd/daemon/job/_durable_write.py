@@ -21,7 +21,7 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
@@ -43,14 +43,14 @@ from baftd.daemon.job._write_meter import WriteMeter
 from baftd.daemon.job.finalize import CheckpointFinalizer, spans_directories
 from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.recorder import ActivityRecorder
-from baftd.daemon.job.retention import expired_checkpoints
+from baftd.daemon.job.retention import Retention, Shortage
 from baftd.daemon.job.salvage import SalvagingJob
 from baftd.daemon.runtime._fanout import count_shards
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import UNTHROTTLED_BYTES, ThrottledWork
 from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.daemon.scheduling.progress import StepProgress
-from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable, VerificationFailed
+from baftd.errors import BaftError, Degraded, NoRoom, Unreachable, VerificationFailed
 from baftd.memory.arena import JobArena
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.storage.base._throttling import StoreThrottled, Waiter, run_waiting
@@ -63,6 +63,7 @@ from baftd.storage.base.interface import (
     Tier,
     plain_hasher,
 )
+from baftd.storage.base.retention import Limits
 from baftd.telemetry.spans import Spans
 from baftd.wire.codec import error_reply
 from baftd.wire.messages import Ack, ErrorReply, Saved
@@ -170,22 +171,20 @@ class DurableWriter:
         """The events that stop writes in place -> their tokens."""
         self.writing_operations: set[str] = set()
         """The operations that write a checkpoint in place, and need this node until they end."""
-        self.retention_pauses: set[str] = set()
-        """The operations during which nothing is deleted."""
+        self.retention = Retention(job, lambda: [checkpoint for checkpoint, _ in self.writes])
         self._without_retention: Collection[CheckpointId] = ()
-        """The writes that outlived such an operation. An interrupted rollback must not cost the step it selected."""
+        """The writes that outlived a pause of retention. An interrupted rollback must not cost the step it selected."""
         self._aborted: CheckpointId | None = None
         """The last checkpoint whose write failed, on any node."""
         self._finalized: CheckpointId | None = None
         """The checkpoint that this node finalized, if it is the newest."""
         self._partially_finalized: CheckpointId | None = None
         """The checkpoint that is finalized in this node's directory, but possibly not yet in the others."""
-        self._retention_lock = asyncio.Lock()
         self._expedited_until = -inf
         self._finalizing: list[tuple[CheckpointId, FencingToken]] = []
         self._store_wait = StoreWait()
         self._full_write_reason = ""
-        self.recent: deque[CheckpointId] = deque(maxlen=job.context.settings.durable_keep + 1)
+        self.recent: deque[CheckpointId] = deque(maxlen=Limits.of(job.context.settings.durable_keep).required + 1)
         """The newest checkpoints that this daemon has seen become durable, without those marked by then."""
         self.meter = WriteMeter()
 
@@ -435,19 +434,31 @@ class DurableWriter:
         job.apply(job.machine.persisted(command.rank, shard.checkpoint, record.to_fields()))
 
     async def _write_with_retry(self, command: StartPersist, write: _ActiveWrite) -> ShardRecord:
-        """Write the shard. If the disk is full, retry once after retention has run."""
+        """Write the shard. If the disk is full, retry after retention has run."""
         durable = self._context.workers.durable
 
         def write_shard() -> ShardRecord:
             return run_waiting(self._waiter(command.shard.checkpoint), self._write_shard, command, write)
 
         if command.rank == 0 and self.requests.failure:  # One node is enough, unless the disk is full.
-            await self._free_space(command.token, command.shard.checkpoint, full=False)
+            await self._free_space(command.token, command.shard.checkpoint, "none")
+        write_once = partial(durable, write_shard, throttle=write.work)
+        return await self._make_fit(write_once, command.token, command.shard.checkpoint)
+
+    async def _make_fit(
+        self, write: Callable[[], Awaitable[ShardRecord]], token: FencingToken, writing: CheckpointId
+    ) -> ShardRecord:
+        """Call `write`, and again whenever retention may have made room for it."""
         try:
-            return await durable(write_shard, throttle=write.work)
+            return await write()
         except NoRoom:
-            await self._free_space(command.token, command.shard.checkpoint, full=True)
-        return await durable(write_shard, throttle=write.work)
+            await self._free_space(token, writing, "full")
+        try:
+            return await write()
+        except NoRoom:
+            if not await self._free_space(token, writing, "quota"):
+                raise
+        return await write()
 
     def _waiter(self, checkpoint: CheckpointId) -> Waiter:
         """Return the function that a worker thread calls while the store throttles its write of `checkpoint`."""
@@ -482,18 +493,20 @@ class DurableWriter:
                 return True
         return False
 
-    async def _free_space(self, token: FencingToken, writing: CheckpointId, *, full: bool) -> None:
-        """Apply retention ahead of a write. The last pass may not have run, and a failed write triggers none."""
+    async def _free_space(self, token: FencingToken, writing: CheckpointId, shortage: Shortage) -> bool:
+        """Call `Retention.run` ahead of a write. The last pass may not have run, and a failed write triggers none."""
         view = self._job.machine.last_view
         if view is None or view.token != token or writing not in (*view.persisting, view.restored):
-            return
+            return False
         try:
             pinned = [pin for pin in (view.restored, view.durable) if pin]
-            await self._retain(pinned, writing, full=full)
-            if full:  # Finish the deletions that other nodes have begun meanwhile.
+            has_optional = await self.retention.run(pinned, writing, shortage)
+            if shortage != "none":  # Finish the deletions that other nodes have begun meanwhile.
                 await self._context.workers.durable_metadata(self._tier.sweep, self._job.name)
         except (BaftError, OSError) as error:  # The write reports it too, if it matters.
             self._job.log.info("not_removed", step=writing.step, epoch=writing.epoch, why=str(error))
+            return False
+        return has_optional
 
     def _write_shard(self, command: StartPersist, write: _ActiveWrite) -> ShardRecord:
         job, shard = self._job, command.shard
@@ -544,20 +557,16 @@ class DurableWriter:
                 workers.write_progress.track(job.name, shard.image_length) as track,
             ):
                 work.expedite()
-                try:
-                    record = await workers.durable(write, throttle=work)
-                except NoRoom:
-                    await self._free_space(token, shard.checkpoint, full=True)
-                    record = await workers.durable(write, throttle=work)
+                record = await self._make_fit(partial(workers.durable, write, throttle=work), token, shard.checkpoint)
         job.counters.add("durable_bytes", record.nbytes)
         return record
 
     def end_operation(self, name: str) -> None:
-        """Remove an operation from `writing_operations` and `retention_pauses`."""
+        """Remove an operation from `writing_operations` and `retention.pauses`."""
         view = self._job.machine.last_view
-        if name in self.retention_pauses and view is not None:
+        if name in self.retention.pauses and view is not None:
             self._without_retention = view.persisting
-        self.retention_pauses.discard(name)
+        self.retention.pauses.discard(name)
         self.writing_operations.discard(name)
         self._job.changed.set()
 
@@ -591,7 +600,7 @@ class DurableWriter:
         self._finalizing.append(key)
         try:
             with job.spans.span("manifest", step=checkpoint.step):
-                await finalizer.finalize(job.name, command, job.machine.history)
+                await finalizer.finalize(job.name, command, job.machine.history, self.retention.framework_limit)
         except (BaftError, OSError) as error:
             failure = self._local_error(error)
             self._record_failure(None, checkpoint, failure)
@@ -652,36 +661,7 @@ class DurableWriter:
         if self._finalized in self._without_retention:
             return
         if self._finalized is not None or not self._context.coordinator.is_multi_node:
-            self._context.tasks.start(self._retain(event.pinned), f"retention of {self._job.name}")
-
-    async def _retain(
-        self, pinned: Iterable[CheckpointId], writing: CheckpointId | None = None, *, full: bool = False
-    ) -> None:
-        """Run a retention pass, after any that is in progress. See `to_delete` for the arguments."""
-        job, context, tier = self._job, self._context, self._tier
-        token, run = job.machine.token, context.workers.durable_metadata
-        if token is None:
-            return
-        async with self._retention_lock:
-            if context.coordinator.is_multi_node or writing:  # A dead writer's files block deletion.
-                await run(partial(tier.sweep, job.name, writing=writing))
-            found = await run(lambda: list(tier.list(job.name)))
-            in_use = [*pinned, *(checkpoint for checkpoint, _ in self.writes)]
-            in_use += job.divergence.checkpoints_to_keep(found)
-            for checkpoint in await expired_checkpoints(
-                context, tier, job.name, job.machine.history, found, in_use=in_use, writing=writing, full=full
-            ):
-                if self.retention_pauses or job.machine.is_planning_restore or job.machine.token != token:
-                    return  # A restore may select it; the next pass decides again.
-                try:
-                    freed = await run(partial(tier.delete, job.name, checkpoint, token=token))
-                except (BaftError, OSError) as error:
-                    # `TryAgain` means that it is being read. The next pass retries.
-                    log = job.log.info if isinstance(error, TryAgain) else job.log.warning
-                    log("not_removed", step=checkpoint.step, epoch=checkpoint.epoch, why=str(error))
-                else:
-                    job.counters.add("durable_removed")
-                    job.log.info("removed", step=checkpoint.step, epoch=checkpoint.epoch, bytes=freed)
+            self._context.tasks.start(self.retention.run(event.pinned), f"retention of {self._job.name}")
 
     def on_aborted(self, event: TierAborted) -> None:
         """Handle an aborted durable checkpoint. A failure on this node has already been recorded."""

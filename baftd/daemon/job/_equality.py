@@ -99,8 +99,14 @@ class _Attempt:
 class EqualityMonitor:
     """Checks the replicas of one job on this node. Use only on the event loop."""
 
-    def __init__(self, job: _Job, request_durable: Callable[[FencingToken, int], Coroutine[Any, Any, None]]) -> None:
+    def __init__(
+        self,
+        job: _Job,
+        request_durable: Callable[[FencingToken, int], Coroutine[Any, Any, None]],
+        keep_last: Callable[[], int],
+    ) -> None:
         self._job = job
+        self._keep_last = keep_last
         self._request_durable = request_durable
         self._current: _Attempt | None = None
 
@@ -217,7 +223,7 @@ class EqualityMonitor:
 
         def tag() -> None:
             assert tier is not None
-            for checkpoint in [one.checkpoint for one in tier.list(job.name)]:
+            for checkpoint in tier.checkpoint_ids(job.name):
                 if checkpoint.epoch == epoch.token.epoch and (mark := epoch.divergence(checkpoint.step)):
                     tier.put_tag(job.name, divergence_tag(checkpoint, mark, time.time()))
 
@@ -289,7 +295,7 @@ class EqualityMonitor:
         if step.has_all_bytes:
             cost = max(one.seconds for one in step.fingerprints.values())
             self.state.record_comparison(plan, now, cost, settings.overhead_budget)
-        all_bytes = self.state.needs_all_bytes(plan, now, settings.durable_keep)
+        all_bytes = self.state.needs_all_bytes(plan, now, self._keep_last())
         ranks = [rank for rank, one in step.fingerprints.items() if bool(one.digests) != all_bytes]
         self._send(Comparison(wire_token(token), plan, all_bytes), ranks)
 
@@ -305,7 +311,7 @@ class EqualityMonitor:
         """Ask for all bytes at once if the next snapshot could displace the last checkpoint that is beyond doubt."""
         state, context, plan = self.state, self._job.context, self.state.compared_plan
         state.record_durable(step)
-        if plan and state.is_sampled and state.needs_all_bytes(plan, context.clock(), context.settings.durable_keep):
+        if plan and state.is_sampled and state.needs_all_bytes(plan, context.clock(), self._keep_last()):
             self._send(Comparison(wire_token(token), plan, all_bytes=True), self._records())
 
     # ------------------------------------------------------------------ full copies

@@ -14,6 +14,7 @@ from collections.abc import Callable
 import msgpack
 
 from baftd.checkpoint.commit.events import WriteManifest
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.runtime._fanout import ask_node
@@ -49,9 +50,10 @@ class CheckpointFinalizer:
         self._context = context
         self._tier = tier
 
-    async def finalize(self, job: str, command: WriteManifest, history: History) -> None:
+    async def finalize(self, job: str, command: WriteManifest, history: History, limit: FrameworkLimit | None) -> None:
         """Write the manifest to all directories that hold a shard. Raises `BaftError`, `OSError`."""
         message, groups = self._prepare(job, command)
+        message.framework_limit = limit
         await self.write(message, history)
         await self._write_through([group for group in groups if self._context.node not in group], message)
 
@@ -78,6 +80,7 @@ class CheckpointFinalizer:
             updates=command.updates,
             digest=command.plan_digest,
             parts=msgpack.packb([record.to_fields() for record in records]),
+            written_at=time.time(),
         )
         return message, [sorted(set(group)) for group in nodes.values()]
 
@@ -103,6 +106,8 @@ class CheckpointFinalizer:
             world=message.world,
             parent=CheckpointId(*message.parent) if message.parent else None,
             by=token,
+            written_at=message.written_at,
+            framework_limit=message.framework_limit,
         )
         await self._store(message.job, self._tier.commit, request)
 

@@ -151,7 +151,7 @@ class LocalJob:
         self.changed = asyncio.Event()
         """Set to make `wait_until` evaluate its condition."""
         self.planner = SnapshotPlanner(self)
-        self.equality = EqualityMonitor(self, self.durable.request)
+        self.equality = EqualityMonitor(self, self.durable.request, lambda: self.durable.retention.keep_last)
         self.salvager = SnapshotSalvager(self)
         self.divergence = DivergenceMonitor(
             context, machine, self.files, self.apply, self.annotate, self.wait_until, self.durable.request_last_finite,

@@ -10,6 +10,7 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.runtime._fanout import ask_node, ask_nodes, gather_all
 from baftd.daemon.runtime._progress import LOADS, Kinds
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.stores import nodes_by_store
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import Ack
@@ -118,17 +119,13 @@ def select_checkpoint(
     return matches[0]
 
 
-async def read_catalog(context: DaemonContext, job: str) -> Catalog:
-    """Ask every live node about a job. Raise `Degraded` if a node cannot read its durable tier."""
+async def read_catalog(context: DaemonContext, job: str, *, from_step: int = 0) -> Catalog:
+    """Ask every live node about a job, as `CatalogRequest`. Raise `Degraded` if a node cannot read its durable tier."""
     leases = await context.coordinator.nodes(sure=True)
-    groups: dict[str, list[str]] = {}
-    for lease in leases:
-        if (lease.alive and not lease.stopped) or lease.info.name == context.node:
-            groups.setdefault(lease.info.store or lease.info.name, []).append(lease.info.name)
     nodes: dict[str, NodeCatalog] = {}
 
     async def ask(node: str, *, durable: bool) -> bool:
-        request = CatalogRequest(node=context.node, job=job, durable=durable)
+        request = CatalogRequest(node=context.node, job=job, durable=durable, from_step=from_step)
         try:
             nodes[node] = await ask_node(context, node, request, NodeCatalog, METADATA_TIMEOUT, follow=LOADS)
         except BaftError as error:
@@ -142,12 +139,12 @@ async def read_catalog(context: DaemonContext, job: str) -> Catalog:
 
     async def ask_group(members: list[str]) -> None:
         """Read the store through the first member that answers, and only the memory of the others."""
-        remaining = iter(sorted(members, key=lambda node: node != context.node))
+        remaining = iter(members)
         for node in remaining:
             if await ask(node, durable=True):
                 break
         await gather_all(ask(node, durable=False) for node in remaining)
 
-    await gather_all(ask_group(members) for members in groups.values())
+    await gather_all(ask_group(members) for members in nodes_by_store(context, leases))
     stores = sorted(name for name, node in nodes.items() if node.durable)
     return Catalog(job, nodes, stores, sorted(lease.info.name for lease in leases if lease.info.name not in nodes))

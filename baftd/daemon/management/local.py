@@ -21,6 +21,7 @@ from baftd.errors import TryAgain, UsageError
 from baftd.storage.base._throttling import run_waiting
 from baftd.storage.base.forking import copy_shard
 from baftd.storage.base.interface import DurableCheckpoint, Tier
+from baftd.storage.base.retention import stored_bytes
 from baftd.storage.base.tags import PIN, Tag
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes.durable import PersistCheckpoint, PersistNewest
@@ -113,7 +114,7 @@ class LocalOperations:
         context, name = self._context, request.job
         catalog = NodeCatalog()
         if request.durable and context.tier is not None:
-            catalog = await context.workers.require_storage(name, self._durable_catalog, name)
+            catalog = await context.workers.require_storage(name, self._durable_catalog, name, request.from_step)
         shards: dict[CheckpointId, list[StoredShard]] = {}
         job = self._jobs.get(name)
         if job is not None:
@@ -130,13 +131,14 @@ class LocalOperations:
         catalog.exists |= bool(shards or catalog.running or history.epoch or history.highest_step or has_manifest)
         return catalog
 
-    def _durable_catalog(self, job: str) -> NodeCatalog:
+    def _durable_catalog(self, job: str, from_step: int) -> NodeCatalog:
         tier = self._tier
         tags = [
             WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), (tag.error or tag.detail)[:4000])
             for tag in tier.tags(job)
         ]
-        entries = [self._durable_entry(found) for found in tier.list(job)]
+        only = {stored for stored in tier.checkpoint_ids(job) if stored.step >= from_step} if from_step else None
+        entries = [self._durable_entry(found) for found in tier.list(job, only=only)]
         return NodeCatalog(entries, tags, durable=True, exists=bool(entries or tags) or job in tier.jobs())
 
     def _durable_entry(self, found: DurableCheckpoint) -> CatalogEntry:
@@ -146,7 +148,7 @@ class LocalOperations:
         return CatalogEntry(
             checkpoint=(found.checkpoint.epoch, found.checkpoint.step),
             tier="durable",
-            bytes=sum(part.nbytes for part in found.parts) if found.elsewhere else found.nbytes,
+            bytes=stored_bytes(found),
             ranks=[part.rank for part in found.parts],
             world=found.world,
             updates=found.updates,
@@ -155,7 +157,11 @@ class LocalOperations:
         )
 
     def _update_tags(self, request: UpdateTags) -> None:
-        for tag in request.put:
+        tags = request.put
+        if request.if_stored:
+            stored = self._context.tier.checkpoint_ids(request.job) if self._context.tier is not None else ()
+            tags = [tag for tag in tags if CheckpointId(*tag.checkpoint) in stored]
+        for tag in tags:
             checkpoint = CheckpointId(*tag.checkpoint)
             self._tier.put_tag(request.job, Tag(tag.kind, tag.name, checkpoint, time.time(), tag.detail))
         for name in request.unpin:
@@ -200,7 +206,8 @@ class LocalOperations:
 
     def _delete_durable(self, request: DeleteDurable) -> None:
         if request.checkpoint is not None:
-            self._tier.delete(request.job, CheckpointId(*request.checkpoint))
+            token = read_token(request.token) if request.token is not None else None
+            self._tier.delete(request.job, CheckpointId(*request.checkpoint), token=token)
         elif request.owner is None or self._tier.newest_token(request.job) == read_token(request.owner):
             self._tier.delete_job(request.job)
 

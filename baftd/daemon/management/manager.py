@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from baftd.checkpoint.model.ids import check_job_name, check_pin_label
+from baftd.checkpoint.model.ids import CheckpointId, check_job_name, check_pin_label
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import noting_on_error, read_catalog
@@ -25,6 +25,7 @@ from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.stores import keep_requested
 from baftd.errors import Fenced, Unreachable, UsageError
 from baftd.wire.messages import (
     Ack,
@@ -176,6 +177,8 @@ class CheckpointManager:
                     hint="Set durable_dir or durable_url and restart the daemon, or save without --pin.",
                 )
         reply = await self.saver.save(request)
+        if request.keep and not request.memory and reply.tier == "durable":
+            await keep_requested(self._context, reply.job, CheckpointId(reply.epoch, reply.step))
         if request.pin:
             with noting_on_error(f"Step {reply.step} was saved all the same."):
                 await self._forward_pin(PinRequest(request.job, reply.step, reply.epoch, request.pin), None)

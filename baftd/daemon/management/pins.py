@@ -28,7 +28,7 @@ _MAY_HAVE_CHANGED = "The pin may have changed all the same. `baftd list` shows i
 async def pin(context: DaemonContext, request: PinRequest, *, from_trainer: bool) -> PinReply:
     """Pin a checkpoint. A label moves only once the checkpoint is durable."""
     job, label = request.job, request.label and check_pin_label(request.label)
-    catalog = await read_catalog(context, job)
+    catalog = await read_catalog(context, job, from_step=request.step)
     history = await context.coordinator.history(job)
     if from_trainer:
         lineage = [one for one in catalog.checkpoints if not history.is_abandoned(one)]
@@ -77,7 +77,7 @@ async def unpin(context: DaemonContext, request: UnpinRequest) -> UnpinReply:
 
 @contextlib.asynccontextmanager
 async def hold_durable(context: DaemonContext, catalog: Catalog, checkpoint: CheckpointId) -> AsyncIterator[Catalog]:
-    """Keep a checkpoint durable while the block runs, persisting it first if necessary. Yield a fresh catalog.
+    """Keep a checkpoint durable while the block runs, persisting it first if needed. Yield a catalog from its step on.
 
     A temporary pin is written before the checkpoint is checked, as `Tier.delete` requires.
     """
@@ -92,9 +92,9 @@ async def hold_durable(context: DaemonContext, catalog: Catalog, checkpoint: Che
         await broadcast(context, stores, UpdateTags(node=context.node, job=job, put=[tag]))
         if not catalog.is_durable(checkpoint):
             await persist(context, catalog, checkpoint)
-        catalog = await read_catalog(context, job)
+        catalog = await read_catalog(context, job, from_step=checkpoint.step)
         if not catalog.is_durable(checkpoint):
-            raise _not_durable(catalog, checkpoint)
+            raise _not_durable(await read_catalog(context, job), checkpoint)
         yield catalog
     finally:
         try:

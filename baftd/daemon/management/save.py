@@ -16,6 +16,7 @@ from baftd.daemon.management.catalog import METADATA_TIMEOUT, Catalog, read_cata
 from baftd.daemon.runtime._fanout import LONG_DELEGATE_TIMEOUT, ask_delegates, ask_node, find_delegates, idle_seconds
 from baftd.daemon.runtime._progress import ALL_WORK, WRITES
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.stores import keep_requested
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
 from baftd.wire.messages import Ack, SaveReply, SaveRequest
@@ -82,16 +83,18 @@ class JobSaver:
         request = SaveRequest(name, delegated.timeout, delegated.memory, follows_progress=delegated.follows_progress)
         if delegated.signaled is not None:
             signaled, step = read_token(delegated.signaled[0]), delegated.signaled[1]
-            return await self._save_running(
-                request, signaled, step, await self._requester.collect_states(name, signaled)
-            )
+            states = await self._requester.collect_states(name, signaled)
+            reply = await self._save_running(request, signaled, step, states)
+            if reply.tier == "durable":
+                await keep_requested(context, name, CheckpointId(reply.epoch, reply.step))
+            return reply
         view = await required_view(context, name)
         token = view.token
         replies = await self._requester.collect_states(name, token) if token is not None else {}
         ranks = _ranks(replies)
         if token is not None and ranks:
             return await self._save_running(request, token, max(rank.finished_step for rank in ranks), replies)
-        catalog = await read_catalog(context, name)
+        catalog = await self._read_recent(name, view)
         catalog.check_exists()
         # A fenced rank of an earlier attempt can outlive the one that has finished the job.
         if not view.finished and any(node.running for node in catalog.nodes.values()):
@@ -133,7 +136,7 @@ class JobSaver:
             raise TryAgain(f"job {name} was restarted while it was being saved.", hint="Repeat the command.")
         holder = next((node for node, reply in replies.items() if reply.ranks), None)
         if holder is None:
-            return await self._save_stopped(request, await read_catalog(context, name))
+            return await self._save_stopped(request, await self._read_recent(name, view))
         if view.committed is not None and view.committed.step >= step:
             return await self._persist(request, view, view.committed, holder)
         error = _timeout_error(request, step, view.lineage[0].world, replies)
@@ -182,7 +185,8 @@ class JobSaver:
         context, name = self._context, request.job
         if not request.memory and context.coordinator.is_multi_node:
             await self._persist_after_loss(catalog)
-        catalog = await read_catalog(context, name)  # waits for snapshots that are being verified or salvaged
+        # This waits for snapshots that are being verified or salvaged.
+        catalog = await self._read_recent(name, await context.coordinator.view(name))
         view, history = await context.coordinator.view(name), await context.coordinator.history(name)
         valid = [one for one in catalog.checkpoints if not history.is_abandoned(one) and one not in view.quarantined]
         durable = max(filter(catalog.is_durable, valid), default=None)
@@ -202,6 +206,14 @@ class JobSaver:
         if (epoch := history.find(reply.epoch)) is not None:
             reply.divergence = str(epoch.failure(reply.step) or "")[:4000]
         return reply
+
+    async def _read_recent(self, name: str, view: JobView) -> Catalog:
+        """Return a catalog that has at least the job's newest usable durable checkpoint, and all later ones."""
+        if view.durable is not None and view.durable not in view.quarantined:
+            catalog = await read_catalog(self._context, name, from_step=view.durable.step)
+            if catalog.is_durable(view.durable):
+                return catalog
+        return await read_catalog(self._context, name)
 
     async def _persist_after_loss(self, catalog: Catalog) -> None:
         """Have a node of the job write its newest restorable step, if shards were lost. This node may be a new one."""

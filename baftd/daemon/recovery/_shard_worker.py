@@ -67,7 +67,7 @@ class ShardWorker:
             return OperationReply()
         operation = self._renew(job, request.operation)
         if job is not None and request.pauses_retention:
-            job.durable.retention_pauses.add(request.operation)
+            job.durable.retention.pauses.add(request.operation)
         return OperationReply(done=sum(list(operation.done.values())))
 
     def _renew(self, job: LocalJob | None, name: str) -> _Operation:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.model.cadence import SnapshotCadence
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.ids import FencingToken, WriterId
 from baftd.checkpoint.model.launch import Launch
 from baftd.errors import RankError
@@ -111,6 +112,7 @@ class Client:
     """Whether the trainer received a termination notice and its state is not safe yet."""
     exit_wait: float = 0.0
     """Seconds for which it waits after that notice."""
+    framework_limit: FrameworkLimit | None = None
     is_ended_by_run: bool = False
     """Whether it was still alive when `baftd run` began to terminate its attempt."""
     stale_schedule: tuple[SnapshotCadence, float] | None = None

@@ -20,8 +20,8 @@ from typing import Annotated, Any, Literal, Protocol
 import msgspec
 from msgspec import Meta
 
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.errors import Degraded, FormatError, NoRoom, UsageError
 from baftd.storage.base.hasher import ChunkHasher
 from baftd.storage.base.tags import Tag
@@ -199,6 +199,9 @@ class DurableCheckpoint:
     """Retention has started to delete it, so a pin written now may come too late."""
     saved_as: str = ""
     """The job that saved it, if its directory was renamed or copied from another job. Its state is then "damaged"."""
+    written_at: float = 0.0
+    """Unix time at which it was finalized, the same in every store. 0 for an import, a fork or an earlier release."""
+    framework_limit: FrameworkLimit | None = None
 
 
 @dataclass(frozen=True)
@@ -217,6 +220,8 @@ class CommitRequest:
     parent: CheckpointId | None = None
     by: FencingToken | None = None
     """As in `Tier.write_shard`."""
+    written_at: float = 0.0
+    framework_limit: FrameworkLimit | None = None
 
     @property
     def ordered(self) -> list[ShardRecord]:
@@ -245,6 +250,8 @@ class CommitRequest:
             plan_digest=self.plan_digest,
             parts=tuple(stored),
             elsewhere=tuple((record.rank, record.node) for record in elsewhere),
+            written_at=self.written_at,
+            framework_limit=self.framework_limit,
         )
 
 
@@ -384,6 +391,14 @@ class Tier(Protocol):
         """
         ...
 
+    def free_bytes(self) -> int | None:
+        """Return the bytes that checkpoints may still take, or None if the store reports no size.
+
+        It is negative if other data has taken space that the tier leaves free. A quota can make a write fail earlier.
+        Raises `Degraded` if the storage cannot be read.
+        """
+        ...
+
     def open_epoch(self, job: str, token: FencingToken) -> None:
         """Durably fence all older tokens of `job`, so that they can no longer publish files.
 
@@ -443,10 +458,11 @@ class Tier(Protocol):
         """Return the job's checkpoints in any state, newest (epoch, step) first, without looking into them."""
         ...
 
-    def read_epochs(self, job: str, checkpoints: Collection[CheckpointId]) -> Sequence[EpochMetadata]:
-        """Return the epochs that the headers of these checkpoints' manifests record.
+    def read_headers(self, job: str, checkpoints: Collection[CheckpointId]) -> Sequence[DurableCheckpoint]:
+        """Describe checkpoints by the headers of their manifests, with one small read each.
 
-        A header that is missing, damaged or unreadable is left out. `list` tells which of these it is.
+        No shard is examined, so each is "complete" and has no `parts`. A checkpoint whose header is missing, damaged or
+        unreadable is left out. `list` tells which of these it is.
         """
         ...
 

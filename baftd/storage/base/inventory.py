@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.checkpoint.serialization.framing import HEADER_BYTES, MAX_RECORD
 from baftd.display import join_limited
 from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
@@ -22,9 +21,9 @@ __all__ = [
     "check_same_commit",
     "check_stored_shard",
     "decode_checkpoint_manifest",
-    "decode_epoch",
     "decode_shard_manifest",
     "describe_committed",
+    "describe_header",
     "describe_uncommitted",
     "missing_manifest_error",
 ]
@@ -45,16 +44,15 @@ def decode_checkpoint_manifest(data: bytes, path: str, job: str, checkpoint: Che
     return manifest
 
 
-def decode_epoch(start: bytes, job: str, checkpoint: CheckpointId) -> EpochMetadata | None:
-    """Return the epoch that the start of a `MANIFEST` records, or None if it is damaged or of another checkpoint."""
+def describe_header(start: bytes, path: str, job: str, checkpoint: CheckpointId) -> DurableCheckpoint | None:
+    """Describe a checkpoint by the start of its `MANIFEST`. Return None if that is damaged or of another checkpoint."""
     try:
         header = CheckpointManifest.decode_header(start, CHECKPOINT_MANIFEST)
     except FormatError:
         return None
     if (header.job, header.checkpoint) != (job, checkpoint):
         return None
-    parent = CheckpointId(*header.parent) if header.parent else None
-    return EpochMetadata(FencingToken(header.epoch, header.incarnation), header.world, parent)
+    return describe_committed(DurableCheckpoint(job, checkpoint, "complete", path), header, records=(), damage=())
 
 
 def decode_shard_manifest(data: bytes, path: str, job: str, checkpoint: CheckpointId, rank: int) -> ShardManifest:
@@ -91,6 +89,8 @@ def describe_committed(
         nbytes=manifest.nbytes,
         plan_digest=manifest.plan_digest,
         parts=tuple(records),
+        written_at=manifest.written_at,
+        framework_limit=manifest.framework_limit,
     )
 
 

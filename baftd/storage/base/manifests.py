@@ -14,6 +14,7 @@ import msgspec
 import xxhash
 from msgspec import Meta, Struct
 
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.framing import encode_record, read_manifest, replay
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
@@ -230,7 +231,7 @@ class ShardEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """ID of the directory that the shard was written to, or empty if all shards are in the same one."""
 
 
-class CheckpointManifest(Struct, frozen=True, kw_only=True):
+class CheckpointManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The contents of `MANIFEST`. It is written last, so its presence marks the checkpoint as complete."""
 
     job: Text
@@ -245,6 +246,9 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
     """Total size of the shard files."""
     committed_by: Text
     """The node that wrote the manifest."""
+    written_at: Annotated[float, Meta(ge=0)] = 0.0
+    """See `DurableCheckpoint.written_at`."""
+    framework_limit: FrameworkLimit | None = None
     parts: list[ShardEntry] = []
     """One entry per rank, in rank order."""
 
@@ -271,6 +275,8 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
             plan_digest=request.plan_digest,
             nbytes=sum(record.nbytes for record in ordered),
             committed_by=node,
+            written_at=request.written_at,
+            framework_limit=request.framework_limit,
             parts=[
                 ShardEntry(
                     rank=record.rank,
@@ -294,7 +300,7 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
     def encode(self) -> bytes:
         """Serialize the manifest as a header record followed by records of up to 4,096 shard entries."""
         head = _to_record(self, "baftd.checkpoint")
-        parts = head.pop("parts")
+        parts = head.pop("parts", [])
         head["part_count"] = len(parts)
         batches = [encode_record(parts[at : at + _BATCH]) for at in range(0, len(parts), _BATCH)]
         return encode_record(head) + b"".join(batches)

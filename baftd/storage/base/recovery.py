@@ -145,7 +145,9 @@ def _read_epochs(tier: Tier, job: str, checkpoints: Collection[CheckpointId]) ->
     left = sorted(checkpoints)
     while left:
         newest = {checkpoint.epoch: checkpoint for checkpoint in left}
-        epochs.update((epoch.token.epoch, epoch) for epoch in tier.read_epochs(job, newest.values()))
+        for header in tier.read_headers(job, newest.values()):
+            assert header.token is not None
+            epochs[header.token.epoch] = EpochMetadata(header.token, header.world, header.parent)
         left = [found for found in left if found.epoch not in epochs and found != newest[found.epoch]]
     return epochs
 

@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.inventory import (
@@ -18,9 +17,9 @@ from baftd.storage.base.inventory import (
     HEADER_LIMIT,
     MANIFEST_LIMIT,
     decode_checkpoint_manifest,
-    decode_epoch,
     decode_shard_manifest,
     describe_committed,
+    describe_header,
     describe_uncommitted,
 )
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
@@ -88,13 +87,13 @@ class Inventory:
         path = f"{self.path}/{CHECKPOINT_MANIFEST}"
         return decode_checkpoint_manifest(self._read(path, CHECKPOINT_LIMIT), path, self.job, self.checkpoint)
 
-    def epoch(self) -> EpochMetadata | None:
-        """Return the epoch in the header of `MANIFEST`, or None if `describe` has to tell why there is none."""
+    def header(self) -> DurableCheckpoint | None:
+        """Return what the header of `MANIFEST` records, or None if `describe` has to tell why there is none."""
         try:
             start = read_start(self.ops, f"{self.path}/{CHECKPOINT_MANIFEST}", HEADER_LIMIT)
         except OSError:
             return None
-        return decode_epoch(start, self.job, self.checkpoint)
+        return describe_header(start, self.path, self.job, self.checkpoint)
 
     def shard(self, rank: int, expected_digest: bytes | None = None) -> tuple[ShardManifest, ShardRecord]:
         """Return the manifest and record of a shard, after checking the sizes of its files.

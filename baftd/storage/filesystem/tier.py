@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Literal
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
-from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.errors import JobNameError, UsageError
 from baftd.storage.base._manifest_cache import ManifestCache
 from baftd.storage.base.interface import (
@@ -76,6 +75,7 @@ class DirectoryTier:
         visibility_timeout: Seconds that a commit waits for shards written by other nodes.
         cluster: Whether other nodes write too, here or to their own directories.
         guard: Checks that the directory stays the same store. A cluster always has one.
+        reserve: Returns the bytes that shards must leave free on the file system.
     """
 
     def __init__(
@@ -92,6 +92,7 @@ class DirectoryTier:
         visibility_timeout: float = VISIBILITY_TIMEOUT,
         cluster: bool = False,
         guard: StoreGuard | None = None,
+        reserve: Callable[[], int] | None = None,
     ) -> None:
         if block <= 0 or block % PAGE:
             raise UsageError(f"a write block of {block} bytes is not a multiple of {PAGE}")
@@ -106,6 +107,7 @@ class DirectoryTier:
         self._visibility_timeout = visibility_timeout
         self._cluster = cluster
         self._guard = guard or (StoreGuard(self.root, node, file_ops=self._ops, clock=clock) if cluster else None)
+        self._reserve = reserve
         self._links_problem = ""
         self._manifests = ManifestCache()
         self._open_fences: OpenFences = {}
@@ -114,6 +116,14 @@ class DirectoryTier:
     def identity(self) -> str:
         """See `Tier.identity`."""
         return self._check_store("read") or (self._check_store("write") if self._cluster else "")
+
+    def free_bytes(self) -> int | None:
+        """See `Tier.free_bytes`."""
+        with translating_os_errors("reading the free space", self.root):
+            free = self._ops.free_bytes(self.root)
+            if not free and not os.statvfs(self.root).f_blocks:  # as on some FUSE file systems
+                return None
+            return free - (self._reserve() if self._reserve is not None else 0)
 
     def _check_store(self, access: Literal["read", "write"]) -> str:
         """Raise `Degraded` if the path no longer leads to the store. Return the ID that shard records carry."""
@@ -250,10 +260,10 @@ class DirectoryTier:
                 return []
         return sorted(filter(None, map(checkpoint_of, names)), reverse=True)
 
-    def read_epochs(self, job: str, checkpoints: Collection[CheckpointId]) -> Sequence[EpochMetadata]:
-        """See `Tier.read_epochs`."""
-        epochs = (self._checkpoint_dir(job, checkpoint).inventory.epoch() for checkpoint in checkpoints)
-        return [epoch for epoch in epochs if epoch is not None]
+    def read_headers(self, job: str, checkpoints: Collection[CheckpointId]) -> Sequence[DurableCheckpoint]:
+        """See `Tier.read_headers`."""
+        headers = (self._checkpoint_dir(job, checkpoint).inventory.header() for checkpoint in checkpoints)
+        return [header for header in headers if header is not None]
 
     def list(self, job: str, *, only: Container[CheckpointId] | None = None) -> Sequence[DurableCheckpoint]:
         """See `Tier.list`."""

@@ -13,7 +13,6 @@ from typing import TypeVar
 from msgspec.structs import asdict
 
 from baftd.checkpoint.model.ids import CheckpointId, step_directory
-from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
 from baftd.storage.base._manifest_cache import ManifestCache
 from baftd.storage.base._throttling import StoreThrottled
@@ -23,9 +22,9 @@ from baftd.storage.base.inventory import (
     HEADER_LIMIT,
     MANIFEST_LIMIT,
     decode_checkpoint_manifest,
-    decode_epoch,
     decode_shard_manifest,
     describe_committed,
+    describe_header,
     describe_uncommitted,
 )
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
@@ -77,12 +76,16 @@ class ObjectInventory:
         found = _unless_refused(lambda: self.store.head_all(list(map(self._manifest_name, checkpoints))))
         return [checkpoint for checkpoint in checkpoints if self._manifest_name(checkpoint) not in found]
 
-    def read_epochs(self, checkpoints: Iterable[CheckpointId]) -> list[EpochMetadata]:
-        """See `Tier.read_epochs`."""
+    def read_headers(self, checkpoints: Iterable[CheckpointId]) -> list[DurableCheckpoint]:
+        """See `Tier.read_headers`."""
         names = {self._manifest_name(checkpoint): checkpoint for checkpoint in checkpoints}
         starts = _unless_refused(lambda: self.store.read_starts(list(names), HEADER_LIMIT))
-        epochs = (decode_epoch(data, self.job, names[name]) for name, data in starts.items() if isinstance(data, bytes))
-        return [epoch for epoch in epochs if epoch is not None]
+        headers = (
+            describe_header(data, f"{self.store.url}/{self.prefix(names[name])}", self.job, names[name])
+            for name, data in starts.items()
+            if isinstance(data, bytes)
+        )
+        return [header for header in headers if header is not None]
 
     def objects(self) -> dict[CheckpointId, Objects]:
         """Return the objects of every checkpoint, newest checkpoint first."""

@@ -25,7 +25,6 @@ from dataclasses import replace
 import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
-from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.checkpoint.serialization.header import header_length
 from baftd.errors import BaftError, Degraded, Fenced, FormatError, JobNameError, NoRoom, UsageError, VerificationFailed
 from baftd.storage.base._manifest_cache import ManifestCache
@@ -123,6 +122,10 @@ class ObjectTier:
     def identity(self) -> str:
         """See `Tier.identity`. The ID is derived from the URL, so it is known even if the store is unreachable."""
         return xxhash.xxh3_128_hexdigest(self.url.encode()) if self._cluster else ""
+
+    def free_bytes(self) -> int | None:
+        """See `Tier.free_bytes`."""
+        return None
 
     # ------------------------------------------------------------------------------------------ tokens
 
@@ -284,9 +287,9 @@ class ObjectTier:
         """See `Tier.checkpoint_ids`."""
         return self._inventory(job, "listing the checkpoints").checkpoint_ids()
 
-    def read_epochs(self, job: str, checkpoints: Collection[CheckpointId]) -> Sequence[EpochMetadata]:
-        """See `Tier.read_epochs`."""
-        return self._inventory(job, "listing the checkpoints").read_epochs(checkpoints)
+    def read_headers(self, job: str, checkpoints: Collection[CheckpointId]) -> Sequence[DurableCheckpoint]:
+        """See `Tier.read_headers`."""
+        return self._inventory(job, "listing the checkpoints").read_headers(checkpoints)
 
     def list(self, job: str, *, only: Container[CheckpointId] | None = None) -> Sequence[DurableCheckpoint]:
         """See `Tier.list`."""

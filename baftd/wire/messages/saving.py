@@ -49,6 +49,8 @@ class SaveRequest(Message, tag="save_request"):
     """If not empty, pin the checkpoint under this label."""
     follows_progress: bool = False
     """Whether `timeout` starts again while the requested snapshots are being digested."""
+    keep: bool = False
+    """As in `Save`. Not for the saves that `baftd run` requests by itself."""
 
 
 class SaveReply(Message, tag="save_reply"):

@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 
 from baftd.checkpoint.model._overflows import OverflowReport
 from baftd.checkpoint.model._rollback import Choice
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.launch import Launch
 from baftd.wire.messages._equality import DeclaredFingerprints
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
@@ -55,6 +56,7 @@ class Hello(Message, tag="hello"):
     """Inode of the process's PID namespace, or 0 if unknown. It distinguishes containers that use the same PIDs."""
     exit_wait: Annotated[float, Meta(ge=0)] = 0.0
     """Seconds for which the trainer waits for its last step to be saved when it exits early."""
+    framework_limit: FrameworkLimit | None = None
 
 
 class Resume(Message, tag="resume"):
@@ -232,6 +234,8 @@ class Save(Message, tag="save"):
     token: WireToken
     rank: Rank
     step: Count
+    keep: bool = False
+    """Retention keeps it as a requested checkpoint. Not for a save under a label, which the next one replaces."""
 
 
 class Finish(Message, tag="finish"):

@@ -27,6 +27,7 @@ from baft_client.policy import FIRST_STEPS, Obstacle, ResumePolicy, Stop
 from baftd import __version__
 from baftd.checkpoint.model import cadence as model
 from baftd.checkpoint.model._overflows import OverflowTracker
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.launch import Launch
 from baftd.errors import BaftError, Fenced
 from baftd.memory.processes import RecordLock
@@ -95,6 +96,7 @@ class Identity:
     framework: str = ""
     strict: bool = False
     exit_wait: float = 0.0
+    framework_limit: FrameworkLimit | None = None
 
 
 class SessionState(ConnectionHandler):
@@ -434,6 +436,7 @@ class SessionState(ConnectionHandler):
             strict=identity.strict,
             pid_namespace=pid_namespace(),
             exit_wait=identity.exit_wait,
+            framework_limit=identity.framework_limit,
         )
 
     def localize(self, reply: Reply) -> Reply:

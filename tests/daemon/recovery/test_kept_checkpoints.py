@@ -18,15 +18,26 @@ import pytest
 
 from baftd.checkpoint.model._rollback import choose_checkpoint
 from baftd.checkpoint.model.history import BadSource
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.recovery import _selection, retry
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery._preserve import Abandoned, preserve
 from baftd.daemon.service import Service, ServiceHooks
 from baftd.errors import NothingRestorable, TryAgain
+from baftd.storage.base.retention import requested_tag
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
-from baftd.wire.messages import RemoveReply, RemoveRequest, RestoreReply, RestoreRequest, StatusReply, StatusRequest
-from scripts.harness.daemon import RunDirs
+from baftd.wire.messages import (
+    RemoveReply,
+    RemoveRequest,
+    RestoreReply,
+    RestoreRequest,
+    Save,
+    Saved,
+    StatusReply,
+    StatusRequest,
+)
+from scripts.harness.daemon import RunDirs, wait_until
 from tests.support.fakes.wire_rank import JOB, WireRank, start_of, together, train
 from tests.support.images import make_slot, save
 
@@ -63,7 +74,7 @@ def files(run_dirs: RunDirs) -> WatchedFiles:
     return WatchedFiles()
 
 
-def with_daemon(run_dirs: RunDirs, files: WatchedFiles, work: Callable[[], None]) -> None:
+def with_daemon(run_dirs: RunDirs, files: WatchedFiles, work: Callable[[], None], keep: str = str(KEPT + 1)) -> None:
     def after_startup() -> None:
         rank = WireRank(run_dirs, 0, 2, "0" * 32)
         try:
@@ -74,7 +85,7 @@ def with_daemon(run_dirs: RunDirs, files: WatchedFiles, work: Callable[[], None]
         work()
 
     async def run() -> None:
-        settings = run_dirs.settings(durable_dir=str(run_dirs.durable), durable_keep=str(KEPT + 1))
+        settings = run_dirs.settings(durable_dir=str(run_dirs.durable), durable_keep=keep)
         service = Service(settings, ServiceHooks(storage_ops=files))
         serving = asyncio.ensure_future(service.serve())
         try:
@@ -114,6 +125,26 @@ def test_only_the_chosen_checkpoint_is_read_and_none_for_a_step_in_memory(
         assert files.steps <= {KEPT + 1}
 
     with_daemon(run_dirs, files, restart_twice)
+
+
+def test_retention_examines_only_the_checkpoints_that_it_counts_on(run_dirs: RunDirs, files: WatchedFiles) -> None:
+    tier = DirectoryTier(run_dirs.durable, node="node-a")
+    for step in (1, 2, 3, 4):
+        tier.put_tag(JOB, requested_tag(CheckpointId(1, step), 0.0))
+    os.truncate(directory(run_dirs, 5) / "rank-00001.safetensors", 100)
+
+    def write_two() -> None:
+        with start_of(run_dirs, 2, "a" * 32) as ranks:
+            train(ranks, 7, 7)
+            together(ranks, lambda rank: rank.request(Save(token=rank.token, rank=rank.rank, step=7), Saved))
+            wait_until(lambda: 4 in files.steps, "step 4 replaces the damaged one among the newest three")
+            train(ranks, 8, 8)
+            together(ranks, lambda rank: rank.finish(8))
+            wait_until(lambda: CheckpointId(1, 5) not in tier.checkpoint_ids(JOB), "retention")
+        assert files.steps == {4, 5, 6, 7, 8}
+        assert [stored.step for stored in tier.checkpoint_ids(JOB)] == [8, 7, 6, 4, 3, 2, 1]
+
+    with_daemon(run_dirs, files, write_two, keep="auto")
 
 
 def test_a_launch_that_finds_every_step_damaged_gets_a_way_out(run_dirs: RunDirs, files: WatchedFiles) -> None:

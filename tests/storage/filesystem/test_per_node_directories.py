@@ -56,7 +56,7 @@ def name_everywhere(slots: list[Slot], tiers: dict[str, DirectoryTier], away: tu
     order = WriteManifest("n0", one.checkpoint, one.token, origin, one.updates, PLAN, parts)
     assert spans_directories(order) == (len({tier.identity() for tier in tiers.values()}) > 1)
     try:
-        asyncio.run(names["n0"].finalize("gpt", order, History()))
+        asyncio.run(names["n0"].finalize("gpt", order, History(), None))
     finally:
         workers.close()
     return asked

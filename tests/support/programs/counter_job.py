@@ -17,7 +17,7 @@ from baftd.errors import BaftError
 
 def train(
     job="job", until=0, seed=0, save=(), end="crash", size=64, poison=(), mask=False, tied=False, rank=0, world=1,
-    **resume,
+    pin=None, **resume,
 ):  # fmt: skip
     """`poison`: (rank, first step, stop step, value, element or None for all). `tied` also poisons the bias."""
     arrays = {"weight": np.zeros(size, np.float32), "bias": np.zeros(size, np.float32)}
@@ -40,7 +40,7 @@ def train(
             if end == "before_commit":
                 time.sleep(0.3)  # Lets the daemon learn that a step was reached.
                 break
-            ckpt.save(durable=step in save, timeout=60)
+            ckpt.save(durable=step in save, timeout=60, pin=pin if step in save else None)
         if end != "finish":
             os.kill(os.getpid(), signal.SIGKILL)
 

@@ -7,6 +7,7 @@ import hashlib
 import threading
 import time
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -16,6 +17,7 @@ from baft_client.explicit import ExplicitSession
 from baft_client.session import SAVE_TIMEOUT
 from baft_torch._dist.group import identify
 from baft_torch.integrations.dcp._checkpoint import OpenCheckpoint
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.errors import Degraded, RankError, UsageError
 from baftd.settings import Settings
 
@@ -69,6 +71,7 @@ class Connection:
         timeout: float,
         session_type: type[ExplicitSession],
         initial_step: int = 0,
+        framework_limit: FrameworkLimit | None = None,
     ) -> None:
         """Connect and open the newest checkpoint. All ranks of `group` must call this."""
         self.timeout = timeout
@@ -85,7 +88,8 @@ class Connection:
         self._lock = threading.Lock()
         self._group = group
         identity = identify(group)
-        self.session = session_type.attach(job, **identity._asdict(), settings=settings, framework="torch-dcp")
+        self._attach = partial(session_type.attach, job, framework="torch-dcp", framework_limit=framework_limit)
+        self.session = self._attach(**identity._asdict(), settings=settings)
         try:
             if identity.incarnation is None and self.session.world > 1:
                 raise RankError(
@@ -123,10 +127,8 @@ class Connection:
         old, self.checkpoint, self._save = self.session, None, None
         old.raise_if_fenced()
         old.close()
-        self.session = type(old).attach(
-            old.job, rank=old.rank, world=old.world, settings=old.settings, framework="torch-dcp",
-            incarnation=hashlib.sha256(old.incarnation.encode()).hexdigest()[:32],
-        )  # fmt: skip
+        incarnation = hashlib.sha256(old.incarnation.encode()).hexdigest()[:32]
+        self.session = self._attach(rank=old.rank, world=old.world, settings=old.settings, incarnation=incarnation)
 
     def _gather_metadata(self) -> None:
         checkpoint = self.checkpoint

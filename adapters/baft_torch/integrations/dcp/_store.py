@@ -13,6 +13,7 @@ from baft_client.session import SAVE_TIMEOUT
 from baft_torch.integrations.dcp._connection import Connection
 from baft_torch.integrations.dcp._reader import BaftStorageReader
 from baft_torch.integrations.dcp._writer import BaftStorageWriter
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.errors import Degraded, NothingRestorable, UsageError
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
@@ -28,6 +29,7 @@ class CheckpointStore:
     """
 
     _session_type = ExplicitSession
+    _framework_limit: FrameworkLimit | None = None
 
     def __init__(
         self,
@@ -68,6 +70,7 @@ class CheckpointStore:
             timeout=timeout,
             session_type=self._session_type,
             initial_step=to_count(initial_step, "CheckpointStore(initial_step=)"),
+            framework_limit=self._framework_limit,
         )
         self.job = job
         self.resume_step = self._connection.last_step

@@ -75,7 +75,7 @@ class BackgroundManager(BaftCheckpointManager):
         """Start a new attempt. An ordinary restart reads only this rank's shard, so resharding takes a second one."""
         if self._ckpt is not None:
             self._ckpt.close()
-        with new_session(self._job) as session:
+        with new_session(self._job, framework_limit=self._limit) as session:
             ckpt = self._ckpt = TitanCheckpointer(session, self.states, self._excluded(), should_load)
         session._own_checkpoint.step = folder_step
         session._own_checkpoint.override = USE_NEW_JOB

@@ -22,6 +22,7 @@ from baft_client.session import Session
 from baft_torch._data.worker_state import patch_worker_states
 from baft_torch.integrations.dcp import CheckpointStore
 from baft_torch.integrations.torchtitan._releases import CheckpointManager, ModelWrapper, check_manager, filesystem
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.display import join_limited
 from baftd.errors import UsageError
@@ -44,6 +45,10 @@ class _SteppingSession(ExplicitSession):
 
 class _SteppingStore(CheckpointStore):
     _session_type = _SteppingSession
+
+    def __init__(self, job: str, initial_step: int, limit: FrameworkLimit) -> None:
+        self._framework_limit = limit
+        super().__init__(job, initial_step=initial_step)
 
 
 class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
@@ -69,6 +74,8 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
             check_job_name(config.job)
             patch_worker_states()  # the DCP mode has no `RecordingFetcher`, which would do this in each worker
         self._job = config.job
+        is_default = config.keep_latest_k == CheckpointManager.Config().keep_latest_k
+        self._limit = FrameworkLimit(config.keep_latest_k, is_default)
         self._log = get_logger("torch").bind(job=config.job)
         self._reported_step = 0
         self._first_step = ExitStack()
@@ -83,7 +90,7 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
 
     def _connect(self, requested: int = -1) -> CheckpointStore:
         if self._store is None:
-            self._store = _SteppingStore(self._job, initial_step=self._folder_step(requested))
+            self._store = _SteppingStore(self._job, self._folder_step(requested), self._limit)
             if not self._store.has_durable_tier:
                 self._warn_not_durable()
         return self._store

@@ -161,7 +161,22 @@ class DelegatedParentWrite(NodeMessage, tag="delegated_parent_write"):
     job: Job
 
 
+class DelegatedKeep(NodeMessage, tag="delegated_keep"):
+    """Tag a checkpoint as requested in every store that has a part of it. Reply: `Ack`."""
+
+    job: Job
+    checkpoint: WireCheckpoint
+
+
+class DelegatedShed(NodeMessage, tag="delegated_shed"):
+    """Delete a checkpoint from every store, because one had no space for its part. Reply: `Ack`."""
+
+    job: Job
+    checkpoint: WireCheckpoint
+    token: WireToken
+
+
 DelegatedRequest: TypeAlias = (
     PlacementRequest | SpreadDeath | SpreadSnapshot | SpreadEnd | IdleQuery | ShardCountQuery | DelegatedSave
-    | DelegatedFlush | DelegatedParentWrite | TwinQuery
+    | DelegatedFlush | DelegatedParentWrite | DelegatedKeep | DelegatedShed | TwinQuery
 )  # fmt: skip

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from msgspec import Meta
+
+from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.wire.messages.common import Count, Digest, Epoch, Job, Message, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage, WireCheckpoint
 
@@ -98,3 +103,6 @@ class FinalizeRequest(NodeMessage, tag="name_checkpoint"):
     """(epoch, step) where the epoch of `origin` branched off."""
     is_in_place: bool = False
     """The shards were written for a `ShardWorkRequest`, so the coordinator cannot abort this checkpoint."""
+    written_at: Annotated[float, Meta(ge=0)] = 0.0
+    """The sender's Unix time. Every store records it, so that their retention agrees on the checkpoint's age."""
+    framework_limit: FrameworkLimit | None = None

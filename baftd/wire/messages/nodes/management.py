@@ -23,6 +23,8 @@ class CatalogRequest(NodeMessage, tag="catalog_request"):
 
     job: Job
     durable: bool = False
+    from_step: Count = 0
+    """Leave out the store's earlier checkpoints. There can be a hundred, and every shard of each would be examined."""
 
 
 class CatalogEntry(Struct, frozen=True):
@@ -68,6 +70,8 @@ class UpdateTags(NodeMessage, tag="update_tags"):
     job: Job
     put: list[WireTag] = []
     unpin: list[Name] = []
+    if_stored: bool = False
+    """Write only the tags whose checkpoint is in this store."""
 
 
 class CopyShard(NodeMessage, tag="copy_shard"):
@@ -115,3 +119,5 @@ class DeleteDurable(NodeMessage, tag="delete_durable"):
     checkpoint: WireCheckpoint | None = None
     owner: WireToken | None = None
     """Delete the whole job only if this token holds its fence."""
+    token: WireToken | None = None
+    """Delete `checkpoint` as the retention of this attempt would: not if it is pinned, or the attempt is fenced."""
