@@ -10,7 +10,7 @@ from baftd.telemetry._trainer_events import SECTIONS
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "warnings.md"
 
-_EXAMPLE = {"job": "gpt", "rank": 0, "why": "periodic checkpoints are kept only in memory"}
+_EXAMPLE = {"job": "gpt", "rank": 0, "note": "with data sinking, a snapshot is taken at most every 500 steps"}
 _INTRODUCTION = f"""\
 # Warnings
 
@@ -19,7 +19,7 @@ _INTRODUCTION = f"""\
 A warning in a trainer's log has its name in square brackets. Search this page for that name.
 
 ```text
-{format_line("warning", "no_durable_tier", {**_EXAMPLE, "hint": "Set durable_dir in baftd.toml."})}
+{format_line("warning", "sinks", _EXAMPLE)}
 ```
 
 A warning does not stop training, and most are logged only once. After you change a script because of one, run

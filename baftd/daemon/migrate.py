@@ -53,7 +53,7 @@ async def migrate_jobs(
     )
     coordinator = RedisCoordinator(
         address,
-        policy=policy_from_settings(settings, durable=bool(settings.durable_place)),
+        policy=policy_from_settings(settings, durable=not settings.is_tier_off),
         lease=settings.node_lease,
         random_bits=lambda: secrets.randbits(64),
         clock=time.monotonic,
@@ -88,7 +88,7 @@ async def _read_records(settings: Settings, files: JournalFiles, job: str) -> tu
     """Return all records that the in-process coordinator has stored for a job."""
     coordinator = InProcessCoordinator(
         settings.state_dir,
-        policy=policy_from_settings(settings, durable=bool(settings.durable_place)),
+        policy=policy_from_settings(settings, durable=not settings.is_tier_off),
         files=files,
         random_bits=lambda: secrets.randbits(64),
         clock=time.monotonic,

@@ -83,10 +83,12 @@ from baftd.memory.journal import FileOps
 from baftd.memory.manifest import node_identity
 from baftd.memory.ownership import JobLocks
 from baftd.settings import Settings
+from baftd.settings.durable_tier import select_durable_tier
 from baftd.settings.state_dir import node_state_dir
 from baftd.storage.base.interface import Tier
 from baftd.storage.base.limiter import TokenBucket
 from baftd.storage.factory import open_tier
+from baftd.storage.filesystem.sharing import MarkerFiles
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.io.file_ops import FileOps as StorageOps
 from baftd.storage.io.file_ops import OsFiles, with_heartbeat
@@ -134,6 +136,8 @@ class Service:
         self, settings: Settings, hooks: ServiceHooks | None = None, systemd: SystemdNotifier | None = None
     ) -> None:
         self.settings = settings
+        """From startup on, these name the durable tier that was selected."""
+        self._given_settings = settings
         self._systemd = systemd or SystemdNotifier()
         self.hooks = hooks or ServiceHooks()
         self.jobs: dict[str, LocalJob] = {}
@@ -151,6 +155,7 @@ class Service:
         """Whether the components exist, at least in part, and have not been closed."""
         self._locks = JobLocks(settings.socket)
         self._store_guard: StoreGuard | None = None
+        self._markers: MarkerFiles | None = None
         self.state: StateStore | None = None
         self._forced = asyncio.Event()
         """Set to abort running durable writes."""
@@ -198,6 +203,8 @@ class Service:
     # ------------------------------------------------------------------ startup and shutdown
 
     async def _start_up(self, server: Server) -> None:
+        if self.state is None:
+            self.settings = await asyncio.to_thread(select_durable_tier, self._given_settings, writes=True)
         settings, hooks = self.settings, self.hooks
         asyncio.get_running_loop().set_exception_handler(self._on_unhandled_exception)
         if settings.http_listen:  # first, so that a port in use changes nothing and probes work during a slow startup
@@ -215,8 +222,8 @@ class Service:
                 str(path), state.cached(path), partial(state.replace, path), settings.node, root, hooks.random_bits
             )
         record_mount(settings.shm_dir, state)
-        if settings.durable_dir is not None and self._store_guard is None:
-            self._store_guard = load_guard(settings.durable_place, settings.node, state, self._is_training)
+        if self._store_guard is None or self._store_guard.root != settings.durable_place:
+            await self._guard_directory(state)
         rate = settings.durable_rate
         workers = WorkerPools(
             clock=hooks.clock,
@@ -252,11 +259,13 @@ class Service:
         if settings.redis:
             coordinator = context.coordinator = ClusterCoordinator(context, self.jobs)
         self._create_handlers(context)
+        store, markers = await self._identify_store(tier)
         metadata = NodeInfo(
             settings.node,
             instance_id,
             domain=settings.domain,
-            store=await self._store_id(tier),
+            store=store,
+            marker=markers.own.name if markers is not None else "",
             durable_dir=guard.root if guard is not None else "",
             version=__version__,
             policy=format_policy(settings),
@@ -285,7 +294,7 @@ class Service:
         await self.queries.activity.start()
         self._jobs_reopened.set()
         self.rosters.start(metadata.control)
-        self.host.start(metadata.store, guard)
+        self.host.start(metadata.store, guard, markers)
         if self.http is not None:
             from baftd.daemon.http.status import StatusSource
 
@@ -381,6 +390,18 @@ class Service:
         with _reporting_fault("state_dir", settings.state_dir):
             return await asyncio.to_thread(call_with_deadline, settings.state_dir, load, STATE_LOAD_TIMEOUT)
 
+    async def _guard_directory(self, state: StateStore) -> None:
+        """Create what watches the identity of `durable_dir`. It outlasts a restart of the components."""
+        settings = self.settings
+        self._store_guard = self._markers = None
+        if settings.durable_dir is None:
+            return
+        load = partial(load_guard, settings, state, self._is_training)
+        with _reporting_fault("state_dir", settings.state_dir):
+            self._store_guard = await asyncio.to_thread(call_with_deadline, state.path, load, STATE_LOAD_TIMEOUT)
+        if settings.redis:
+            self._markers = MarkerFiles(self.hooks.storage_ops, settings.durable_place, settings.node)
+
     def _is_training(self) -> bool:
         """Return whether a rank trains on this node. Thread-safe."""
         return any(client.is_training for client in self.clients)
@@ -428,13 +449,22 @@ class Service:
             self.context.counters.add("internal_errors")
         self._log.error("escaped", what=details.get("message"), error=repr(error))
 
-    async def _store_id(self, tier: Tier | None) -> str:
-        """Return the ID of this node's durable tier. If that is unreadable, return the last known one, or ""."""
+    async def _identify_store(self, tier: Tier | None) -> tuple[str, MarkerFiles | None]:
+        """Return the ID of this node's durable tier, and its markers if this daemon has written its own.
+
+        If the ID is unreadable, return the last known one, or "".
+        """
+        if tier is None:
+            return "", None
+        store = self._store_guard.store if self._store_guard is not None else ""
         try:
-            return await self.context.workers.query_storage(tier.identity) if tier is not None else ""
+            store = await self.context.workers.query_storage(tier.identity)
+            if self._markers is not None:
+                await self.context.workers.query_storage(self._markers.write)
         except (BaftError, OSError) as error:  # every durable write checks again
             self._log.warning("durable_unreadable", path=self.settings.durable_place, why=str(error))
-            return self._store_guard.store if self._store_guard is not None else ""
+            return store, None
+        return store, self._markers
 
     async def _sweep_durable(self, tier: Tier) -> None:
         """Clean up what a killed daemon left unfinished, before the tier's contents are used."""

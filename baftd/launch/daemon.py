@@ -85,19 +85,17 @@ def check_placement(settings: Settings, status: StatusReply, names: Sequence[str
         "durable_url" if settings.durable_url else "durable_dir": (settings.durable_place, status.durable_dir),
         "redis": (redact_redis_url(settings.redis), status.coordinator if "://" in status.coordinator else ""),
     }
+    if settings.is_tier_automatic:
+        del compared["durable_dir"]
     differences = [
         f"{name}={actual or 'off'} (requested: {requested or 'off'})"
         for name, (requested, actual) in compared.items()
         if name in names and requested != actual
     ]
     if differences:
-        hint = "Run `baftd stop`, then start it again to apply the new settings."
-        if status.durable_dir and not settings.durable_place:
-            flag = "--durable-url" if "://" in status.durable_dir else "--durable-dir"
-            hint += f" Pass {flag} {status.durable_dir} then, or the durable tier will be off."
         raise Degraded(
             f"baftd is already running on {status.node} (pid {status.pid}), but with {', '.join(differences)}.",
-            hint=hint,
+            hint="Run `baftd stop`, then start it again to apply the new settings.",
         )
 
 

@@ -20,6 +20,7 @@ from baftd.memory import freeing
 from baftd.memory._kernel import CgroupLimit, Kernel, NumaLimit
 from baftd.memory._peaks import HOST, NUMA
 from baftd.system._cgroups import read_text
+from baftd.system.mounts import MEMORY_FILE_SYSTEMS
 
 __all__ = [
     "MEMORY_FILE_SYSTEMS",
@@ -40,7 +41,6 @@ DOCKER_SHM = 64 << 20
 """The default size of /dev/shm in Docker and Kubernetes containers."""
 _UNLIMITED = 1 << 62
 _ACCELERATORS = ("/dev/nvidiactl", "/dev/kfd", "/dev/davinci_manager")
-MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 
 
 @dataclass(frozen=True)

@@ -53,7 +53,7 @@ def child_environment(
     values |= {name: settings.shown(name) for name in INHERITED_SETTINGS}
     # The socket's path must be short, which $TMPDIR may not be.
     values |= {"shm_dir": shm, "run_dir": shm / "run", "state_dir": work / "state", "node": "selftest"}
-    values |= {"interval": interval, "slots": SLOTS}
+    values |= {"interval": interval, "slots": SLOTS, "durable_dir": "off"}
     values["launch_callback"] = str(bool(settings.launch_callback)).lower()  # `auto` would follow an earlier test
     child |= {SETTINGS[name].variable: str(value) for name, value in values.items()}
     child["TMPDIR"] = str(work)

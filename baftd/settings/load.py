@@ -15,7 +15,7 @@ from baftd.input_files import read_limited
 from baftd.limits import MAX_VALUE_LENGTH, SETTINGS_FILE
 from baftd.settings.isolation import isolate
 from baftd.settings.paths import check_no_variable
-from baftd.settings.table import MAX_SOCKET_PATH, SETTINGS, Settings
+from baftd.settings.table import MAX_SOCKET_PATH, SETTINGS, Settings, is_auto_tier
 from baftd.settings.trust import check_trusted
 from baftd.text import decode_text, parse_toml, shorten, syntax_hint
 
@@ -64,6 +64,8 @@ def load_settings(
         except ValueError as error:
             raise _invalid_value(name, origin, error) from None
         origins[name] = origin
+        if name == "durable_dir" and is_auto_tier(value):  # only its origin tells "off" from the default
+            del origins[name]
 
     for file in FILES if files is None else files:
         for key, value, origin in _read_file(directory / file, str(file)):

@@ -32,7 +32,7 @@ from baftd.settings.units import (
     parse_steps,
 )
 
-__all__ = ["SETTINGS", "Setting", "Settings", "default_run_dir", "default_state_dir"]
+__all__ = ["SETTINGS", "Setting", "Settings", "default_run_dir", "default_state_dir", "is_auto_tier"]
 
 T = TypeVar("T")
 
@@ -107,6 +107,15 @@ def _keyword(value: object) -> object:
 
 def _optional_path(value: object) -> Path | None:
     return None if _keyword(value) in ("", "off") else parse_path(value)
+
+
+def is_auto_tier(value: object) -> bool:
+    """Return whether a raw `durable_dir` leaves the choice to baftd. An unset shell variable must not turn it off."""
+    return _keyword(value) in ("", "auto")
+
+
+def _durable_dir(value: object) -> Path | None:
+    return None if is_auto_tier(value) else _optional_path(value)
 
 
 def _boolean(value: object) -> bool:
@@ -574,8 +583,10 @@ class Settings:
     )  # fmt: skip
 
     durable_dir: Path | None = _setting(
-        _optional_path, "", "directory for durable checkpoints; off: no durable directory",
-        kind="path or off", default_text="off", show=_show_off,
+        _durable_dir, "auto",
+        "directory for durable checkpoints; auto: the tier that this node used last, or else "
+        "`<state_dir>/.checkpoints`; off: no durable directory",
+        kind="path, auto or off", show=_show_off,
     )  # fmt: skip
     durable_url: str = _setting(
         _object_store_url, "",
@@ -734,8 +745,23 @@ class Settings:
         return self.keys_dir or self.state_dir / ".keys"
 
     @property
+    def default_durable_dir(self) -> Path:
+        """The durable tier of a node that has used no other. Nodes that share `state_dir` share it too."""
+        return self.state_dir / ".checkpoints"
+
+    @property
+    def is_tier_automatic(self) -> bool:
+        """Whether the durable tier is neither named nor off, so that `select_durable_tier` has yet to choose it."""
+        return not self.durable_place and self.origin("durable_dir") == "default"
+
+    @property
+    def is_tier_off(self) -> bool:
+        """Whether the user has turned the durable tier off."""
+        return not self.durable_place and not self.is_tier_automatic
+
+    @property
     def durable_place(self) -> str:
-        """The directory or object store URL of the durable tier, or "" if it is off."""
+        """The directory or object store URL of the durable tier, or "" if it is off or `is_tier_automatic`."""
         return self.durable_url or str(self.durable_dir or "")
 
     @property
@@ -749,6 +775,8 @@ class Settings:
 
     def shown(self, name: str) -> str:
         """Return the value of the setting `name` as text that its parser accepts."""
+        if name == "durable_dir" and self.is_tier_automatic:
+            return "auto"
         return SETTINGS[name].show(getattr(self, name))
 
 

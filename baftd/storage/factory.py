@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
+from functools import partial
 from math import inf
 
 from baftd.deadline import check_responsive
 from baftd.settings import Settings
 from baftd.settings._explicit import is_explicit
 from baftd.storage.base.interface import Tier
+from baftd.storage.filesystem.initialized import check_not_missing
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import FileOps
 
 __all__ = ["open_tier"]
+
+RESERVED_FRACTION = 0.05
+MAX_RESERVED_BYTES = 10 * 10**9
 
 
 def open_tier(
@@ -38,7 +44,7 @@ def open_tier(
 
     Raises:
         UsageError: The object store library is not installed.
-        Degraded: The directory is hung or fails, and there is no `guard`.
+        Degraded: The directory is hung, fails or is not mounted, and there is no `guard`.
     """
     node, location = node or settings.node, location or settings.durable_place
     if "://" in location:
@@ -57,6 +63,9 @@ def open_tier(
         return None
     if guard is None:  # a daemon starts regardless, and reports it
         check_responsive("durable_dir", location)
+        if location == settings.durable_place:
+            check_not_missing(settings)
+    is_default = location == str(settings.default_durable_dir)
     return DirectoryTier(
         location,
         node=node,
@@ -65,4 +74,11 @@ def open_tier(
         clock=clock,
         cluster=cluster,
         guard=guard,
+        reserve=partial(_reserved_bytes, location) if is_default else None,
     )
+
+
+def _reserved_bytes(directory: str) -> int:
+    """Return what the default tier leaves free. Nobody chose its disk, which a home directory or the system needs."""
+    volume = os.statvfs(directory)
+    return min(int(RESERVED_FRACTION * volume.f_blocks * volume.f_frsize), MAX_RESERVED_BYTES)

@@ -14,7 +14,10 @@ from functools import lru_cache
 from baftd.errors import Degraded
 from baftd.system.procfs import descriptor_info
 
-__all__ = ["DependencyChanged", "Mount", "mount_of", "mount_table"]
+__all__ = ["MEMORY_FILE_SYSTEMS", "DependencyChanged", "Mount", "mount_of", "mount_table"]
+
+MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
+_DISK_FILE_SYSTEMS = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay"})
 
 
 @dataclass(frozen=True)
@@ -28,6 +31,16 @@ class Mount:
 
     def __str__(self) -> str:
         return f"the {self.fs_type} file system at {self.point}"
+
+    @property
+    def is_memory(self) -> bool:
+        """Whether a reboot empties it."""
+        return self.fs_type in MEMORY_FILE_SYSTEMS
+
+    @property
+    def is_local(self) -> bool:
+        """Whether it is known to be stored on this machine, and not on a file server."""
+        return self.is_memory or self.fs_type in _DISK_FILE_SYSTEMS
 
     def exists(self) -> bool:
         """Return whether it is still mounted, possibly under another mount."""

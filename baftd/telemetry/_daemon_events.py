@@ -34,6 +34,7 @@ LEADS = {
     "domain_not_covered": "losing domain {domain} would lose the checkpoints in memory",
     "durable": "the checkpoint is durable< at {path}>",
     "durable_dir_changed": "{path} now holds another durable store",
+    "durable_dir_copied": "{path} is not the directory that other nodes have under its ID, so it got a new one",
     "durable_dir_recreated": "{path} was created again",
     "durable_not_fenced": "older attempts could not be locked out of the durable tier",
     "durable_not_incremental": "the durable write is not incremental",

@@ -467,9 +467,6 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "With data sinking, a checkpoint can be taken only between two sinks.",
             "Lower `sink_size` as the message shows.",
         ),
-        "no_durable_tier": Entry(
-            "A torchtitan job keeps its checkpoints only in memory.", "Set `durable_dir` or `durable_url`."
-        ),
         **dict.fromkeys(
             _ERROR_CODES,
             Entry(

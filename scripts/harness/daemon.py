@@ -202,7 +202,7 @@ class Daemon:
         """Create the daemon without starting it.
 
         `settings` are strings by setting name, for example `durable_dir=str(dirs.durable)`. With `zygote`, the process
-        is forked, which takes milliseconds.
+        is forked, which takes milliseconds. The durable tier is off unless a setting names one, or is "auto".
         """
         self.dirs = dirs
         self.zygote = zygote
@@ -249,7 +249,7 @@ class Daemon:
         assert not self.running, "the daemon is already running"
         self.starts += 1
         self._is_in_container = self.dirs.place is not None and self.dirs.place.container
-        environ, cwd = {**self.environ(), **(env or {})}, self.dirs.base
+        environ, cwd = {"BAFTD_DURABLE_DIR": "off", **self.environ(), **(env or {})}, self.dirs.base
         command, zygote = self.command, self.zygote or self.dirs.zygote_for(environ)
         with self.log_file() as log:
             if zygote is not None:

@@ -21,6 +21,7 @@ VARYING_KEYS = {"message", "hint", "reason", "lines", "notes", "passed_over", "s
 REPRODUCIBLE_KINDS = {"checkpoints", "checkpoint", "verification", "restore_plan", "export", "error"}
 ANNOUNCED = {
     ("setting bulk_tls", "default was 'false', now 'true'"),
+    ("setting durable_dir", "default was '', now 'auto'"),
     ("setting durable_keep", "default was '3', now 'auto'"),
     ("setting launch_callback", "default was 'false', now 'auto'"),
 }

@@ -75,7 +75,7 @@ def test_primary_is_killed(node_zygote: Zygote) -> None:
 @pytest.mark.full
 def test_failover_loses_a_fresh_start(node_zygote: Zygote) -> None:
     """There is no durable tier, so only the nodes know that the first branch was abandoned."""
-    settings = {"node_lease": "3 s", "durable_url": "off"}
+    settings = {"node_lease": "3 s", "durable_url": "off", "durable_dir": "off"}
     with deploy(node_zygote, settings, sentinels=1, proxy=True) as (service, cluster):
         first = train(cluster)
         first.wait_committed(60)

@@ -153,7 +153,7 @@ def test_statuses_and_streams_pass_through(launch: Launch, run_dirs: RunDirs) ->
     os.close(read)
     assert run.process.communicate(b"from stdin, ", TIMEOUT)[0] == b"from stdin, from a descriptor"
     assert run.wait() == 7
-    assert "there is no durable tier" in run.output
+    assert "durable tier" not in run.output
     assert "no process of the command attached" in run.output
     for program, status in (("no-such-program", 127), (str(run_dirs.base), 126)):
         run = launch([program])

@@ -261,7 +261,11 @@ def assert_finished(run: SupervisedRun, world: int) -> None:
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("is_needed", "nodes"),
-    [(True, 3), (False, 3), pytest.param(False, (3, {"durable_url": ""}), id="no durable tier")],
+    [
+        (True, 3),
+        (False, 3),
+        pytest.param(False, (3, {"durable_url": "off", "durable_dir": "off"}), id="no durable tier"),
+    ],
     indirect=["nodes"],
 )
 def test_a_spare_node(is_needed: bool, nodes: Nodes) -> None:

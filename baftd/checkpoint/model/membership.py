@@ -45,6 +45,8 @@ class NodeInfo:
     """The daemon's `PROTOCOL`."""
     durable_dir: str = ""
     """The path of its durable directory. Releases before 0.3.0 do not register one."""
+    marker: str = ""
+    """The name of a file that its daemon has written there, by which other nodes tell that directory from a copy."""
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,8 @@ import socket
 import tempfile
 from pathlib import Path
 
+import msgspec
+
 from baftd.cli.common.gitignore import ignore_in_git
 from baftd.cli.common.options import add_settings, resolve_settings
 from baftd.cli.common.render import print_line
@@ -28,8 +30,11 @@ from baftd.limits import SETTINGS_FILE
 from baftd.peers.certificate import make_certificate, read_certificate
 from baftd.settings import Settings, load_settings
 from baftd.settings.addresses import join_address
+from baftd.settings.durable_tier import TierRecord, read_record
 from baftd.settings.redis_url import redis_endpoints
 from baftd.settings.table import SETTINGS
+from baftd.storage.filesystem.initialized import initialized_store, record_path
+from baftd.storage.filesystem.store_id import store_identity
 from baftd.system._interfaces import list_interfaces
 from baftd.text import decode_text
 
@@ -71,6 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
         for finding in check_secrets(settings):
             print_line(f"warning: {finding.text}. {finding.advice}")
         _write_keys(settings.keys)
+        _record_store(settings)
     except OSError as error:
         problem = f"cannot read or create {error.filename2 or error.filename or 'the files'}: {error.strerror}."
         raise UsageError(problem, hint="Check that path, or use an empty directory that you own.") from error
@@ -149,10 +155,21 @@ def _configured_ports() -> dict[str, int]:
     return {directive: int(value) for directive, value in values.items() if value.isdecimal() and int(value)}
 
 
+def _record_store(settings: Settings) -> None:
+    """Make `durable_dir` a store if it exists here, and record that, so that no node takes a missing mount for it."""
+    directory, path = settings.durable_dir, record_path(settings)
+    if directory is None or initialized_store(settings) is not None or not os.access(directory, os.W_OK | os.X_OK):
+        return
+    if read_record(path) is not None:  # it is about an earlier durable_dir
+        path.unlink(missing_ok=True)
+    record = TierRecord(1, str(directory), store_identity(directory, node=settings.node), "")
+    _create(path, f"{msgspec.json.encode(record).decode()}\n", mode=0o644)
+
+
 def _write_gitignore(settings: Settings) -> None:
     secret_files = (_CONF, _REDIS_KEY, settings.redis_password_file, settings.keys / "node.key")
-    data_directories = (_REDIS_DATA, settings.durable_dir, settings.compile_cache)
-    if ignore_in_git(Path(), filter(None, (*secret_files, *data_directories))):
+    data = (_REDIS_DATA, settings.durable_dir, record_path(settings), settings.compile_cache)
+    if ignore_in_git(Path(), filter(None, (*secret_files, *data))):
         print_line("added the secrets and the data to .gitignore")
 
 

@@ -56,9 +56,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the checks and print the findings."""
-    from baftd.cli.doctor.durable_tier import check_durable_tier, check_incremental, check_upload_cleanup
+    from baftd.cli.doctor.durable_tier import (
+        check_disk_loss,
+        check_durable_tier,
+        check_incremental,
+        check_upload_cleanup,
+    )
     from baftd.cli.doctor.host import check_settings, start_machine_checks
     from baftd.cli.doctor.shard_write import check_shard_write
+    from baftd.settings.durable_tier import select_durable_tier
 
     settings = resolve_settings(arguments)
     machine_findings = start_machine_checks(settings)
@@ -66,8 +72,9 @@ def run(arguments: argparse.Namespace) -> int:
     effective = settings if isinstance(status, Finding) else _with_daemon_tier(settings, status)
     findings = [check_settings(settings), *machine_findings(), tier := check_durable_tier(effective)]
     if tier.state != "fail":
-        checks = (check_incremental, check_shard_write, check_upload_cleanup)
-        findings += filter(None, (check(effective) for check in checks))
+        checks = (check_disk_loss, check_incremental, check_shard_write, check_upload_cleanup)
+        selected = select_durable_tier(effective)
+        findings += filter(None, (check(selected) for check in checks))
     if settings.durable_place not in ("", effective.durable_place):
         findings.append(check_durable_tier(settings))
     if settings.redis:
@@ -112,9 +119,13 @@ def _query_daemon(settings: Settings) -> StatusReply | Finding:
 
 
 def _with_daemon_tier(settings: Settings, status: StatusReply) -> Settings:
-    """Return `settings` with the durable tier that the daemon uses, if it has one."""
+    """Return `settings` with the durable tier that the daemon uses, unless it has none and they name one."""
     values = {name: SETTINGS[name].parse(status.settings[name]) for name in _TIER_SETTINGS if name in status.settings}
-    return replace(settings, **values) if values.get("durable_dir") or values.get("durable_url") else settings
+    if values.get("durable_dir") or values.get("durable_url"):
+        return replace(settings, **values)
+    if settings.is_tier_automatic and not status.durable_dir:
+        return replace(settings, origins={**settings.origins, "durable_dir": "the daemon"})
+    return settings
 
 
 def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Finding], str]:
@@ -129,6 +140,8 @@ def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Fin
         for name, value in status.settings.items()
         if name in SETTINGS and SETTINGS[name].reader in ("daemon", "both") and value != settings.shown(name)
     }
+    if settings.is_tier_automatic and status.durable_dir == str(settings.default_durable_dir):
+        differing.pop("durable_dir", None)
     requested = {name for name in differing if settings.origin(name) != "default"}
     locations = differing.keys() & {"durable_dir", "durable_url"}
     # The two locations exclude each other, so both come from the same side.

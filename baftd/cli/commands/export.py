@@ -313,9 +313,11 @@ def _planned_shards(plan: RestoreReply, job: str, settings: Settings) -> list[Sh
     remote = next((one for one in plan.sources if one.tier == "peer" or one.where.startswith("node ")), None)
     if remote is not None:
         from baftd.convert.shard_files import durable_shards
+        from baftd.settings.durable_tier import select_durable_tier
 
         # A restore prefers another node's memory, but the same checkpoint may be durable too.
         checkpoint = CheckpointId(plan.epoch, plan.step)
+        settings = select_durable_tier(settings)
         tier = _open_tier(settings, settings.durable_place) if settings.durable_place else None
         if tier is not None and (found := tier.describe(job, checkpoint)) is not None and found.state == "complete":
             return durable_shards(tier, job, checkpoint)
@@ -391,7 +393,7 @@ def _is_durable(arguments: argparse.Namespace, source: CheckpointSource) -> bool
     from baftd.inspection.rows import matches
 
     try:
-        rows = source.read_tier(lambda reader: reader.tier.list(arguments.job)) if source.settings.durable_place else ()
+        rows = source.read_tier(lambda reader: reader.tier.list(arguments.job)) if source.select_tier() else ()
     except NothingRestorable:  # the directory does not exist yet
         return False
     return any(matches(row.checkpoint, arguments.step, arguments.epoch, arguments.at_most) for row in rows)

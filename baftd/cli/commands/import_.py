@@ -115,10 +115,13 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.convert._archive import is_archive
     from baftd.convert.dcp.reader import is_dcp_directory
     from baftd.convert.importer import import_checkpoint
+    from baftd.settings.durable_tier import select_durable_tier
     from baftd.storage.factory import open_tier
 
     settings = resolve_settings(arguments)
     status = _query_status(settings, arguments.job)
+    if status is None:
+        settings = select_durable_tier(settings, writes=True)
     root = _durable_location(settings, status)
     tier = open_tier(settings, root)
     assert tier is not None

@@ -1,7 +1,7 @@
 """List checkpoints, newest first, with the tiers that store them.
 
 On a login host, pass --job to ask a daemon of the cluster. Without any daemon, the durable tier
-is read directly: pass --durable-dir or --durable-url.
+is read directly: this node's, or the one that --durable-dir or --durable-url names.
 Exits with 5 if the list is degraded, for example because Redis is down, and with 6 if no daemon
 answers and neither flag is given.
 """

@@ -2,7 +2,7 @@
 
     baftd plan --job gpt
     baftd plan --preset gpt-175b --tp 8 --pp 16 --dp 16 --micro 64 --forward-ms 40
-    baftd plan --rank-bytes 48GB --world 32 --step-ms 3000 --accelerator --durable
+    baftd plan --rank-bytes 48GB --world 32 --step-ms 3000 --accelerator
 
 With timings, it also predicts the interval, the time at risk and the final save.
 Exits with 5 if the slots do not fit into a node's memory.
@@ -82,7 +82,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     resources.add_argument(
         "--durable",
         action=argparse.BooleanOptionalAction,
-        help="assume a durable tier [with --job: as configured; else off]",
+        help="assume a durable tier [as the job or the settings have it]",
     )
     add_bubble_arguments(parser)
     add_forecast_arguments(parser)
@@ -154,6 +154,7 @@ def _plan(arguments: argparse.Namespace) -> int:
             f"--copies {copies}: each replica needs a different node, but the number of other nodes is {others} (see "
             "--ranks-per-node)."
         )
+    is_durable = not settings.is_tier_off if source.durable is None else source.durable
     make_plan = partial(
         CapacityPlan.of,
         source,
@@ -161,7 +162,7 @@ def _plan(arguments: argparse.Namespace) -> int:
         requested_mode=arguments.redundancy,
         window_bytes=arguments.window_bytes,
         network_bytes=arguments.network_bytes,
-        durable=bool(source.durable if arguments.durable is None else arguments.durable),
+        durable=is_durable if arguments.durable is None else arguments.durable,
         copies=copies,
         group=arguments.group or 4,
         max_lost_nodes=arguments.lose,

@@ -1,6 +1,6 @@
 """Run a training command, restart it when it fails, and make its last step durable before exiting.
 
-    baftd run --durable-dir /data/checkpoints -- torchrun --nproc-per-node 8 train.py
+    baftd run -- torchrun --nproc-per-node 8 train.py
     baftd run --job gpt --nnodes 4 -- torchrun --nproc-per-node 8 train.py
 
 A daemon is started if none is running, and keeps running afterward. Signals are forwarded.
@@ -247,18 +247,15 @@ def _command_environment(settings: Settings) -> dict[str, str]:
 
 
 def _describe_daemon(settings: Settings, status: StatusReply, started: bool) -> None:
-    """Print what needs the user's attention. After a healthy start, the only line is the trainer's."""
+    """Print what needs the user's attention. A healthy start adds at most the tier that baftd has chosen."""
     from baftd.cli.doctor.startup import warn_about_new_daemon
 
     if started:
+        if settings.is_tier_automatic:
+            _report(f"durable checkpoints go to {status.durable_dir}.")
         warn_about_new_daemon(settings, status)
     if status.http_url and settings.shown("http_listen").endswith(":0"):  # the system chose the port
         _report(f"web page at {status.http_url}, metrics at {status.http_url}metrics.")
-    if not status.durable_dir:
-        _report(
-            "warning: there is no durable tier, so checkpoints are lost on reboot or when the container ends. To keep "
-            "them, run `baftd stop` and pass --durable-dir or --durable-url."
-        )
 
 
 def _report(message: str) -> None:

@@ -3,7 +3,7 @@
 With --tensors, also list its tensors. With --bubbles, show the predicted and measured pipeline
 bubbles of a running job instead, and the bytes copied in them.
 
-Without a daemon, the durable tier is read directly: pass --durable-dir or --durable-url.
+Without a daemon, the durable tier is read directly.
 """
 
 from __future__ import annotations

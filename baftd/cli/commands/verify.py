@@ -4,8 +4,8 @@ Exits with 4 if a shard does not match its digest. That shard is quarantined and
 for restores, until a later verification finds it intact. Exits with 5 if a file or the durable tier
 could not be read; that quarantines nothing, and everything else is still verified.
 
-Without a daemon, the durable tier is read directly and no quarantine changes: pass --durable-dir or
---durable-url. While Redis is down, the same happens and the exit code is 5.
+Without a daemon, the durable tier is read directly and no quarantine changes. While Redis is down,
+the same happens and the exit code is 5.
 """
 
 from __future__ import annotations

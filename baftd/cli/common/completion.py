@@ -64,6 +64,8 @@ def _job_names(*, parsed_args: argparse.Namespace, **_: Any) -> list[str]:
     except BaftError:  # the command itself reports invalid settings
         return []
     directories = [settings.durable_dir] if settings.durable_dir is not None else []
+    if settings.is_tier_automatic:  # the jobs of another tier that this node has used are in `state_dir` too
+        directories.append(settings.default_durable_dir)
     if not any(settings.origin(name).startswith("--") for name in ("durable_dir", "durable_url")):
         directories.append(settings.state_dir)
     # A valid job name has no characters that a shell interprets.

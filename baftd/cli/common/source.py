@@ -76,12 +76,19 @@ class CheckpointSource:
             self.is_direct = status is None or not same_location(status.durable_dir, self.settings.durable_place)
         if not self.is_direct:
             try:
-                if self.settings.durable_place:
+                if not self.settings.is_tier_off:
                     self._check_access()
                 return from_daemon()
             except Unreachable as error:
                 self._fall_back(error)
         return self.read_tier(from_tier)
+
+    def select_tier(self) -> str:
+        """Make `settings` name the tier that a daemon would select. Return its location, or "" if it is off."""
+        from baftd.settings.durable_tier import select_durable_tier
+
+        self.settings = select_durable_tier(self.settings)
+        return self.settings.durable_place
 
     def read_tier(self, read: Callable[[DurableReader], T]) -> T:
         """Call `read` with the durable tier, which `settings` must name."""
@@ -141,7 +148,7 @@ class CheckpointSource:
             self.settings, self._reader = self.settings_for(status.durable_dir), None
         elif status is not None:
             raise error
-        elif not self.settings.durable_place:
+        elif not self._has_tier():
             error.hint += " To read checkpoints without a daemon, pass --durable-dir or --durable-url."
             raise error
         self.is_direct, self._daemon_error, self._daemon_answers = True, error, status is not None
@@ -199,6 +206,11 @@ class CheckpointSource:
                 header = slot.read_header()
                 if header is not None and header.state is not SlotState.FILLING:
                     yield CheckpointId(header.token.epoch, header.step)
+
+    def _has_tier(self) -> bool:
+        """Return whether there is a tier to read. The default directory exists only once a daemon has used it."""
+        location = self.select_tier()
+        return os.path.isdir(location) if location == str(self.settings.default_durable_dir) else bool(location)
 
     def _has_slots(self) -> bool:
         """Return whether a stopped daemon has left snapshots of the job in this node's memory."""

@@ -17,11 +17,15 @@ from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded
 from baftd.memory import preflight
 from baftd.settings import Settings
+from baftd.settings.durable_tier import select_durable_tier
 from baftd.storage.base._throttling import StoreThrottled
+from baftd.storage.filesystem.initialized import check_not_missing
+from baftd.system.mounts import mount_of
 
 __all__ = [
     "MISSING",
     "ThrottledFinding",
+    "check_disk_loss",
     "check_durable_tier",
     "check_incremental",
     "check_upload_cleanup",
@@ -38,12 +42,39 @@ class ThrottledFinding(Finding):
 
 def check_durable_tier(settings: Settings) -> Finding:
     """Check the durable tier, whether it is a directory or an object store."""
+    try:
+        settings = select_durable_tier(settings, writes=True)
+        check_not_missing(settings)
+    except BaftError as error:
+        return Finding("durable tier", "fail", error.message, error.hint)
     if settings.durable_url:
         return check_store(settings)
     directory = settings.durable_dir
     if directory is None:
         return check_durable(None)
-    return start_check(f"durable tier ({directory})", lambda: [check_durable(directory)])()[0]
+    is_default = directory == settings.default_durable_dir
+    return start_check(f"durable tier ({directory})", lambda: [check_durable(directory, is_default=is_default)])()[0]
+
+
+def check_disk_loss(settings: Settings) -> Finding | None:
+    """Return a finding if the selected durable directory ends with its container, or in a cluster with its node."""
+    directory, name = settings.durable_dir, "durable disk"
+    if directory is None:
+        return None
+
+    def check() -> list[Finding]:
+        mount = mount_of(directory)
+        if mount.fs_type == "overlay" and directory == settings.default_durable_dir:
+            return [Finding(name, "warn", "deleted with this container", f"Mount a volume at {settings.state_dir}.")]
+        if settings.redis and mount.is_local:
+            advice = (
+                "A durable checkpoint cannot be restored while the node is down, and is lost with that disk. "
+                "A shared file system or durable_url avoids that."
+            )
+            return [Finding(name, "warn", "on this node's own disk", advice)]
+        return []
+
+    return next(iter(start_check(name, check)()), None)
 
 
 def check_incremental(settings: Settings) -> Finding | None:
@@ -151,14 +182,15 @@ def store_advice(error: BaftError, url: str) -> str:
     return error.hint
 
 
-def check_durable(directory: Path | None) -> Finding:
+def check_durable(directory: Path | None, *, is_default: bool = False) -> Finding:
     """Check a durable directory: free space, O_DIRECT support, and whether it survives a reboot."""
     if directory is None:
-        advice = "Set durable_dir or durable_url; without it nothing survives a reboot."
-        return Finding("durable tier", "warn", "off", advice)
+        return Finding("durable tier", "ok", "off: no checkpoint survives a reboot")
     name = f"durable tier ({directory})"
     if (parent := nearest_existing(directory)) != directory or not directory.is_dir():
         if os.access(parent, os.W_OK | os.X_OK):
+            if is_default:
+                return Finding(name, "ok", "the daemon creates it")
             return Finding(name, "warn", MISSING, f"If its file system is mounted, run `mkdir -p {directory}`.")
         advice = f"Choose another directory, or have the owner of {parent} create it for this user."
         return Finding(name, "fail", MISSING, advice)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from baftd.cli.common.render import print_stderr
-from baftd.cli.doctor.durable_tier import ThrottledFinding, check_durable_tier
+from baftd.cli.doctor.durable_tier import ThrottledFinding, check_disk_loss, check_durable_tier
 from baftd.cli.doctor.host import check_login
 from baftd.settings import Settings
+from baftd.settings.durable_tier import select_durable_tier
 from baftd.wire.messages import StatusReply
 
 __all__ = ["warn_about_new_daemon"]
@@ -13,13 +14,15 @@ __all__ = ["warn_about_new_daemon"]
 
 def warn_about_new_daemon(settings: Settings, status: StatusReply) -> None:
     """Print a warning for each problem that does not prevent the daemon from running."""
-    _warn_if_durable_unusable(settings)
+    selected = select_durable_tier(settings)
+    if _check_durable_tier(selected) and (risk := check_disk_loss(selected)) is not None:
+        print_stderr(f"{selected.durable_dir} is {risk.text}. {risk.advice}")
     _warn_if_redis_unreachable(status)
     _warn_if_logout_unsafe(settings)
 
 
-def _warn_if_durable_unusable(settings: Settings) -> None:
-    """Warn if the durable tier is unusable. The daemon still runs, but the user should know before the first crash."""
+def _check_durable_tier(settings: Settings) -> bool:
+    """Return whether the durable tier is usable. If not, warn, since the user should know before the first crash."""
     finding = check_durable_tier(settings)
     if isinstance(finding, ThrottledFinding):
         print_stderr(f"the durable tier in {settings.durable_place} is throttling requests. {finding.advice}")
@@ -31,6 +34,7 @@ def _warn_if_durable_unusable(settings: Settings) -> None:
             f"memory, and a job whose only checkpoint is in that tier cannot start. Neither can a new job, unless it "
             f"calls resume(fresh=True). {finding.advice}".rstrip()
         )
+    return finding.state != "fail"
 
 
 def _warn_if_logout_unsafe(settings: Settings) -> None:

@@ -73,7 +73,7 @@ def print_forecast(forecast: Forecast) -> None:
         source = "only the durable tier survives" if seconds is None else f"a replication takes {format_age(seconds)}"
         risk = f"a node's loss costs {format_age(forecast.at_risk_seconds)} of training on average; {source}"
     print_line(f"  time at risk: {risk}")
-    save = "none without a durable tier (see --durable)"
+    save = "none without a durable tier"
     if forecast.final_save_seconds is not None:
         save = f"typically {format_age(forecast.final_save_seconds)} from SIGTERM until the last step is durable"
     print_line(f"  final save: {save}")

@@ -6,13 +6,16 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from baftd.daemon.host.arena import ArenaCheck
-from baftd.daemon.host.durable import DirectoryCheck
+from baftd.daemon.host.durable import DirectoryCheck, remember_tier
 from baftd.daemon.host.redis import RedisCheck
+from baftd.daemon.host.sharing import SharingCheck
 from baftd.daemon.host.watcher import BlockingProbe, Check, HostWatcher, fault_error
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateAppeared
 from baftd.deadline import HUNG_TIMEOUT, probe_write
+from baftd.settings.durable_tier import TierRecord
+from baftd.storage.filesystem.sharing import MarkerFiles
 from baftd.storage.filesystem.store_id import StoreGuard
 
 __all__ = ["HostChecks"]
@@ -37,8 +40,14 @@ class HostChecks:
         self._probes: list[BlockingProbe] = []
         self._arena = Check("shm_dir", f"shm_dir {context.root.shm_dir}", 1.0, ArenaCheck(context.root, jobs, restart))
 
-    def start(self, store: str, guard: StoreGuard | None) -> None:
-        """Start watching. `store` is the ID that this node has registered. `guard` is None without `durable_dir`."""
+    def start(self, store: str, guard: StoreGuard | None, markers: MarkerFiles | None) -> None:
+        """Start watching.
+
+        Args:
+            store: The ID that this node has registered.
+            guard: None without `durable_dir`.
+            markers: None if this node has registered no marker.
+        """
         context, settings = self._context, self._context.settings
         checks = [
             self._arena,
@@ -46,12 +55,15 @@ class HostChecks:
             Check("state_dir", f"state_dir {context.state.path}", 2.0, self._in_thread(self._check_state_dir)),
         ]
         if guard is not None:
-            directory = DirectoryCheck(context, guard, self._jobs, store, self._restart)
+            sharing = SharingCheck(context, guard, markers) if markers is not None else None
+            directory = DirectoryCheck(context, guard, self._jobs, store, self._restart, sharing)
             self._probes.append(directory.probe)
             checks.append(Check("durable", f"durable_dir {guard.root}", 3.0, directory))
         elif context.tier is not None:
             probe = self._in_thread(partial(context.tier.newest_token, _PROBED_JOB), _STORE_PROBE_TIMEOUT)
-            checks.append(Check("durable", f"durable_url {settings.durable_url}", 15.0, probe))
+            checks.append(
+                Check("durable", f"durable_url {settings.durable_url}", 15.0, partial(self._check_url, probe))
+            )
         if settings.redis:
             checks.append(Check("redis", f"Redis at {context.coordinator.name}", 1.0, self.redis))
         self._watcher.start(checks)
@@ -69,6 +81,11 @@ class HostChecks:
     def _in_thread(self, function: Callable[[], object], timeout: float = HUNG_TIMEOUT) -> BlockingProbe:
         self._probes.append(BlockingProbe(function, timeout))
         return self._probes[-1]
+
+    async def _check_url(self, probe: BlockingProbe) -> None:
+        await probe()
+        settings = self._context.settings
+        remember_tier(self._context.state, TierRecord(1, settings.durable_url, "", "", settings.durable_endpoint))
 
     def _check_run_dir(self) -> None:
         if self._context.server.rebind_if_lost(self._context.call_in_loop):

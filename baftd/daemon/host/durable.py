@@ -11,6 +11,7 @@ import msgspec
 from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import running_nodes
 from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.host.sharing import SharingCheck
 from baftd.daemon.host.watcher import BlockingProbe
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientState
@@ -19,37 +20,33 @@ from baftd.daemon.runtime.state_store import StateStore
 from baftd.deadline import probe_write
 from baftd.display import join_limited
 from baftd.errors import Unreachable
+from baftd.settings import Settings
+from baftd.settings.durable_tier import RECORD_FILE, TierRecord, read_record
+from baftd.storage.filesystem.initialized import initialized_store, missing_store_hint
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.system.mounts import DependencyChanged
-from baftd.telemetry import get_logger
 
-__all__ = ["DirectoryCheck", "load_guard"]
-
-RECORD_FILE = ".durable.json"
+__all__ = ["DirectoryCheck", "load_guard", "remember_tier"]
 
 
-class _Record(msgspec.Struct, frozen=True):
-    """The store that `durable_dir` last led to. It lets a restarted daemon notice that the store is not mounted."""
-
-    version: int
-    path: str
-    store: str
-    mount_point: str
-
-
-def load_guard(path: str, node: str, state: StateStore, is_training: Callable[[], bool]) -> StoreGuard:
-    """Create the guard of the durable directory `path`, from what the previous daemon has recorded."""
-    guard, record_path = StoreGuard(path, node, is_training=is_training), state.path / RECORD_FILE
-    if (data := state.cached(record_path)) is not None:
-        try:
-            record = msgspec.json.decode(data, type=_Record)
-        except msgspec.DecodeError as error:
-            get_logger("daemon").warning("state_unreadable", path=record_path, why=str(error))
-        else:
-            if (record.version, record.path) == (1, path):
-                hint = f"If it is gone for good, stop the daemon and delete {record_path}."
-                guard.expect(record.store, record.mount_point, hint=hint)
+def load_guard(settings: Settings, state: StateStore, is_training: Callable[[], bool]) -> StoreGuard:
+    """Create the guard of `durable_dir`, from what the previous daemon or `baftd init` has recorded. Blocks."""
+    guard = StoreGuard(settings.durable_place, settings.node, is_training=is_training)
+    path = state.path / RECORD_FILE
+    last = read_record(path)
+    if last is not None and last.path == settings.durable_place:
+        hint = f"If it is gone for good, stop the daemon and delete {path}."
+        guard.expect(last.store, last.mount_point, hint=hint)
+    elif initialized_store(settings) is not None:
+        guard.require_existing(hint=f"{missing_store_hint(settings)} Then restart the daemon.")
     return guard
+
+
+def remember_tier(state: StateStore, record: TierRecord) -> None:
+    """Record a tier that has responded, for the next daemon and for commands that run without one."""
+    encoded = msgspec.json.encode(record)
+    if encoded != state.cached(state.path / RECORD_FILE):
+        state.put(state.path / RECORD_FILE, encoded)
 
 
 class DirectoryCheck:
@@ -62,6 +59,7 @@ class DirectoryCheck:
         jobs: Mapping[str, LocalJob],
         registered: str,
         restart: Callable[[], None],
+        sharing: SharingCheck | None = None,
     ) -> None:
         """Create the check. It calls `restart`, which registers the node again, if the store is not `registered`."""
         self.probe = BlockingProbe(self._probe)
@@ -70,6 +68,7 @@ class DirectoryCheck:
         self._jobs = jobs
         self._registered = registered
         self._restart = restart
+        self._sharing = sharing
         self._nodes = NodeView()
         self._recreated = guard.recreated
 
@@ -77,10 +76,14 @@ class DirectoryCheck:
         """Raise `BaftError` or `OSError` if the directory is not usable, or some nodes lack it."""
         context, guard = self._context, self._guard
         await self._read_nodes()
-        await self.probe()
-        record = msgspec.json.encode(_Record(1, guard.root, guard.store, guard.mount_point))
-        if record != context.state.cached(context.state.path / RECORD_FILE):
-            context.state.put(context.state.path / RECORD_FILE, record)
+        try:
+            await self.probe()
+            if await self._is_copy():
+                await self.probe()
+                context.log.warning("durable_dir_copied", path=guard.root, store=guard.store)
+        finally:
+            if guard.store:  # a full or read-only store holds checkpoints too
+                remember_tier(context.state, TierRecord(1, guard.root, guard.store, guard.mount_point))
         if guard.recreated != self._recreated:
             self._recreated = guard.recreated
             context.log.warning("durable_dir_recreated", path=guard.root, why="it was removed with its checkpoints")
@@ -100,6 +103,16 @@ class DirectoryCheck:
     def _probe(self) -> None:
         self._guard.check(access="probe")
         probe_write(self._guard.root)
+        if self._sharing is not None:
+            self._sharing.probe()
+
+    async def _is_copy(self) -> bool:
+        if self._sharing is None or not self._context.coordinator.health().reachable:
+            return False
+        try:
+            return await self._sharing.confirm()
+        except Unreachable:  # that is Redis's fault, and the next check asks again
+            return False
 
     async def _persist(self, job: LocalJob) -> None:
         await persist_newest(self._context, job)
@@ -112,6 +125,8 @@ class DirectoryCheck:
             with contextlib.suppress(Unreachable):  # that is Redis's fault, and the last view serves
                 self._nodes = await coordinator.nodes(max_age=context.settings.node_lease / 2)
                 self._guard.peer_stores = self._nodes.derive(_peer_stores, self._guard.root, context.node)
+                if self._sharing is not None:
+                    self._sharing.observe(self._nodes)
 
 
 def _stores(nodes: NodeView, path: str) -> dict[str, str]:

@@ -71,10 +71,12 @@ class FenceRecord(Struct, frozen=True, kw_only=True):
         return _from_record(record, "baftd.epoch", cls, where)
 
 
-class StoreIdRecord(Struct, frozen=True, kw_only=True):
+class StoreIdRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The contents of the ID file at the root of a durable directory, which tells nodes whether they share it."""
 
     store: Incarnation
+    origin: str = ""
+    """The directory's first ID, if it got a new one because a copy of it was in use too."""
 
     def encode(self) -> bytes:
         """Serialize the record."""

@@ -66,7 +66,8 @@ def translate_os_error(
     reason = error.strerror or str(error)
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         sizes = f", {need} bytes are needed" if need else ""
-        sizes += f", {free} are free" if free is not None else ""
+        if free is not None and error.errno == errno.ENOSPC:  # a quota is reached although the disk has space
+            sizes += f", {free} are free"
         cause = "the disk quota is exceeded" if error.errno == errno.EDQUOT else "the file system is full"
         return NoRoom(
             f"{what} failed: {path}: {cause}{sizes}. Existing data is not affected.",

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Literal
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
-from baftd.errors import JobNameError, UsageError
+from baftd.display import format_bytes
+from baftd.errors import JobNameError, NoRoom, UsageError
 from baftd.storage.base._manifest_cache import ManifestCache
 from baftd.storage.base.interface import (
     Cancel,
@@ -173,6 +174,7 @@ class DirectoryTier:
             existing = writing.find_existing(manifest)
             if existing is not None:
                 return replace(existing, store=store)
+            self._check_reserve(shard, shard.length if shard.incremental is None else 0)
             stored = self._write_incremental(writing, shard, manifest, bounds)
             if stored is None:
                 self._write_file(writing, shard, manifest, bounds)
@@ -215,7 +217,19 @@ class DirectoryTier:
                     read_file(self._ops, fd, ShardRead(manifest, control, f"{label} read back"))
             finally:
                 self._ops.close(fd)
+            self._check_reserve(shard, 0)  # other ranks have written at the same time
             writing.finalize(temporary, path)
+
+    def _check_reserve(self, shard: ShardWrite, need: int) -> None:
+        """Raise `NoRoom` unless the reserve stays free after `need` more bytes."""
+        reserve = self._reserve() if self._reserve is not None else 0
+        if reserve and self._ops.free_bytes(self.root) - need < reserve:
+            raise NoRoom(
+                f"writing the shard of rank {shard.rank} of {shard.checkpoint} of job {shard.job} failed: {self.root}: "
+                f"the file system is almost full, and the default durable_dir leaves {format_bytes(reserve)} free. "
+                "Existing data is not affected.",
+                hint="Free space, or set durable_dir to another directory.",
+            )
 
     def commit(self, request: CommitRequest) -> DurableCheckpoint:
         """See `Tier.commit`."""

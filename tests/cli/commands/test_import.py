@@ -250,10 +250,12 @@ def test_older_steps_stay_behind_it(cli: Cli, copy: Path) -> None:
     assert (newest.checkpoint.step, newest.parent, oldest.parent) == (9, oldest.checkpoint, None)
 
 
-def test_a_durable_tier_is_needed(cli: Cli, copy: Path) -> None:
-    code, _, err = cli("import", str(copy), "--job", "new")
+def test_the_default_tier_is_used_unless_it_is_off(cli: Cli, copy: Path) -> None:
+    code, _, err = cli("import", str(copy), "--job", "new", "--durable-dir", "off")
     assert code == 2
     assert "no durable tier is set" in err
+    assert cli("import", str(copy), "--job", "new")[0] == 0
+    assert (cli.dirs.state / ".checkpoints" / "new").is_dir()
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ from scripts.harness.daemon import wait_until
 from scripts.harness.redis_server import free_port, needs_server
 
 FILES = ["baftd.toml", "redis-password", "redis-key.pem", "redis-ca.pem", "redis.conf", "keys/node.key", "keys/allowed"]
+OTHER_FILES = [".gitignore", "checkpoints/.baftd-store", "keys/store.json"]
 SETTINGS_OF_0_6_0 = """\
 redis = "redis://127.0.0.1:1"
 redis_password_file = "DIRECTORY/redis-password"
@@ -151,7 +152,7 @@ def test_secrets_are_private_and_the_next_commands_are_printed(cli):
         code, out, _ = cli("init")
     finally:
         os.umask(umask)
-    assert (code, sorted(contents())) == (0, sorted([*FILES, ".gitignore"]))
+    assert (code, sorted(contents())) == (0, sorted([*FILES, *OTHER_FILES]))
     modes = [stat.S_IMODE(os.stat(name).st_mode) for name in [*FILES, "keys", "redis-data"]]
     assert modes == [0o644, 0o600, 0o600, 0o644, 0o600, 0o600, 0o644, 0o700, 0o700]
     assert "redis-server redis.conf" in out
@@ -202,7 +203,7 @@ def test_a_run_that_loses_a_race_keeps_the_files_of_the_winner(cli, monkeypatch,
         if os.path.relpath(target) == name:
             monkeypatch.setattr(os, "link", link)
             assert cli("init")[0] == 0
-            winner.update({file: Path(file).read_bytes() for file in [*FILES, ".gitignore"]})
+            winner.update({file: Path(file).read_bytes() for file in [*FILES, *OTHER_FILES]})
         link(source, target)
 
     monkeypatch.setattr(os, "link", link_after_another_run)

@@ -88,7 +88,8 @@ def test_start_status_stop(shell: Shell) -> None:
 
     again = shell("start", durable_dir=str(shell.dirs.durable))
     assert (again.returncode, again.stdout) == (0, f"baftd is already running on node-a (pid {pid}).\n")
-    other = shell("start")
+    assert shell("start").returncode == 0
+    other = shell("start", durable_dir="off")
     assert other.returncode == 5
     assert "durable_dir" in other.stderr
 
@@ -311,7 +312,7 @@ def test_doctor_knows_the_daemon(daemon: Daemon) -> None:
     done = Shell(daemon.dirs)("doctor", "--json", memory_retention="5 min", exit_wait="7 s")
     found = {finding["name"]: finding for finding in json.loads(done.stdout)["findings"]}
     finding_text = found["daemon settings"]["text"]
-    assert f"durable_dir is {daemon.dirs.durable} in the daemon, off here" in finding_text
+    assert f"durable_dir is {daemon.dirs.durable} in the daemon, auto here" in finding_text
     assert "memory_retention is " in finding_text
     assert "exit_wait" not in finding_text, "that is for training processes"
 

@@ -316,11 +316,11 @@ def test_start_says_when_the_durable_directory_cannot_be_used(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = Settings(durable_dir=tmp_path)
-    startup._warn_if_durable_unusable(settings)
+    startup._check_durable_tier(settings)
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(os, "access", lambda *_: False)
     for directory in (Path("/proc/sys"), tmp_path / "not" / "there"):
-        startup._warn_if_durable_unusable(replace(settings, durable_dir=directory))
+        startup._check_durable_tier(replace(settings, durable_dir=directory))
         stderr = capsys.readouterr().err
         assert str(directory) in stderr
         assert "stay in memory" in stderr

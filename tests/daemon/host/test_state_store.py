@@ -13,6 +13,7 @@ from baftd.daemon.runtime import state_store
 from baftd.daemon.runtime.state_store import StateStore
 from baftd.errors import Degraded
 from baftd.memory.journal import FileOps, read_journal
+from baftd.settings import Settings
 from baftd.system.mounts import DependencyChanged
 from scripts.harness.daemon import wait_until
 
@@ -97,8 +98,9 @@ def test_nothing_is_written_to_the_directory_of_another_node(store):
 def test_version_1_of_the_durable_record_detects_a_missing_mount(store, tmp_path):
     durable = tmp_path / "mount/checkpoints"
     record = f'{{"version":1,"path":"{durable}","store":"{"a" * 32}","mount_point":"{durable.parent}"}}'
-    store.put(store.path / ".durable.json", record.encode())
-    guard = load_guard(str(durable), "a", store, lambda: False)
+    store.path.mkdir(exist_ok=True)
+    (store.path / ".durable.json").write_text(record)
+    guard = load_guard(Settings(durable_dir=durable, node="a"), store, lambda: False)
     for access in ("read", "write", "probe"):
         with pytest.raises(DependencyChanged, match=r"is not mounted.*delete .*\.durable\.json"):
             guard.check(access=access)

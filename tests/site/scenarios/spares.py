@@ -109,7 +109,7 @@ _drain_scenario(
 )
 
 
-@scenario(**PAIR, steps=25, settings=RARELY | {"durable_dir": ""}, full=True)
+@scenario(**PAIR, steps=25, settings=RARELY | {"durable_dir": "off"}, full=True)
 def drain_without_a_durable_tier(site):
     first, _, spare = _start(site)
     _drain(site, first, spare)

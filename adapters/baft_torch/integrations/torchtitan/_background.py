@@ -58,8 +58,6 @@ class BackgroundManager(BaftCheckpointManager):
         initial_step = 0 if self.load_only else self._step
         if ckpt.outcome == "saved_by_dcp" or initial_step > ckpt.steps:
             ckpt = self._attach(lambda _: False, initial_step=initial_step)
-        if not ckpt.has_durable_tier:
-            self._warn_not_durable()
         if not self.load_only and hasattr(validator := self._validator_class(), "should_validate"):
             self._end_steps_after(validator)
         return bool(loaded)

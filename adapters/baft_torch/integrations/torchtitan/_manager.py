@@ -91,14 +91,7 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
     def _connect(self, requested: int = -1) -> CheckpointStore:
         if self._store is None:
             self._store = _SteppingStore(self._job, self._folder_step(requested), self._limit)
-            if not self._store.has_durable_tier:
-                self._warn_not_durable()
         return self._store
-
-    def _warn_not_durable(self) -> None:
-        self._log.warning(
-            "no_durable_tier", why="periodic checkpoints are kept only in memory", hint="Set durable_dir in baftd.toml."
-        )
 
     def load(self, step: int = -1) -> bool:
         """Load `step`, or else the newest checkpoint in baftd or the folder. Return whether there was one."""
