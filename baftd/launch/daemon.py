@@ -93,9 +93,12 @@ def check_placement(settings: Settings, status: StatusReply, names: Sequence[str
         if name in names and requested != actual
     ]
     if differences:
+        hint = "Run `baftd stop`, then start it again to apply the new settings."
+        if status.durable_dir and any(difference.startswith("durable_") for difference in differences):
+            hint += " A node has one durable tier, so name none to share it with the other jobs."
         raise Degraded(
             f"baftd is already running on {status.node} (pid {status.pid}), but with {', '.join(differences)}.",
-            hint="Run `baftd stop`, then start it again to apply the new settings.",
+            hint=hint,
         )
 
 

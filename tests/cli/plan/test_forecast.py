@@ -61,7 +61,7 @@ def test_the_bytes_per_step_also_limit_replication(cli):
 
 
 def test_without_replicas_the_durable_tier_bounds_the_loss(cli):
-    found = forecast(cli, *JOB, "--redundancy=none")
+    found = forecast(cli, *JOB, "--redundancy=none", "--no-durable")
     assert found["at_risk_seconds"] is found["final_save_seconds"] is found["replication_seconds"] is None
     assert 300 < forecast(cli, *JOB, "--redundancy=none", "--durable")["at_risk_seconds"] < 900
 

@@ -73,7 +73,7 @@ def test_the_table(cli: Cli, declared: Path) -> None:
 def test_replicas_where_each_lies_on_a_node_of_its_own(cli: Cli, declared: Path) -> None:
     # Ranks 0 and 1 hold the same: on nodes of their own, each node's loss leaves the other.
     given = ("plan", "--layout", str(declared), "--ranks-per-node", "1", "--redundancy", "replicas")
-    code, found = cli.json(*given, "--lose", "3")
+    code, found = cli.json(*given, "--lose", "3", "--no-durable")
     assert code == 0
     assert found["redundancy"]["mode"] == "replicas"
     assert "\ncommit plan: 3 parts for the tensors, 4 for the ranks' auxiliary state\n" in cli(*given)[1]
@@ -107,7 +107,7 @@ def test_windows_and_network_that_do_not_hold_a_step(cli: Cli, declared: Path) -
 
 
 def test_memory_that_is_not_there_is_refused_with_the_number(cli: Cli, declared: Path) -> None:
-    given = ("plan", "--layout", str(declared), "--ranks-per-node", "2", "--redundancy", "peer")
+    given = ("plan", "--layout", str(declared), "--ranks-per-node", "2", "--redundancy", "peer", "--no-durable")
     code, out, _ = cli(*given, "--node-memory", "20 MiB")
     assert code == 5
     [needed] = re.findall("warning: the replicas do not fit, .* costs all training. .* at least (.*) per node", out)
@@ -190,7 +190,7 @@ def test_the_fullest_of_nodes_is_what_counts(cli: Cli, declared: Path) -> None:
 def test_the_first_three_sets_are_named(cli: Cli, tmp_path: Path, world: int, words: str) -> None:
     path = tmp_path / "job.json"
     path.write_text(json.dumps({"world": world, "tensors": [{"name": "w", "shape": [world], "dtype": "F32"}]}))
-    given = ("--ranks-per-node", "1", "--redundancy", "parity", "--group", "2")
+    given = ("--ranks-per-node", "1", "--redundancy", "parity", "--group", "2", "--no-durable")
     _, out, _ = cli("plan", "--layout", str(path), *given)
     assert f"\n  {words}: in-memory checkpoint lost; nothing remains" in out
 
@@ -235,7 +235,7 @@ def test_a_bidirectional_pipeline_is_one_row_for_each_pair_of_stages(cli: Cli, t
 
 def test_losses_of_three_nodes_are_named(cli: Cli) -> None:
     given = ("plan", "--preset", "llama-2-7b", "--dp", "6", "--ranks-per-node", "1", "--copies", "2")
-    code, out, _ = cli(*given, "--lose", "3")
+    code, out, _ = cli(*given, "--lose", "3", "--no-durable")
     assert code == 0
     assert "  any 2 nodes: recoverable from replicas on other nodes" in out
     assert re.search(
@@ -244,7 +244,7 @@ def test_losses_of_three_nodes_are_named(cli: Cli) -> None:
 
 
 def test_one_node_survives_nothing_and_says_so(cli: Cli, declared: Path) -> None:
-    code, out, _ = cli("plan", "--layout", str(declared))
+    code, out, _ = cli("plan", "--layout", str(declared), "--no-durable")
     assert code == 0
     assert "redundancy: auto: there is only one node, and every rank saves all it holds\n" in out
     assert "  the node: in-memory checkpoint lost; nothing remains, because there is no durable tier" in out
