@@ -5,4 +5,4 @@ change to what running processes exchange takes the next number. Stored data has
 readable. `baftd.wire.stopping` has the little that all protocols have in common.
 """
 
-PROTOCOL = 4
+PROTOCOL = 5

@@ -156,7 +156,7 @@ class Shutdown:
         """Return False if the user has turned the durable tier off."""
         if (plan := self.handshake.plan or self.runner.state.late_plan) is not None:
             return plan.durable
-        return bool(self.settings.durable_place) or self.settings.origin("durable_dir") == "default"
+        return not self.settings.is_tier_off
 
     def _is_left_to_daemon(self, reason: str) -> bool:
         """Return whether a job that has not finished can expect its daemon to make the last step durable."""

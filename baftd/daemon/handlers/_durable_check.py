@@ -23,7 +23,6 @@ from baftd.errors import BaftError, NoRoom
 from baftd.storage.base.interface import Tier
 from baftd.storage.base.os_errors import StoreRefused, translating_os_errors
 from baftd.storage.filesystem.tier import DirectoryTier
-from baftd.storage.io.file_ops import OsFiles
 from baftd.wire.messages._durable_check import CheckDurable, DurableChecked
 from baftd.wire.messages.nodes.durable import ShardSizeReply, ShardSizeRequest
 
@@ -64,6 +63,8 @@ async def _check(job: LocalJob, tier: Tier, token: FencingToken, *, is_first_ran
     if not isinstance(tier, DirectoryTier):  # a bucket has no size
         return DurableChecked()
     store, free = await query(_probe, tier)
+    if free is None:
+        return DurableChecked()
     sharers = await _shard_bytes_of_sharers(job, token, store) if is_first_rank else 0
     size = local_shard_bytes(job, token) + sharers
     # The last checkpoint is deleted only once the next is complete. An incremental one may add next to nothing.
@@ -75,18 +76,18 @@ async def _check(job: LocalJob, tier: Tier, token: FencingToken, *, is_first_ran
     where = f" on node {context.node}" if context.coordinator.is_multi_node else ""
     problem = (
         f"its durable tier is too small. A checkpoint takes at least {format_bytes(size)} in {tier.root}{where}, and "
-        f"replacing one needs {format_bytes(needed, rounding='up')}, but {format_bytes(free, rounding='down')} is "
+        f"replacing one needs {format_bytes(needed, rounding='up')}, but {format_bytes(max(free, 0), rounding='down')} is "
         "available. Free space there, or set another durable_dir."
     )
     return DurableChecked(problem[:4000], is_local=not sharers)
 
 
-def _probe(tier: DirectoryTier) -> tuple[str, int]:
-    """Write to the directory, and return its ID in a cluster and its free bytes. Blocks."""
+def _probe(tier: DirectoryTier) -> tuple[str, int | None]:
+    """Write to the directory, and return its ID in a cluster and its free bytes, if known. Blocks."""
     store = tier.identity()
     with translating_os_errors("a test write", tier.root):
         probe_write(tier.root)
-        return store, OsFiles().free_bytes(tier.root)
+    return store, tier.free_bytes()
 
 
 async def _shard_bytes_of_sharers(job: LocalJob, token: FencingToken, store: str) -> int:
