@@ -7,7 +7,7 @@
     baftd export --job J --to DIR --format mindspore     one file per rank for load_checkpoint
     baftd export --job J --to DIR --format archive       quantized tables, for baftd import
 
-The job is not changed. Without a daemon, pass --durable-dir or --durable-url. If a newer step may
+The job is not changed. Without a daemon, the durable tier is read directly. If a newer step may
 then be in memory, the command fails unless --step or --label selects a checkpoint.
 """
 

@@ -19,7 +19,7 @@ __all__ = ["check_not_missing", "initialized_store", "missing_store_hint", "reco
 
 def record_path(settings: Settings) -> Path:
     """Return the file in which `baftd init` records the store."""
-    return settings.keys / "store.json"
+    return settings.keys / "durable.json"
 
 
 def missing_store_hint(settings: Settings) -> str:

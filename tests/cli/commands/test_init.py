@@ -21,7 +21,7 @@ from scripts.harness.daemon import wait_until
 from scripts.harness.redis_server import free_port, needs_server
 
 FILES = ["baftd.toml", "redis-password", "redis-key.pem", "redis-ca.pem", "redis.conf", "keys/node.key", "keys/allowed"]
-OTHER_FILES = [".gitignore", "checkpoints/.baftd-store", "keys/store.json"]
+OTHER_FILES = [".gitignore", "checkpoints/.baftd-store", "keys/durable.json"]
 SETTINGS_OF_0_6_0 = """\
 redis = "redis://127.0.0.1:1"
 redis_password_file = "DIRECTORY/redis-password"
