@@ -641,6 +641,20 @@ def test_forget_removes_the_job_and_its_history(stage: Stage) -> None:
     run(scenario())
 
 
+def test_a_new_job_does_not_meet_the_shards_of_a_forgotten_one(stage: Stage) -> None:
+    async def scenario() -> None:
+        coordinator = await stage.open()
+        for content in (b"first", b"second"):
+            token = await begin(coordinator, "a" * 32, 2)
+            answer = await send_report(coordinator, report(stage, token, 0, 6, 2, content=content))
+            assert answer.verdict is Verdict.PENDING
+            await begin(coordinator, "b" * 32, 2, fresh=True)
+            await coordinator.forget("gpt")
+        await coordinator.close()
+
+    run(scenario())
+
+
 def test_a_reply_identifies_its_report_and_an_unjoined_node_gets_unknown(stage: Stage) -> None:
     async def scenario() -> None:
         coordinator = await stage.open()

@@ -290,11 +290,14 @@ function command.write()
   put('changed_epoch', is_one_epoch and state.lineage .. ' ' .. first or nil)
   put('durable', args.durable or state.durable)
   put('finished', args.finished or state.finished)
-  local before = state.epoch .. '.' .. (state.incarnation or '')
+  local is_new_epoch = tostring(args.head.epoch) ~= state.epoch or args.head.incarnation ~= state.incarnation
+  if is_new_epoch then
+    drop_open_steps() -- Their keys are named after the previous epoch.
+  end
   for _, name in ipairs({ 'epoch', 'incarnation', 'world', 'parent', 'saved' }) do
     put(name, args.head[name])
   end
-  if state.epoch .. '.' .. (state.incarnation or '') ~= before then
+  if is_new_epoch then
     reset_epoch()
   elseif args.unbegun then
     call('UNLINK', key('loaded'), key('brought'))
@@ -348,9 +351,7 @@ function command.release()
 end
 
 if ARGV[1] == 'forget' then
-  for step in pairs(steps()) do
-    drop_step(step)
-  end
+  drop_open_steps()
   for _, name in ipairs({
     'state', 'history', 'nodes', 'seats', 'ranks', 'standings', 'steps', 'committed', 'loaded', 'brought', 'copied',
     'written:' .. (state.pending or ''), 'finishing', 'proposals', 'news', 'lead',

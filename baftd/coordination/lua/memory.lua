@@ -294,6 +294,7 @@ local function on_memory_report(report, rank_progress)
   end
   local entry = steps()[step]
   if not entry then
+    drop_step(step) -- State that 0.6.0 has stored can have this step's keys from a removed job of the same name.
     entry = { parts = 0, plan = job_plan(report.plan), first = report.rank }
     open[step], open_dirty[step] = entry, true
     touch()

@@ -137,6 +137,12 @@ local function drop_step(step)
   steps()[step], open_dirty[step] = nil, true
 end
 
+local function drop_open_steps()
+  for step in pairs(steps()) do
+    drop_step(step)
+  end
+end
+
 -- Output for other daemons. `touch` marks the view as changed, `publish` sends it now, and `emit` adds an event.
 
 local events, touched, published = {}, false, false

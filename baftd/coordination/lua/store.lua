@@ -4,9 +4,7 @@
 -- Discard the state of the previous epoch. An unfinished durable write or request becomes a request in the new one.
 local function reset_epoch()
   local is_owed = state.pending or state.wanted or state.wanted_older
-  for step in pairs(steps()) do
-    drop_step(step)
-  end
+  drop_open_steps()
   if state.pending then
     call('UNLINK', key('written:' .. state.pending))
   end
