@@ -83,7 +83,7 @@ from baftd.memory.journal import FileOps
 from baftd.memory.manifest import node_identity
 from baftd.memory.ownership import JobLocks
 from baftd.settings import Settings
-from baftd.settings.durable_tier import select_durable_tier
+from baftd.settings.durable_tier import check_tier_can_be_recorded, select_durable_tier
 from baftd.settings.state_dir import node_state_dir
 from baftd.storage.base.interface import Tier
 from baftd.storage.base.limiter import TokenBucket
@@ -205,6 +205,7 @@ class Service:
     async def _start_up(self, server: Server) -> None:
         if self.state is None:
             self.settings = await asyncio.to_thread(select_durable_tier, self._given_settings, writes=True)
+            await asyncio.to_thread(check_tier_can_be_recorded, self.settings)
         settings, hooks = self.settings, self.hooks
         asyncio.get_running_loop().set_exception_handler(self._on_unhandled_exception)
         if settings.http_listen:  # first, so that a port in use changes nothing and probes work during a slow startup

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import msgspec
 
-from baftd.deadline import call_with_deadline, reporting_unreadable
-from baftd.errors import UsageError
+from baftd.deadline import call_with_deadline, probe_write, reporting_unreadable
+from baftd.errors import Degraded, UsageError
 from baftd.settings.state_dir import node_state_dir
 from baftd.settings.table import Settings
 from baftd.system.mounts import mount_of
 from baftd.telemetry import get_logger
 
-__all__ = ["RECORD_FILE", "TierRecord", "read_record", "select_durable_tier"]
+__all__ = ["RECORD_FILE", "TierRecord", "check_tier_can_be_recorded", "read_record", "select_durable_tier"]
 
 RECORD_FILE = ".durable.json"
 """The name of the `TierRecord` in a node's state directory."""
@@ -63,21 +63,50 @@ def select_durable_tier(settings: Settings, *, writes: bool = False) -> Settings
 
     Raises:
         Degraded: `state_dir` is hung or fails.
-        UsageError: `writes` is set, and the default directory would not survive a reboot.
+        UsageError: `writes` is set, and the last directory is gone or the default one would not survive a reboot.
     """
     if not settings.is_tier_automatic:
         return settings
-    path = node_state_dir(settings) / RECORD_FILE
-    with reporting_unreadable("state_dir", settings.state_dir):
-        last = call_with_deadline(settings.state_dir, lambda: read_record(path))
+    last = _last_tier(settings)
     if last is not None and "://" in last.path:
         if settings.origin("durable_url") == "default":  # otherwise it was turned off
             return replace(settings, durable_url=last.path, durable_endpoint=settings.durable_endpoint or last.endpoint)
-    elif last is not None and Path(last.path) != settings.default_durable_dir and not _was_deleted(last):
+    elif last is not None and Path(last.path) != settings.default_durable_dir:
+        if writes and _was_deleted(last):
+            raise UsageError(
+                f"the durable tier that this node used last, {last.path}, no longer exists.",
+                hint="If it was moved, pass --durable-dir with its new path. If you have deleted it, pass "
+                f"--durable-dir {settings.default_durable_dir} once to return to the default.",
+            )
         return replace(settings, durable_dir=Path(last.path))
     if writes:
         _require_disk(settings)
     return replace(settings, durable_dir=settings.default_durable_dir)
+
+
+def check_tier_can_be_recorded(settings: Settings) -> None:
+    """Raise `Degraded` if the record names another tier and cannot be replaced. Blocks, but not indefinitely.
+
+    A later daemon without the flag would return to that tier, and its jobs to older steps.
+    """
+    last = _last_tier(settings)
+    if last is None or settings.durable_place in ("", last.path):
+        return
+    directory = node_state_dir(settings)
+    try:
+        call_with_deadline(settings.state_dir, lambda: probe_write(directory))
+    except OSError as error:
+        raise Degraded(
+            f"the change of the durable tier from {last.path} to {settings.durable_place} cannot be recorded in "
+            f"state_dir {settings.state_dir}: {error.strerror}.",
+            hint="Make that directory writable, with a few MB free, and try again. Checkpoints in memory are kept.",
+        ) from error
+
+
+def _last_tier(settings: Settings) -> TierRecord | None:
+    path = node_state_dir(settings) / RECORD_FILE
+    with reporting_unreadable("state_dir", settings.state_dir):
+        return call_with_deadline(settings.state_dir, lambda: read_record(path))
 
 
 def _was_deleted(last: TierRecord) -> bool:

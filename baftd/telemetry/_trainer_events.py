@@ -488,7 +488,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "unsaved_exit": Entry(
             "The script has done all its work, but [its last step is not durable](run.md#a-lost-last-step).",
-            "Keep what the script has exported. Fix the cause that was logged earlier, and run `baftd save`.",
+            "Keep what the script has exported. Fix the cause that was logged earlier, and launch the job again.",
             lead="the last step is not durable, so the exit status is {status}",
             logs_remedy=True,
         ),

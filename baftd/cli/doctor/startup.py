@@ -31,8 +31,8 @@ def _check_durable_tier(settings: Settings) -> bool:
         reason = finding.text.rpartition(f"{location}: ")[2].rstrip(".")
         print_stderr(
             f"the durable tier in {location} cannot be used ({reason}). Until this is fixed, checkpoints stay in "
-            f"memory, and a job whose only checkpoint is in that tier cannot start. Neither can a new job, unless it "
-            f"calls resume(fresh=True). {finding.advice}".rstrip()
+            f"memory, and a job whose only checkpoint is in that tier cannot start. Neither can a new job. "
+            f"{finding.advice}".rstrip()
         )
     return finding.state != "fail"
 

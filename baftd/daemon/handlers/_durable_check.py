@@ -74,9 +74,10 @@ async def _check(job: LocalJob, tier: Tier, token: FencingToken, *, is_first_ran
     if needed <= free:
         return DurableChecked()
     where = f" on node {context.node}" if context.coordinator.is_multi_node else ""
+    available = format_bytes(max(free, 0), rounding="down")
     problem = (
         f"its durable tier is too small. A checkpoint takes at least {format_bytes(size)} in {tier.root}{where}, and "
-        f"replacing one needs {format_bytes(needed, rounding='up')}, but {format_bytes(max(free, 0), rounding='down')} is "
+        f"replacing one needs {format_bytes(needed, rounding='up')}, but {available} is "
         "available. Free space there, or set another durable_dir."
     )
     return DurableChecked(problem[:4000], is_local=not sharers)

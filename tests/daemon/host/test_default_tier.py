@@ -1,5 +1,6 @@
 """Which durable tier a daemon and the commands use when the settings name none."""
 
+import asyncio
 import errno
 import shutil
 import subprocess
@@ -12,8 +13,9 @@ import pytest
 
 from baft_client import attach_arrays
 from baftd.cli.doctor.durable_tier import check_disk_loss
-from baftd.errors import BaftError, Degraded, NoRoom
-from baftd.settings.durable_tier import RECORD_FILE, TierRecord, select_durable_tier
+from baftd.daemon.service import Service
+from baftd.errors import BaftError, Degraded, NoRoom, UsageError
+from baftd.settings.durable_tier import RECORD_FILE, TierRecord, check_tier_can_be_recorded, select_durable_tier
 from baftd.storage.factory import open_tier
 from baftd.storage.io.file_ops import OsFiles
 from baftd.system.mounts import mount_of
@@ -83,12 +85,29 @@ def test_a_dropped_flag_keeps_the_tier(run_dirs, cli, setting):
         assert daemon.status().durable_dir == place
 
 
-def test_only_a_deleted_directory_is_forgotten(run_dirs):
+def test_a_missing_directory_is_not_forgotten(run_dirs):
     gone, settings = run_dirs.base / "gone", run_dirs.settings()
     remember(run_dirs, TierRecord(1, str(gone), "ab" * 16, str(gone)))
-    assert select_durable_tier(settings).durable_dir == gone, "it is only not mounted"
+    assert select_durable_tier(settings, writes=True).durable_dir == gone, "it is only not mounted"
     remember(run_dirs, TierRecord(1, str(gone), "ab" * 16, mount_of(gone).point))
-    assert select_durable_tier(settings).durable_dir == run_dirs.state / ".checkpoints"
+    assert select_durable_tier(settings).durable_dir == gone
+    with pytest.raises(UsageError, match=f"{gone}, no longer exists") as raised:
+        select_durable_tier(settings, writes=True)
+    assert f"--durable-dir {settings.default_durable_dir}" in raised.value.hint
+
+
+def test_another_tier_is_refused_if_it_cannot_be_remembered(run_dirs, monkeypatch):
+    def fail(directory):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("baftd.settings.durable_tier.probe_write", fail)
+    settings = run_dirs.settings(durable_dir=str(run_dirs.durable))
+    remember(run_dirs, TierRecord(1, str(run_dirs.durable), "ab" * 16, "/"))
+    check_tier_can_be_recorded(settings)
+    remember(run_dirs, TierRecord(1, str(settings.default_durable_dir), "ab" * 16, "/"))
+    check_tier_can_be_recorded(run_dirs.settings(durable_dir="off"))
+    with pytest.raises(Degraded, match="No space left"):
+        asyncio.run(asyncio.wait_for(Service(settings).serve(), 10))
 
 
 def test_an_object_store_is_remembered_with_its_endpoint_unless_it_is_turned_off(run_dirs):
