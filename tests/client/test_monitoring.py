@@ -116,6 +116,7 @@ def expect_strict_failure(run: Run, match: str) -> None:
 
 def test_repeated_durable_failures_are_reported_until_a_write_succeeds(daemon: Daemon) -> None:
     directory, moved = daemon.dirs.durable / "job", daemon.dirs.base / "moved"
+    daemon.dirs.more |= {"accept": "durable_unusable"}
     with started(daemon.dirs, strict=True) as run:
         directory.rename(moved)
         directory.touch()

@@ -19,6 +19,7 @@ DEVELOPER_PAGES = {"architecture.md", "benchmarks.md", "contributing.md", "forma
 HISTORY_PAGES = {"upgrades.md"}
 """They may name what a release has removed."""
 FILE_NAMES = {"baftd.log", "baftd.service", "baftd.sock", "baftd.toml"}
+HOST_NAMES = {"baftd.svc"}
 ADAPTER_BASE = "LoopCheckpointer"
 CONTEXT_METHODS = {"__enter__", "__exit__"}
 
@@ -48,7 +49,7 @@ class Manual:
     def paths(self) -> set[str]:
         """Return the exports that the reference lists, and the paths that the guides spell out, import or run."""
         paths = self._referenced | set(self.modules)
-        paths |= set(self.findall(r"\bbaft(?:d|_[a-z]+)(?:\.\w+)+")) - FILE_NAMES
+        paths |= set(self.findall(r"\bbaft(?:d|_[a-z]+)(?:\.\w+)+")) - FILE_NAMES - HOST_NAMES
         paths |= {f"{package}.__main__" for package in self.findall(r"python -m (baft[\w.]+)")}
         for module, names in self.findall(r"from (baft[\w.]+) import (\w+(?:, \w+)*)"):
             paths |= {f"{module}.{name}" for name in names.split(", ")}

@@ -22,6 +22,7 @@ def test_a_job_that_has_run_again_during_its_expiry_keeps_its_memory(monkeypatch
     reclaimer = SimpleNamespace(
         reclaim=None,
         evict=None,
+        releasable_bytes=None,
         is_active=lambda name: False,
         in_use=lambda name: False,
         reason_to_keep=fail_to_persist,

@@ -103,6 +103,7 @@ FIELDS: dict[str, dict[str, Any]] = {
     "delegated_keep": {"checkpoint": (1, 3)},
     "delegated_shed": {"checkpoint": (1, 3), "token": TOKEN},
     "delegated_parent_write": {},
+    "shard_size_request": {"token": TOKEN},
 }
 """What each request about a job needs; one that is new must be tried here as well."""
 FIELDS["commit_fork"] = {"manifest": FinalizeRequest(node="node-x", job="copy", **FIELDS["name_checkpoint"])}

@@ -45,7 +45,8 @@ class Node:
         self.bulk_blocked = False
         """Whether a firewall refuses connections to its bulk port."""
         flags = {f"{kind}_dir": str(site.root / name / kind) for kind in ("run", "state", "shm", "keys")}
-        flags |= {"node": name, "durable_dir": str(site.root / "durable"), **site.spec.settings}
+        disk = site.root / name if site.spec.local_disks else site.root
+        flags |= {"node": name, "durable_dir": str(disk / "durable"), **site.spec.settings}
         if not site.spec.encrypted:
             flags["bulk_tls"] = "false"
         flags |= site.spec.node_settings.get(name, {})
@@ -279,4 +280,7 @@ class Site:
         for node in list(self.nodes):
             self.lose(node)
         if settings.durable_place:
+            if self.spec.local_disks:  # The manual reads such checkpoints from one directory too.
+                for directory in sorted(set(self.root.glob("*/durable")) - {settings.durable_dir}):
+                    shutil.copytree(directory / JOB, settings.durable_dir / JOB, dirs_exist_ok=True)
             self.oracle.check_durable_tier(settings)

@@ -74,6 +74,8 @@ class Spec:
     rates: Rates = field(default_factory=Rates)
     devices_share_memory: bool = False
     """Whether `node_memory` also limits the devices' copies. Otherwise it limits what the host's threads move."""
+    local_disks: bool = False
+    """Whether each node has its own durable directory."""
     encrypted: bool = True
     """Whether `bulk_tls` keeps its default, which limits the streams of a node."""
     settings: dict[str, str] = field(default_factory=dict)

@@ -1,6 +1,5 @@
 """Which restores are rollbacks, and which of the script's checkpoints they abandon."""
 
-import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -107,18 +106,13 @@ def test_no_file_wins_if_a_fenced_rank_may_have_written_it(job, is_old_rank_trai
     offer = SimpleNamespace(choice="rolled_back", own_step=12, initial_step=0)
     new_rank = SimpleNamespace(rank=0, resume=offer, attempt_id=job.history.token.incarnation, is_training=True)
     old_rank = SimpleNamespace(attempt_id="f" * 32, is_training=is_old_rank_training)
-
-    async def annotate(epoch):
-        job.history.merge([epoch])
-
     local_job = SimpleNamespace(
         name="gpt",
         machine=SimpleNamespace(history=job.history),
         clients=SimpleNamespace(
             of_attempt=lambda name, attempt_id: [new_rank], of_job=lambda name: [old_rank, new_rank]
         ),
-        context=SimpleNamespace(tasks=SimpleNamespace(start=lambda work, name: asyncio.run(work))),
-        annotate=annotate,
+        annotations=SimpleNamespace(add=lambda epoch: job.history.merge([epoch])),
     )
     record_own_checkpoints(local_job)
     job.restore((3, 8), reached=14)

@@ -6,7 +6,7 @@
 from functools import partial
 
 from tests.site.registry import SCENARIOS
-from tests.site.scenarios import delegates, equality, racks, restores
+from tests.site.scenarios import delegates, equality, racks, restores, retention
 from tests.site.system import replace
 
 REPEATED = {
@@ -17,6 +17,7 @@ REPEATED = {
     equality.samples_of_deduplicated_weights_differ: {"EvidenceRequest", "GatherRequest"},
     racks.rack_with_parity_is_lost: {"RebuildRequest"},
     restores.save_begins_before_the_loss_is_known: {"DelegatedFlush", "PersistAfterLoss"},
+    retention.fullest_disk_decides_for_all: {"DelegatedShed"},
 }  # fmt: skip
 """The requests that must occur in each."""
 

@@ -1,6 +1,9 @@
 """Unattended jobs whose weights turn NaN, or whose replicas begin to differ."""
 
+import signal
+
 from tests.site.hardware import Rates
+from tests.site.kernel import Process
 from tests.site.registry import scenario
 from tests.site.scenarios.membership import SMALL, printed, statuses
 from tests.site.spec import JOB, UNATTENDED
@@ -140,9 +143,15 @@ def daemon_stalls_as_a_diverged_job_exits(site):
 
 @scenario(nodes=[1], **FLOATS, steps=40)
 def daemon_stalls_as_a_diverged_job_is_terminated(site):
+    signals = []
+
+    def send_signal(process, number, real=Process.send_signal):
+        signals.append(number)
+        real(process, number)
+
+    replace(Process, send_signal=send_signal)
     site.inject("nan", every=3, once=True)
-    site.wait_until(lambda: printed(site, site.nodes[0], "is non-finite"), "the divergence")
-    site.sleep(14)  # the run is ending the attempt
+    site.wait_until(lambda: signal.SIGTERM in signals, "the run's signal to the ranks")
     site.pause(100, site.nodes[0].daemon)  # longer than the run waits for the ranks and then for an answer
     assert (statuses(site), site.attempt) == ([0], 2)
     assert printed(site, site.nodes[0], "cannot tell whether the attempt made progress")

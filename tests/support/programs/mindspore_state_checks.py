@@ -198,7 +198,7 @@ def check_parameters_that_change_during_training() -> None:
 def check_a_failed_walk_never_commits() -> None:
     """Skip every step while a new parameter cannot be registered, then save all of it."""
     net = network()
-    with resumed(net, []) as ckpt:
+    with mock.patch.dict(os.environ, BAFTD_ACCEPT="state_not_savable"), resumed(net, []) as ckpt:
         ckpt.step()
         net.added = parameter(5, "added")
         with mock.patch.object(net.added, "_data_ptr", return_value=0):
