@@ -1,5 +1,6 @@
 """The site as a scenario sees it: nodes with real daemons, the faults that can strike them, and ways to wait."""
 
+import os
 import shutil
 import signal
 from functools import partial
@@ -280,7 +281,15 @@ class Site:
         for node in list(self.nodes):
             self.lose(node)
         if settings.durable_place:
-            if self.spec.local_disks:  # The manual reads such checkpoints from one directory too.
-                for directory in sorted(set(self.root.glob("*/durable")) - {settings.durable_dir}):
-                    shutil.copytree(directory / JOB, settings.durable_dir / JOB, dirs_exist_ok=True)
+            if self.spec.local_disks:
+                self._gather_disks(settings.durable_dir)
             self.oracle.check_durable_tier(settings)
+
+    def _gather_disks(self, target):
+        """Move all nodes' checkpoints to `target`, except those whose removal the power loss has interrupted."""
+        removed = {f"step-{event.fields['step']}.e{event.fields['epoch']}" for event in self.log.find("removed")}
+        for disk in sorted(set(self.root.glob("*/durable")) - {target}):
+            shutil.copytree(disk / JOB, target / JOB, copy_function=os.replace, dirs_exist_ok=True)
+        for path in (target / JOB).iterdir():
+            if path.name in removed:
+                shutil.rmtree(path)
