@@ -18,7 +18,8 @@ TORCH_JOB = str(ROOT / "tests/support/programs/unsaved_torch_job.py")
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
 DIFFERING_RANKS = [*TORCHRUN, "--nproc-per-node=2", TORCH_JOB, "differs"]
 ARRAY_JOB = """
-import sys, numpy, baft_client
+import os, sys, numpy, baft_client
+os.environ["BAFTD_ACCEPT"] = "state_not_savable"  # train on, like a job that is past its first steps
 quirk, weights, extra = sys.argv[1], numpy.zeros(64), {}
 with baft_client.attach_arrays("demo", {"w": weights}, extra=lambda: extra, load_extra=extra.update) as ckpt:
     for step in range(ckpt.resume() + 1, 8):
