@@ -24,7 +24,9 @@ def test_quick_moves_a_shard_between_processes() -> None:
     results = quick("cluster", "--only", "bulk", timeout=60)
     by_name = {figure["name"]: figure for figure in results["figures"]}
     assert by_name["bulk_ratio"]["goal"] == 0.8
-    assert all(figure["value"] > 0 and figure["better"] == "higher" for figure in results["figures"])
+    assert by_name["tls_cpu_ratio"]["goal"] == 1.8
+    assert all(figure["value"] > 0 for figure in results["figures"])
+    assert all(figure["better"] == ("lower" if "cpu" in name else "higher") for name, figure in by_name.items())
     assert any("--quick" in note for note in results["notes"])
 
 
