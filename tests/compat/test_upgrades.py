@@ -32,6 +32,14 @@ def current() -> Iterator[Zygote]:
         yield running
 
 
+@pytest.fixture(autouse=True)
+def only_settings_of_every_release(monkeypatch):
+    def environ(dirs, real=RunDirs.environ, **settings):
+        return {name: value for name, value in real(dirs, **settings).items() if name != "BAFTD_LAUNCH_CALLBACK"}
+
+    monkeypatch.setattr(RunDirs, "environ", environ)
+
+
 def make_cluster(current: Zygote, daemons: list[Zygote], **settings: str) -> Cluster:
     """Return a cluster whose commands are current, with one daemon from each of `daemons`."""
     defaults = {"redundancy": "peer", "durable_every": "1 h", "overhead_budget": "100%"}  # the budget spaces replicas
