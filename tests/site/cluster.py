@@ -18,6 +18,7 @@ from baftd.wire.messages._roster import RosterReply, RosterRequest
 from tests.site import launcher
 from tests.site.failures import ABORTS, ERRORS, OTHER_EFFECTS, Fault
 from tests.site.hardware import Hardware
+from tests.site.impairments import Impairments
 from tests.site.kernel import Process, kernel
 from tests.site.log import Log
 from tests.site.loop import EventLoop
@@ -43,6 +44,8 @@ class Node:
         self.health_problem = ""
         """Why its health check fails."""
         self.check_seconds = 0.5
+        self.clock_offset = 0.0
+        """The seconds by which its wall clock is ahead."""
         self.bulk_blocked = False
         """Whether a firewall refuses connections to its bulk port."""
         flags = {f"{kind}_dir": str(site.root / name / kind) for kind in ("run", "state", "shm", "keys")}
@@ -146,6 +149,7 @@ class Site:
         self.replicas_fit = True
         """Whether `check` expects the job to replicate."""
         self.faults = []
+        self.impair = Impairments(self)
         self.nodes = []
         self._booted = []
 

@@ -4,6 +4,7 @@ A shard has a few tensors of `PIECE` real bytes. Moving at least one piece takes
 headers and auxiliary state are smaller, and take none. The rates are assumptions, not measurements of any machine.
 """
 
+import errno
 import importlib
 import os
 import re
@@ -42,6 +43,7 @@ class Hardware:
 
     def __init__(self, spec):
         self.rates = spec.rates
+        self.storage_fault = None
         self._devices_share_memory = spec.devices_share_memory
         self.gb_per_byte = spec.shard_gb / spec.shard_bytes
         self._busy_until = dict.fromkeys(["memory", "sending", "receiving", "disk"], 0.0)
@@ -72,10 +74,15 @@ class Hardware:
         return nbytes * self.gb_per_byte / self.rates.device_link
 
     def send(self, nbytes, receiver):
-        limits = (nbytes, self.rates.node_network, self.rates.network)
-        kernel.sleep(max(self._reserve("sending", *limits), receiver._reserve("receiving", *limits)))
+        sending = self._reserve("sending", nbytes, self.rates.node_network, self.rates.network)
+        receiving = receiver._reserve("receiving", nbytes, receiver.rates.node_network, self.rates.network)
+        kernel.sleep(max(sending, receiving))
 
     def use_disk(self, nbytes):
+        while self.storage_fault == "hang":
+            kernel.sleep(1)
+        if self.storage_fault == "fail":
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
         kernel.sleep(self._reserve("disk", nbytes, self.rates.node_disk, self.rates.disk))
 
 

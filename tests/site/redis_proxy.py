@@ -52,6 +52,8 @@ class RedisProxy:
         self.running = True
         self.silent_for = set()
         """The names of the nodes whose packets are held up."""
+        self.is_hung = False
+        """Whether the packets of all nodes are held up."""
         self.elsewhere = set()
         """The names of the nodes that reach another database."""
         self._database = 0
@@ -89,6 +91,7 @@ class RedisProxy:
     def reconnect(self):
         """End the silence. Commands that were held up are executed, although their senders may have given up."""
         self.silent_for.clear()
+        self.is_hung = False
         while self._held:
             self.receive(*self._held.pop(0))
         self._serve_blocked()
@@ -106,8 +109,11 @@ class RedisProxy:
             self._execute(("SELECT", database))
             self._database = database
 
+    def _is_silent_for(self, connection):
+        return self.is_hung or connection.node.name in self.silent_for
+
     def receive(self, connection, command):
-        if connection.node.name in self.silent_for:
+        if self._is_silent_for(connection):
             self._held.append((connection, command))
             return
         self._queue.append((connection, command))
@@ -179,14 +185,14 @@ class RedisProxy:
     def _expire(self, connection, read):
         if self._blocked.get(connection) is read:
             del self._blocked[connection]
-            if connection.node.name not in self.silent_for:
+            if not self._is_silent_for(connection):
                 self._answer(connection, read, None)
 
     def _serve_blocked(self):
         fetch = functools.cache(lambda database, read: self._execute(read))
         for connection, read in list(self._blocked.items()):
             self._select(connection)
-            if (entries := fetch(self._database, read)) and connection.node.name not in self.silent_for:
+            if (entries := fetch(self._database, read)) and not self._is_silent_for(connection):
                 del self._blocked[connection]
                 self._answer(connection, read, entries)
 

@@ -52,11 +52,15 @@ def _install_time():
     def now():
         return kernel.now
 
+    def wall_time():
+        node = kernel.process.node if kernel.thread else None
+        return UNIX_EPOCH + kernel.now + (node.clock_offset if node else 0.0)
+
     def cpu_time():
         return kernel.now * 1e-6
 
     replace(time, monotonic=now, perf_counter=now, monotonic_ns=lambda: int(kernel.now * 1e9), sleep=kernel.sleep)
-    replace(time, time=lambda: UNIX_EPOCH + kernel.now, thread_time=cpu_time, process_time=cpu_time)
+    replace(time, time=wall_time, thread_time=cpu_time, process_time=cpu_time)
     replace(time, thread_time_ns=lambda: int(cpu_time() * 1e9), process_time_ns=lambda: int(cpu_time() * 1e9))
     replace(threading, _time=now)
     replace(queue, time=now)

@@ -72,9 +72,12 @@ class Stream(_Socket):
         if not self._is_bulk:
             self._set_bulk(True)
             kernel.sleep(0.01)  # streams that start together see each other
-        hardware = self.process.node.hardware
-        rate = hardware.rates.node_network / max(1, _sending[self.process.node], _receiving[self.peer.process.node])
-        return min(PACKET, int(PACKET_SECONDS * rate / hardware.gb_per_byte) + 1)
+        here, there = self.process.node, self.peer.process.node
+        rate = min(
+            here.hardware.rates.node_network / max(1, _sending[here]),
+            there.hardware.rates.node_network / max(1, _receiving[there]),
+        )
+        return min(PACKET, int(PACKET_SECONDS * rate / here.hardware.gb_per_byte) + 1)
 
     def is_readable(self):
         return bool(self._received) or self._ended
@@ -96,7 +99,8 @@ class Stream(_Socket):
                 raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
             self._reset = self._ended  # the first write to a closed connection succeeds
             self.transmit(peer, peer._deliver, packet)
-            self._acknowledged += len(packet) * peer.process.node.powered
+            if peer.process.node.powered and not self.is_cut_off_from(peer):
+                self._acknowledged += len(packet)
         return len(data)
 
     send = sendall
@@ -152,12 +156,13 @@ def _pair(other_process=None):
 def _connect(address, timeout):
     listener = network.listeners[address]
     kernel.sleep(kernel.delay(2 * network.REMOTE_LATENCY))
-    if not listener.process.node.powered:
+    if not listener.process.node.powered or network.is_blocked(kernel.process.node, listener.process.node):
         kernel.sleep(timeout)
         raise TimeoutError("timed out")
     if listener.closed or listener.process.node.bulk_blocked:
         raise ConnectionRefusedError
     here, there = _pair(listener.process)
+    here.is_opener = True
     listener.backlog.append(there)
     listener.changed.notify()
     return here

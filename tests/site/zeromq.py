@@ -128,6 +128,7 @@ class Router(Socket):
 
 class Dealer(Socket):
     heartbeat_ivl = heartbeat_timeout = 0
+    is_opener = True
     _router = None
 
     def connect(self, address):
@@ -145,7 +146,8 @@ class Dealer(Socket):
 
     def _heartbeat(self, deadline):
         peer = self._router.process
-        if peer.node.powered and not (peer.stopped or self.process.stopped):
+        is_reachable = peer.node.powered and not self.is_cut_off_from(self._router)
+        if is_reachable and not (peer.stopped or self.process.stopped):
             deadline = kernel.now + (self.heartbeat_ivl + self.heartbeat_timeout) / 1000
         if kernel.now >= deadline:
             self._router.dealers.pop(self.identity, None)
