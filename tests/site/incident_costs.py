@@ -4,6 +4,7 @@ import json
 import signal
 from dataclasses import replace
 
+from tests.site import half_alive
 from tests.site.kernel import kernel
 from tests.site.spec import REFERENCE, TYPICAL, UNATTENDED, Spec
 
@@ -26,11 +27,30 @@ FAULTS = {
     "device_hang": lambda site: site.inject("device_hang", rank=9, once=True),
     "overflow": lambda site: site.inject("overflow", once=True),
 }
+IMPAIRED = {
+    "blocked_member": "crash",
+    "blocked_spare": "lost",
+    "partition": "crash",
+    "slow_link": "lost",
+    "stalling_daemon": "crash",
+    "failing_storage": "lost",
+    "redis_clock_back": "lost",
+    "hanging_redis": "crash",
+}
+"""Kinds of `half_alive`, each with the fault that follows it. They last, except that Redis returns."""
+IMPAIRED_STEPS, REDIS_RETURNS_AFTER = 10, 5
+"""The steps between the two, and the seconds after the fault."""
 TRAITS = {"device_hang": {"enqueues": True, "recorder": "started"}, "overflow": {"loss_scale": 65536.0}}
 
 
 def spec(name, random):
     return replace(SPEC, **TRAITS.get(name, {}))
+
+
+def _impair(site, kind):
+    """Impair other members than the one that the faults strike, or the spare that is the first choice."""
+    spares = [node for node in site.nodes if node not in site.members]
+    kind.begin(site.impair, *site.members[::-2][: kind.members], *spares[: kind.spares])
 
 
 def run(name, site):
@@ -41,15 +61,22 @@ def run(name, site):
     site.wait_for_commit("peer")
     site.sleep(200)
     last = site.step + 1
+    if name in IMPAIRED:
+        _impair(site, half_alive.KINDS[name])
+        last += IMPAIRED_STEPS
     site.wait_until(lambda: site.step == last, "the end of a step")
     assert site.attempt == 1, "the job restarted without a fault"
     # The cost depends on this moment. A random draw would move it whenever the source changes.
     site.sleep(interrupted := (0.7 + 0.22 * kernel.seed) % (SPEC.step_seconds - 0.1))
     began, target, oracle = kernel.now, last + 3, site.oracle
-    FAULTS[name](site)
+    FAULTS[IMPAIRED.get(name, name)](site)
+    if name == "hanging_redis":
+        site.sleep(REDIS_RETURNS_AFTER)
+        site.impair.end()
     site.wait_until(
         lambda: site.step >= target and oracle.lineage[target] > 1 and oracle.is_sound(target), "a recovery", 2000
     )
     lost = kernel.now - began - (target - last) * SPEC.step_seconds
     figures = {f"{name}_extra_s": lost - site.groups[-2].start_seconds, f"{name}_interrupted_s": interrupted}
     print("figures", json.dumps({key: round(value, 1) for key, value in figures.items()}))
+    site.impair.end()

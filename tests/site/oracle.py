@@ -8,6 +8,7 @@
 - Nothing is quarantined, unless the scenario makes replicas differ. Steps that are then in doubt count as absent.
 - Every complete durable checkpoint holds the right bytes, and the newest one is never deleted.
 - A daemon never calls a job healthy after a quarantined step, or three aborted ones, that no commit has followed.
+- A daemon never calls a job healthy while the loss of a node would cost over five minutes, and far more than usual.
 - `baftd run` exits with 0 only if the last step is finite and stored in the most durable tier.
 - If the last step was quarantined, `baftd run` and every rank that finishes print the daemon's reason.
 """
@@ -26,6 +27,10 @@ from tests.site.spec import JOB
 from tests.site.trainer import has_defect, weights
 
 DIVERGED = ("nan", "overflow")
+MAX_HEALTHY_EXPOSURE = 330
+"""Seconds of training that only one node has: five minutes, and the time that a daemon takes to learn of a step."""
+UNUSUAL = 3
+"""That limit is at least this many times the job's usual exposure, which is long for a large job."""
 
 
 def _without_numbers(text):
@@ -39,6 +44,8 @@ class Oracle:
         """The steps whose bytes the scenario has overwritten."""
         self.lineage = [0]
         """For each step, the attempt that computed it."""
+        self._usual_exposure = None
+        """The `_exposure` when the first replicas were complete."""
         self.committed = {"memory": 0, "peer": 0, "durable": 0}
         self._finite = dict(self.committed)
         self.resumes = {}
@@ -104,18 +111,37 @@ class Oracle:
             tier, step = event.fields.get("tier", "durable"), event.fields["step"]
             if self.lineage[step : step + 1] == [self._attempts[event.fields["epoch"]]]:
                 self.committed[tier] = max(self.committed[tier], step)
+                if tier == "peer" and self._usual_exposure is None:
+                    self._usual_exposure = self._exposure
                 if not self._has_diverged(step):
                     self._finite[tier] = max(self._finite[tier], step)
+
+    @property
+    def _exposure(self):
+        """The seconds of training that the loss of the worst node would cost."""
+        safe = max(self.committed["peer"], self.committed["durable"])
+        return (len(self.lineage) - 1 - safe) * self._spec.step_seconds
+
+    def _is_exposed(self, settings):
+        replicates = self._spec.nodes > 1 and settings.redundancy != "none"
+        return replicates and self._exposure > max(MAX_HEALTHY_EXPOSURE, UNUSUAL * (self._usual_exposure or 0))
 
     def _on_decision(self, event):
         service = kernel.process.node.service
         epoch = service.jobs[JOB].machine.history.epoch
         failed = self._failed_steps[service, epoch]
 
-        def check_status():
+        def is_called_healthy():
             status = service.queries.reporter.local_status()
-            if failed and [job.epoch for job in status.jobs] == [epoch] and job_health(status, JOB) == "healthy":
+            return [job.epoch for job in status.jobs] == [epoch] and job_health(status, JOB) == "healthy"
+
+        def check_status():
+            if failed and is_called_healthy():
                 kernel.errors.append(f"the job is called healthy after {event}")
+
+        def check_exposure():
+            if is_called_healthy():
+                kernel.errors.append(f"the job is called healthy, but a node's loss costs {self._exposure:.0f} s")
 
         if event.fields["step"] in self.damaged and event.fields["step"] < self.committed["memory"]:
             return  # A commit has already followed it.
@@ -125,6 +151,8 @@ class Oracle:
                 asyncio.get_running_loop().call_soon(check_status)
         elif event.fields["tier"] == "memory":
             failed.clear()
+            if self._is_exposed(kernel.process.node.settings):
+                asyncio.get_running_loop().call_soon(check_exposure)
 
     def _check_reason(self, text):
         reasons = self._quarantine_reasons[self._spec.steps]

@@ -2,6 +2,7 @@
 
 Whether a node is broken follows from the injected faults, never from baftd's opinion. A broken node is repaired and
 readmitted only once it has been without a node rank for one to three minutes. Nobody readmits a healthy node.
+A half-alive node is repaired only once the job has restarted despite it, and has trained for one to three minutes.
 """
 
 import json
@@ -10,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+from tests.site import half_alive
 from tests.site.kernel import Thread, kernel
 from tests.site.places import EARLY_WAITS
 from tests.site.spec import JOB, UNATTENDED, Spec
@@ -24,10 +26,12 @@ COUNTS = (
     "healthy_nodes_left_set_aside", "flaky_nodes_evicted", "long_work_interrupted",
 )  # fmt: skip
 DIVERGENCES = ("nan", "differ", "overflow")
+HALF_ALIVE_WEIGHT = 5
+"""Of each kind. Together they are a third of the incidents."""
 
 
 def random_spec(random):
-    nodes = random.choice([2, 2, 3])
+    nodes = random.choice([2, 2, 2, 3, 3, 3, 5, 8])
     spec = Spec(
         nodes=nodes, nnodes=(nodes, nodes), shard_gb=1, compile_seconds=5, floats=True,
         data_parallel=random.random() < 0.5, library=random.choice(["nccl", "nccl", "nccl_sockets", "nccl_unknown"]),
@@ -54,6 +58,10 @@ class _Series:
         self._random = Random(f"series {kernel.seed}")  # a change to baftd leaves the series much the same
         self._broken = {}
         """The lasting fault of each node that awaits its repair, or None."""
+        self._is_alone = True
+        """Whether the job had recovered when the newest incident began."""
+        self._impaired = set()
+        """The half-alive nodes, until they are repaired and readmitted."""
         self._transients, self._outages, self._counted = [], [], set()
 
     def run(self):
@@ -64,13 +72,15 @@ class _Series:
             _, nodes, begin = kinds[name]
             site.wait_until(partial(self._can_break, nodes), "a repair", within=DEADLINE)
             counts["incidents"] += 1
-            counts["overlapping_incidents"] += overlaps and not self._is_training(1)
+            self._is_alone = not overlaps or self._is_training(1)
+            counts["overlapping_incidents"] += not self._is_alone
             site.log.add("INCIDENT", number=counts["incidents"], kind=name)
             begin()
             if overlaps := random.random() < OVERLAP and counts["incidents"] < INCIDENTS:
                 site.sleep(random.uniform(0, 30))
             else:
                 self._wait_for_recovery()
+        site.impair.end()
         return counts
 
     # ------------------------------------------------------------------ incidents
@@ -80,7 +90,11 @@ class _Series:
         site, pick = self._site, self._random.choice
         once, always, start_up = self._once, self._break, (pick(["import", "warm_up"]),)
         may_diverge = not any(fault.effect in DIVERGENCES for fault in site.faults)
-        return {
+        impairments = {
+            name: (HALF_ALIVE_WEIGHT, kind.nodes, partial(self._impair, name))
+            for name, kind in half_alive.KINDS.items()
+        }
+        return impairments | {
             "crash": (14, 0, lambda: once(pick(["segfault", "illegal_access", "out_of_memory"]))),
             "lost node": (12, 1, self._lose),
             "hardware error": (12, 1, lambda: always("ecc")),
@@ -114,11 +128,14 @@ class _Series:
 
     def _can_break(self, nodes):
         """Keep enough healthy nodes for the job, unless it needs a person anyway."""
-        return len(self._broken) + nodes <= SPARES or self._has_exited()
+        return len({*self._broken, *self._impaired}) + nodes <= SPARES or self._has_exited()
+
+    def _intact(self):
+        return [node for node in self._site.nodes if node not in self._broken and node not in self._impaired]
 
     def _healthy(self, *, members):
         site = self._site
-        usable = [node for node in site.nodes if node not in self._broken and node.name not in site.roster.evicted]
+        usable = [node for node in self._intact() if node.name not in site.roster.evicted]
         return [node for node in usable if (node.name in site.roster.members) == members] or usable
 
     def _once(self, effect, **conditions):
@@ -178,7 +195,54 @@ class _Series:
         self._outages.append(fault)
         Thread(end).start()
 
+    def _impair(self, name):
+        """Leave nodes or Redis half alive for a while, and then make the job restart."""
+        site, random, kind = self._site, self._random, half_alive.KINDS[name]
+        is_alone = self._is_alone and not self._broken and not site.impair.active
+        nodes = []
+        for is_member in [True] * kind.members + [False] * kind.spares:
+            nodes.append(random.choice(self._healthy(members=is_member)))
+            self._impaired.add(nodes[-1])
+        bounds, impairment = half_alive.Bounds(site, kind), kind.begin(site.impair, *nodes)
+        is_redis_down = name == "hanging_redis"
+        is_long = not is_redis_down and random.random() < 0.1
+        site.sleep(400 if is_long else random.uniform(0, 60))
+        bounds.on_failure()
+        attempt = site.attempt
+        if not is_redis_down and self._can_break(1) and random.random() < 0.5:
+            self._lose()
+        else:
+            self._once("segfault")
+        if is_redis_down:
+            site.sleep(random.uniform(0, 30))
+            site.impair.end(impairment)
+        Thread(self._repair_impaired, args=(impairment, nodes, attempt, random.uniform(60, 180))).start()
+        if is_alone:
+            Thread(self._check_bounds, args=(bounds, self._counts["incidents"])).start()
+
+    def _check_bounds(self, bounds, number):
+        while self._counts["incidents"] == number and not bounds.is_over():
+            self._site.sleep(1)
+
     # ------------------------------------------------------------------ repairs
+
+    def _repair_impaired(self, impairment, nodes, attempt, seconds):
+        site = self._site
+        while seconds > 0 and impairment in site.impair.active:
+            step = site.step
+            site.sleep(site.spec.step_seconds)
+            if site.step > step and site.oracle.lineage[-1] > attempt:
+                seconds -= site.spec.step_seconds
+        site.impair.end(impairment)
+        for node in nodes:
+            self._readmit(node)
+            self._impaired.remove(node)
+
+    def _readmit(self, node):
+        site = self._site
+        while node.name in (*site.roster.evicted, *site.roster.set_aside):
+            site.nodes[0].roster("readmit", node.name)
+            site.sleep(2)
 
     def _remove(self, fault):
         if fault in self._site.faults:
@@ -197,9 +261,7 @@ class _Series:
         node.health_problem = ""
         if not node.powered:
             site.boot(node.name)
-        while node.name in (*site.roster.evicted, *site.roster.set_aside):
-            site.nodes[0].roster("readmit", node.name)
-            site.sleep(2)
+        self._readmit(node)
         del self._broken[node]
 
     # ------------------------------------------------------------------ the verdict
@@ -242,6 +304,7 @@ class _Series:
         site = self._site
         self._count("needed_a_person")
         site.repair()
+        site.impair.end()
         site.send(signal.SIGTERM, *(node.supervisor for node in site.nodes))
         stopped = list(site.nodes)
         site.wait_until(lambda: not any(node.supervisor.alive for node in stopped), "the end of the run")
@@ -251,7 +314,7 @@ class _Series:
 
     def _count_excluded_nodes(self):
         """A node whose transient faults have really ended two attempts in a row is flaky, and gets repaired too."""
-        roster, healthy = self._site.roster, [node for node in self._site.nodes if node not in self._broken]
+        roster, healthy = self._site.roster, self._intact()
         self._counted &= {("evicted", name) for name in roster.evicted} | {("set_aside", n) for n in roster.set_aside}
         for node in healthy:
             ended = {attempt for one in self._transients for attempt, name in one.attempts.items() if name == node.name}

@@ -19,7 +19,7 @@ MEASURED = {
     "random_incidents": Scenario(random_incidents.random_spec, random_incidents.run, True),
     **{
         f"cost_of_{name}": Scenario(partial(incident_costs.spec, name), partial(incident_costs.run, name), True)
-        for name in incident_costs.FAULTS
+        for name in (*incident_costs.FAULTS, *incident_costs.IMPAIRED)
     },
 }
 """The scenarios that print figures for `scripts/bench/incidents.py`."""
