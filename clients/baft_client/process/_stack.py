@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dis
+import functools
 import os
 import re
 import sys
@@ -82,9 +83,14 @@ def _uses_device() -> bool:
     return "torch_npu" in sys.modules or getattr(sys.modules.get("torch.cuda"), "_initialized", False)
 
 
-def _names_in_line(frames: Frames) -> set[str]:
+def _names_in_line(frames: Frames) -> frozenset[str]:
     """Return the attributes and global names that the innermost frame's line uses."""
     code, _, line = frames[0]
+    return _loaded_names(code, line)
+
+
+@functools.lru_cache(maxsize=256)
+def _loaded_names(code: CodeType, line: int) -> frozenset[str]:
     offsets = {at for start, end, number in code.co_lines() if number == line for at in range(start, end)}
     instructions = (instruction for instruction in dis.get_instructions(code) if instruction.offset in offsets)
-    return {instruction.argval for instruction in instructions if instruction.opname in _LOADS}
+    return frozenset(instruction.argval for instruction in instructions if instruction.opname in _LOADS)
