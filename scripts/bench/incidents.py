@@ -29,6 +29,14 @@ COSTS = {
     "late_link": (25 + 198, "that node has the error last, so that the two others are tried first"),
     "device_hang": (180, "a device hangs once, after its host has enqueued the step"),
     "overflow": (300, "the gradients overflow for good behind a loss scaler that starts at 65,536"),
+    "blocked_member": (None, "a member's port has been blocked for a minute, and a rank is killed"),
+    "blocked_spare": (None, "a spare's port is blocked, and a node loses power"),
+    "partition": (None, "two members have not reached each other for a minute, and a rank is killed"),
+    "slow_link": (None, "a member's link has run at 100 Mbit/s for a minute, and another node loses power"),
+    "stalling_daemon": (None, "a daemon has stalled for 7 s in every 8 for a minute, and a rank is killed"),
+    "failing_storage": (None, "a member cannot use the durable tier, and another node loses power"),
+    "redis_clock_back": (None, "Redis's clock was set back by an hour, and a node loses power"),
+    "hanging_redis": (None, "a rank is killed after Redis has hung for a minute, 5 s before it returns"),
 }
 COUNTS = {
     "needed_a_person": (0, "how often a baftd run exited, or the job did not recover within an hour"),

@@ -35,8 +35,8 @@ def random_spec(random):
     spec = Spec(
         nodes=nodes, nnodes=(nodes, nodes), shard_gb=1, compile_seconds=5, floats=True,
         data_parallel=random.random() < 0.5, library=random.choice(["nccl", "nccl", "nccl_sockets", "nccl_unknown"]),
-        counts_collectives=random.random() < 0.7, health_check=random.random() < 0.5, settings=UNATTENDED,
-        loss_scale=1.0,
+        counts_collectives=random.random() < 0.7, health_check=random.random() < 0.5, loss_scale=1.0,
+        settings=UNATTENDED | random.choice([{}, {}, {"durable_every": "1m"}]),
     )  # fmt: skip
     if not spec.counts_collectives or random.random() < 0.25:
         return spec
