@@ -18,10 +18,12 @@ import torch.distributed as dist
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
 from baft_torch import attach
+from baft_torch._dist import flight_recorder
 from baft_torch._selftest import BACKENDS, Model, TorchBackend
-from baftd.selftest.protocol import JOB, Collectives, Task
+from baftd.selftest.protocol import JOB, Collectives, RecorderState, Task
 from baftd.selftest.reference import Reference
 from baftd.selftest.trainer import WARMUP_SNAPSHOTS, Monitor, Workload, compute_seconds, main
+from baftd.supervision.rank_state import DeviceQueue
 
 _MICRO_BATCHES = 2
 """With two, each stage of a 1F1B schedule waits for as long as one forward pass of the other."""
@@ -180,6 +182,15 @@ class RankBackend(TorchBackend):
             seconds_with_copy=median(self._seconds(*marks[:2]) for marks in times),
             seconds_without_copy=median(self._seconds(*marks[2:]) for marks in times),
         )
+
+    def check_recorder(self) -> RecorderState:
+        """See `RankBackend`."""
+        if self._module is None:
+            return ""
+        queue, _ = flight_recorder.read_queue()
+        if queue != DeviceQueue.UNKNOWN:
+            return "readable"
+        return "unreadable" if flight_recorder.should_be_readable(self._device.type) else "off"
 
 
 if __name__ == "__main__":

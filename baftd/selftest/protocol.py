@@ -14,6 +14,7 @@ __all__ = [
     "Measurements",
     "Platform",
     "Reads",
+    "RecorderState",
     "Rescue",
     "Restore",
     "Round",
@@ -100,6 +101,10 @@ class Measurements(Struct, kw_only=True):
     """Time spent copying per snapshot."""
 
 
+RecorderState = Literal["", "readable", "off", "unreadable"]
+"""What the flight recorder has shown after the collectives round. It is empty for other rounds, and on a CPU."""
+
+
 class Collectives(Struct, kw_only=True):
     """The median time of `count` all-reduces of `nbytes` each."""
 
@@ -155,6 +160,7 @@ class Round(Struct, kw_only=True):
     """Bytes per snapshot that went through device memory. Only the staging round reports them."""
     measurements: Measurements | None = None
     collectives: Collectives | None = None
+    recorder: RecorderState = ""
     failures: list[str] = []
     warnings: list[str] = []
     """Warnings that the client logged."""

@@ -38,6 +38,7 @@ from baftd.selftest.protocol import (
     NOT_COMMITTED,
     Collectives,
     Platform,
+    RecorderState,
     Restore,
     Round,
     RoundKind,
@@ -118,6 +119,9 @@ class RankBackend(Protocol):
 
     def measure_collectives(self) -> Collectives | None:
         """Return the times of the collectives round, or None if it had no snapshot."""
+
+    def check_recorder(self) -> RecorderState:
+        """Return whether `baftd run` could read the flight recorder, now that collectives have run."""
 
 
 def compute_seconds(nbytes: int) -> float:
@@ -279,6 +283,7 @@ class Monitor:
             result.measurements = measure_host(self._session.settings.socket, process.task.rank, self._warmup)
         if self.kind == "collectives" and isinstance(process.backend, RankBackend):
             result.collectives = process.backend.measure_collectives()
+            result.recorder = process.backend.check_recorder()
         if result.gate == "none" and result.measurements is not None:
             # Training waited for the whole copy, including the part that ran before the barrier began.
             result.measurements.overlap = result.measurements.in_windows = 0.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Literal
 
 from msgspec import Struct
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from baftd._advice import LAUNCH_CALLBACK_ADVICE
 from baftd.display import join_limited
-from baftd.selftest.protocol import NOT_COMMITTED, Round
+from baftd.selftest.protocol import NOT_COMMITTED, RecorderState, Round
 from baftd.selftest.ranks import RanksResult
 
 __all__ = ["Finding", "judge", "judge_ranks"]
@@ -78,6 +78,7 @@ def judge_ranks(result: RanksResult, steps: int) -> list[Finding]:
         for each in (each for each in rank.rounds if each.restore or each.failures or not stopped):
             for found in (*_failures(each, steps), *_warnings(each)):
                 findings.append(replace(found, name=found.name.replace(each.mode, f"rank {rank.rank}")))
+    findings += _recorder_findings({each.recorder for rank in result.ranks for each in rank.rounds})
     if (rescue := result.rescue) is not None:
         restored = [restore.step for rank in result.ranks if (restore := rank.rounds[-1].restore)]
         if restored and min(restored) < rescue.step:
@@ -90,6 +91,20 @@ def judge_ranks(result: RanksResult, steps: int) -> list[Finding]:
             text = "the step was committed before the kill, so a copy behind a stuck receive was not tested"
             findings.append(Finding("rescue", "warn", text, "That needs pinned host memory."))
     return findings
+
+
+def _recorder_findings(states: Collection[RecorderState]) -> Iterator[Finding]:
+    consequence = "so `baftd run` cannot tell which device has stalled a job"
+    if "unreadable" in states:
+        text = f"the flight recorder is on but has shown no collective, {consequence}"
+        advice = "Checkpoints are not affected. Report the output of `baftd selftest --json` with the same --ranks."
+        yield Finding("flight recorder", "fail", text, advice)
+    elif "off" in states:
+        advice = (
+            "Set TORCH_NCCL_TRACE_BUFFER_SIZE or TORCH_HCCL_TRACE_BUFFER_SIZE above 0. On ROCm, it also takes the "
+            "backend of PyTorch 2.15 or newer."
+        )
+        yield Finding("flight recorder", "warn", f"no flight recorder is in use, {consequence}", advice)
 
 
 def _launch_callback_warnings(rounds: Sequence[Round]) -> Iterator[Finding]:

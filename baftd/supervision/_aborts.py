@@ -25,6 +25,8 @@ MAX_REPORT_SECONDS = 1.0
 
 _PREAMBLES = (
     r".*watchdog thread terminated with exception: ",  # PyTorch's NCCL and HCCL process groups
+    r".*Aborting process on rank \d+ due to ",  # PyTorch's nccl2
+    r".*CUDA error during (start|end) event query: ",  # nccl2 aborts seconds later, without repeating the cause
     r"\bwhat\(\):  ",  # C++
     r"\[?\bF\d{3,8} [\d:.]+ +(\d+ )?\S+:\d+\] ",  # LOG(FATAL) of XLA and PyTorch
 )

@@ -74,9 +74,14 @@ _PEER: _Table = {
         r"[NH]CCL communicator was aborted|collective operation timeout|NCCL timeout in|timed out in blocking wait",
         r"dump signal (due to a collective timeout )?from (another )?rank",
     ),
+    "PyTorch's nccl2": (
+        r"(NCCL|collective) operation timed out|watchdog detected operation timeout|Work timed out during finalize",
+        r"\bNCCL [\w ]{1,60} timed out after \d+ ms",
+    ),
     "NCCL": (
         r"ncclRemoteError|remote process exited|Connection closed by remote peer|Got completion from peer",
-        r"(?s:nccl(System|Internal)Error.{0,500}([Cc]onnection (refused|reset|closed|abort|timed out)|remote peer))",
+        r"(?s:(nccl(System|Internal)Error|NCCL Last Error: ).{0,500}"
+        r"([Cc]onnection (refused|reset|closed|abort|timed out)|remote peer))",
     ),
     "CUDA": (r"peer GPU memory over nvlink|CUDA_ERROR_CONTAINED",),
     "DeepEP": (r"DeepEP [^\n]{0,60}timeout",),

@@ -74,7 +74,7 @@ def remark_on_devices(ranks: Sequence[RankEvidence]) -> str:
         return "The devices wait in collectives, as they do when a link has failed"
     return (
         "A stalled device cannot be located unless the backend records which collectives have started, "
-        "as NCCL does with TORCH_NCCL_ENABLE_TIMING=1"
+        "as NCCL does with TORCH_NCCL_ENABLE_TIMING=1 and TORCH_DIST_USE_NCCL2=0"
     )
 
 

@@ -21,6 +21,9 @@ ECC = "CUDA error: uncorrectable ECC error encountered"
 TIMED_OUT = "[Rank 1] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=4)"
 ROCM = "HW Exception by GPU node-2 (Agent handle: 0x55d0) reason :ECC"
 JAX = "Terminating process because the JAX distributed service detected fatal errors."
+NCCL2_TIMEOUT = "timeout - timeout watchdog detected operation timeout"
+NCCL2_ERROR = "error - timeout watchdog detected operation error"
+NCCL2_REMOTE = "error - nccl hit async error: remote process exited or there was a network error"
 DEATH = 1000.0
 SCRIPT = str(ROOT / "tests/support/programs/aborting_job.py")
 
@@ -34,6 +37,15 @@ def watchdog(rank: int, message: str) -> str:
     return f"[rank{rank}]:[E817 17:40:34.2275 ProcessGroupNCCL.cpp:1515] {text}\n{thrown(text)}"
 
 
+def nccl2(rank: int, reason: str, cuda_error: str = "") -> str:
+    """Return the output of PyTorch 2.15's backend, whose own numbers are ranks within the process group."""
+    prefix = f"[rank{rank}]:[E1028 17:40:34.2275 ProcessGroupNCCL.cpp:641] [TC][rank=1][name=0] "
+    lines = [f"CUDA error during end event query: {cuda_error}"] if cuda_error else []
+    lines += ["Waiting 15000ms for health check and flight recorder dump before aborting"]
+    lines += [f"Aborting process on rank 1 due to {reason}"]
+    return "".join(f"{prefix}{line}\n" for line in lines)
+
+
 def find(text: str, writers: Writers = Writers.RANK, age: float = 0.0) -> tuple[str, str] | None:
     abort = find_abort([Line(DEATH - age, line) for line in text.splitlines()], 3, writers, DEATH)
     return abort and (abort.source, abort.message)
@@ -45,6 +57,10 @@ def find(text: str, writers: Writers = Writers.RANK, age: float = 0.0) -> tuple[
         (watchdog(3, ECC), ("hardware", ECC)),
         (watchdog(3, TIMED_OUT), ("peer", TIMED_OUT)),
         (watchdog(3, "NCCL error in: a.cpp:1\nncclRemoteError: failed"), ("peer", "ncclRemoteError: failed")),
+        (nccl2(3, NCCL2_TIMEOUT), ("peer", NCCL2_TIMEOUT)),
+        (nccl2(3, NCCL2_REMOTE), ("peer", NCCL2_REMOTE)),
+        (nccl2(3, NCCL2_ERROR), ("", NCCL2_ERROR)),
+        (nccl2(3, NCCL2_ERROR, "CUDA error: misaligned address"), ("own", "CUDA error: misaligned address")),
         (thrown(ECC), ("hardware", ECC)),
         (thrown("CUDA error: misaligned address"), ("own", "CUDA error: misaligned address")),
         (thrown("a new error"), ("", "a new error")),
@@ -67,9 +83,20 @@ def test_only_a_report_may_be_older_than_the_death(text: str, age: float, counts
     assert bool(find(text, age=age)) == counts
 
 
+@pytest.mark.parametrize("event", ["start", "end"])
+def test_a_device_error_is_found_although_the_watchdog_aborts_much_later(event: str) -> None:
+    error, waiting, aborting = nccl2(3, NCCL2_ERROR, ECC).replace("end event", f"{event} event").splitlines()
+    lines = [Line(DEATH - 30, error), Line(DEATH - 30, waiting), Line(DEATH - 15, aborting)]
+    abort = find_abort(lines, 3, Writers.NODE, DEATH)
+    assert abort is not None
+    assert (abort.source, abort.message, abort.at) == ("hardware", ECC, DEATH - 30)
+
+
 @pytest.mark.parametrize(
     ("text", "writers", "source"),
     [
+        (nccl2(2, NCCL2_ERROR, ECC) + nccl2(3, NCCL2_TIMEOUT), Writers.NODE, "peer"),
+        (nccl2(1, NCCL2_TIMEOUT), Writers.NODE, None),
         (watchdog(2, ECC), Writers.NODE, None),
         (watchdog(2, ECC) + watchdog(3, TIMED_OUT), Writers.NODE, "peer"),
         (watchdog(2, TIMED_OUT) + thrown(ECC), Writers.NODE, "hardware"),

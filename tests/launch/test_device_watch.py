@@ -128,6 +128,64 @@ def test_each_backend_is_asked_only_if_that_cannot_hang(bindings, monkeypatch):
     assert read_queue() == ("started", 3)
 
 
+def record_by_hook(monkeypatch, bindings, name, *groups):
+    """Fill the recorder that PyTorch 2.15 keeps for the backend `name`. That of Gloo always has a pending operation."""
+    dumps = {"gloo": dump_of((50, -1, 49)), name: dump_of(*groups)}
+
+    def dump(includeCollectives=True, backend="gloo"):  # noqa: N803
+        return dumps.get(backend, dump_of())(includeCollectives)
+
+    monkeypatch.setattr(bindings, "_dump_fr_trace_json", dump, raising=False)
+
+
+@pytest.mark.parametrize("hip", [None, "7.0"])
+@pytest.mark.parametrize("name", ["nccl2", "nccl-lazy"])
+def test_the_recorders_of_the_new_nccl_backends_are_read(bindings, monkeypatch, name, hip):
+    monkeypatch.setattr("torch.version.hip", hip)
+    bindings._dump_nccl_trace_json = dump_of()
+    record_by_hook(monkeypatch, bindings, name, (8, -1, 7))
+    assert read_queue() == ("pending", 7)
+    record_by_hook(monkeypatch, bindings, name, (8, -1, 8))
+    assert read_queue() == ("empty", 8)
+
+
+@pytest.mark.parametrize(
+    ("legacy", "new", "expected"),
+    [
+        ((3, 3, 3), (8, -1, 7), "pending"),
+        ((4, 3, 3), (8, -1, 7), "pending"),
+        ((4, 4, 3), (8, -1, 7), "started"),
+        ((4, 3, 3), (8, -1, 8), "not_started"),
+    ],
+)
+def test_a_backend_that_records_no_starts_is_not_judged_by_another(bindings, monkeypatch, legacy, new, expected):
+    bindings._dump_nccl_trace_json = dump_of(legacy)
+    record_by_hook(monkeypatch, bindings, "nccl2", new)
+    assert read_queue()[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("device_type", "version", "variables", "expected"),
+    [
+        ("cuda", "2.15.0+cu130", {}, True),
+        ("cuda", "2.6.0", {}, False),
+        ("cuda", "2.6.0", {"TORCH_NCCL_TRACE_BUFFER_SIZE": "100"}, True),
+        ("cuda", "2.15.0", {"TORCH_FR_BUFFER_SIZE": "0", "TORCH_NCCL_TRACE_BUFFER_SIZE": "100"}, False),
+        ("npu", "2.15.0", {}, False),
+        ("npu", "2.6.0", {"TORCH_HCCL_TRACE_BUFFER_SIZE": "100"}, True),
+    ],
+)
+def test_a_recorder_is_expected_only_where_it_is_on(bindings, monkeypatch, device_type, version, variables, expected):
+    from torch.torch_version import TorchVersion
+
+    from baft_torch._dist.flight_recorder import should_be_readable
+
+    monkeypatch.setattr("torch.__version__", TorchVersion(version))
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert should_be_readable(device_type) == expected
+
+
 def test_a_real_flight_recorder_is_understood(bindings):
     """Gloo's recorder is the same code as NCCL's."""
     import torch

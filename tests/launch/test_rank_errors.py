@@ -7,6 +7,7 @@ import pytest
 from baftd.supervision._errors import classify, signature, without_stacks
 
 NCCL = "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:94\n"
+NCCL2_SYSTEM = "RuntimeError: NCCL Async Error: unhandled system error (run with NCCL_DEBUG=INFO) \nNCCL Last Error: "
 ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
 ERRORS = {
     "hardware": [
@@ -34,6 +35,11 @@ ERRORS = {
         f"{NCCL}ncclSystemError: System call failed.\nLast error:\nsocketStartConnect: Connection refused",
         "torch.distributed.DistBackendError: NCCL communicator was aborted on rank 2.",
         "torch.distributed.DistBackendError: [Rank 2] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=9)",
+        "RuntimeError: NCCL operation timed out",
+        "RuntimeError: Work timed out during finalize",
+        "torch.distributed.DistBackendError: NCCL AllReduce failed timed out after 600000 ms",
+        "Aborting process on rank 2 due to timeout - collective operation timed out",
+        f"{NCCL2_SYSTEM}socketStartConnect: Connection refused",
         "torch.distributed.DistStoreError: wait timeout after 600000ms",
         "RuntimeError: ACL stream synchronize failed, error code:507048",
         f"RuntimeError: HcclAllreduce, error code is 6\n{'advice ' * 200}\nEI0006: Getting socket times out.",
@@ -67,6 +73,8 @@ ERRORS = {
         "RuntimeError: CUDA error: an illegal memory access was encountered",
         f"{NCCL}NCCL communicator was aborted on rank 0. Cuda failure 2 'out of memory'",
         f"{NCCL}ncclSystemError: System call failed.\nLast error:\nCall to ibv_create_cq failed",
+        f"{NCCL2_SYSTEM}Call to ibv_create_cq failed",
+        "TimeoutError: the read operation timed out after 5000 ms",
         "RuntimeError: Launch kernel failed: Default/BroadcastTo-op0",
         "RuntimeError: EZ9999: errorStr: A multi-bit ECC error occurs when fixpipe reads L0C.",
         "RuntimeError: EI0009: Device 0 transport init error.",

@@ -125,6 +125,7 @@ def test_a_stalled_device_is_found_by_the_collectives_that_its_tensor_group_has_
 def test_otherwise_the_incident_admits_it_and_no_healthy_node_is_blamed(case, recorder):
     incidents, _ = attempts(job(DEVICE_STALLS[case], "device", recorder), 6)
     assert all(CANNOT_LOCATE in incident.reason for incident in incidents)
+    assert "TORCH_DIST_USE_NCCL2=0" in incidents[0].reason
 
 
 def test_trials_find_a_failed_link_in_the_end():

@@ -328,6 +328,7 @@ def test_torch_passes_on_the_simulated_device(selftest: Selftest, flavor: str, h
     assert_ranks_passed(report, 2)
     assert report["environment"]["CUDA_DEVICE_MAX_CONNECTIONS"] == "8"
     assert ("NCCL" in report["versions"]) == (flavor == "cuda")
+    assert {rank["rounds"][0]["recorder"] for rank in report["ranks"]} == {"readable" if flavor == "cuda" else "off"}
     assert report["rounds"][-1]["staged_bytes"] == 3 << 20
     assert report["device"] == flavor
     assert {each["host_memory"] for each in report["rounds"]} == {host_memory}
@@ -427,6 +428,16 @@ def test_streams_that_share_a_queue_delay_collectives_and_fail_the_rescue(selfte
     assert (code, report["ok"], report["rescue"]["seconds"]) == (4, False, None)
     assert list(findings_by_name(report, "fail")) == ["rescue"]
     assert "delays the all-reduces" in findings_by_name(report, "warn")["rank 0 collectives"]
+
+
+@pytest.mark.full
+def test_a_flight_recorder_that_shows_nothing_fails(selftest: Selftest) -> None:
+    selftest.inject(
+        simulated_torch("cuda") + IN_RANKS.format(code="del torch._C._distributed_c10d._dump_nccl_trace_json")
+    )
+    selftest.environ["TORCH_NCCL_TRACE_BUFFER_SIZE"] = "100"
+    code, report = selftest.json("--framework", "torch", "--ranks", "2")
+    assert (code, list(findings_by_name(report, "fail"))) == (4, ["flight recorder"])
 
 
 @pytest.mark.full

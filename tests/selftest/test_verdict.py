@@ -106,6 +106,9 @@ RESCUED = Rescue(step=8, stuck=True, seconds=4.0)
     ("result", "rescue", "expected"),
     [
         (collectives_round(0.002), RESCUED, []),
+        (collectives_round(0.002, recorder="readable"), RESCUED, []),
+        (collectives_round(0.002, recorder="off"), RESCUED, [("flight recorder", "warn")]),
+        (collectives_round(0.002, recorder="unreadable"), RESCUED, [("flight recorder", "fail")]),
         (collectives_round(0.009), RESCUED, [("rank 1 collectives", "warn")]),
         (collectives_round(0.009, host_ahead=None), RESCUED, []),
         (replace(GOOD, kind="pipeline", measurements=replace(FAST, in_windows=0.9)), RESCUED, []),

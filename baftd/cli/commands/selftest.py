@@ -7,7 +7,8 @@ With --ranks, it also tests copies during collectives, a pipeline, and the rescu
 rank is killed. With MindSpore, it also measures GRAPH mode with and without `launch_callback`, and
 records whether jobs on this kind of node get it. Running daemons and their jobs are not affected.
 
-Exits with 4 if a checkpoint is wrong or missing. A warning does not affect the exit code.
+Exits with 4 if a checkpoint is wrong or missing, or if a flight recorder that is on cannot be read.
+A warning does not affect the exit code.
 """
 
 from __future__ import annotations

@@ -137,6 +137,7 @@ def register_process_group(flavor: str, simulator: Simulator) -> None:
     """Make the flavor's backend available to `init_process_group`, as the default for its device type."""
     if flavor == "cuda":
         torch.cuda.nccl.version = lambda: (2, 27, 0)
+        _C10D._dump_nccl_trace_json = getattr(_C10D, "_dump_fr_trace_json", None)  # Gloo's recorder
         timeout = datetime.timedelta(minutes=10)
         vars(distributed_c10d).update(
             ProcessGroupNCCL=_ProcessGroupNCCL, _NCCL_AVAILABLE=True, default_pg_nccl_timeout=timeout
