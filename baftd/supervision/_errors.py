@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
-__all__ = ["Weight", "classify", "recognize", "signature", "weigh", "without_stacks"]
+__all__ = ["Weight", "classify", "quote_reports", "recognize", "signature", "weigh", "without_stacks"]
 
 _Table = Mapping[str, tuple[str, ...]]
 """Regular expressions by the library that prints them."""
@@ -128,6 +128,8 @@ _VARIABLE = re.compile(
 )
 """Quoted text, node names, paths, and words with digits other than error codes."""
 _SIGNATURE_WORDS = 12
+_QUOTE_OPENING = " (the device has reported: "
+_MAX_QUOTE = 200
 
 
 class Weight(enum.Enum):
@@ -157,6 +159,13 @@ def recognize(text: str) -> str:
     return ""
 
 
+def quote_reports(reports: Iterable[str]) -> str:
+    """Return a remark for a summary: the first line of the devices' reports with a known error, or else their first."""
+    lines = [line.strip() for report in reports for line in report.splitlines()]
+    telling = next(filter(recognize, lines), lines[0])
+    return f"{_QUOTE_OPENING}{telling[:_MAX_QUOTE]})"
+
+
 def classify(summary: str, traceback: str) -> str:
     """Return "hardware" for a broken device, "peer" if the rank only waited or followed another, and else "own"."""
     text = _NESTED_TRACEBACK.sub("", without_stacks(summary)) + "\n" + _FRAME.sub("", traceback)
@@ -181,7 +190,8 @@ def _weigh(ending: str) -> Weight:
 
 def signature(summary: str) -> str:
     """Return a short text that is equal for the same error on other ranks, files, devices and steps."""
-    text = _NESTED_TRACEBACK.sub("", without_stacks(summary))
+    error, _, _ = summary.partition(_QUOTE_OPENING)  # whether baftd gets that report is a matter of timing
+    text = _NESTED_TRACEBACK.sub("", without_stacks(error))
     text = re.sub(r"^rank \d+ (\(pid \d+\) )?(raised (\w+\.)*|aborted: )?", "", text)
     words = re.findall(r"\w+", re.sub(r"\b([KMGT]i?B|bytes)\b", "", _VARIABLE.sub("", text)))
     return " ".join(words[:_SIGNATURE_WORDS])[:120]

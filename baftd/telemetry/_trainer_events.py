@@ -667,6 +667,11 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "Check the device's health, and restart the job.",
             logs_remedy=True,
         ),
+        "device_error": Entry(
+            "A call to an Ascend device has failed. CANN gives the cause only once, so the script may not get it.",
+            "If the script fails next, look here for the cause. Otherwise run `baftd selftest`.",
+            lead="{device} has failed with code {code}",
+        ),
         "device_stuck": Entry(
             "The device was still busy when the checkpointer closed.",
             "Look for a hung collective, and check the device's health.",

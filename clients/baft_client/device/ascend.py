@@ -9,7 +9,8 @@ following documented behavior:
   training thread, so this module takes it from there.
 - A copy into pageable host memory is synchronous, and addresses need no alignment. CANN 8.0 guaranteed neither.
 - Host memory that the runtime did not allocate can be page-locked only on kernels newer than Linux 5.10.
-- The latest error message is per thread, and reading it clears it.
+- Reading the latest error message clears it. The report of a failed device is part of one such message, that of the
+  first thread to meet the failure. From then on, every query of an event fails. This follows the runtime's source.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from ctypes import byref, c_int, c_int32, c_size_t, c_uint32, c_uint64, c_void_p, create_string_buffer
 
+from baft_client.device import failure_report
 from baft_client.device.library import pci_numa_node
 from baft_client.device.runtime import SIZE, SOURCE, TARGET, DeviceRuntime
 from baftd.errors import Degraded
@@ -38,6 +40,8 @@ CAPTURE_RELAXED = 2
 """ACL_MODEL_RI_CAPTURE_MODE_RELAXED: this thread's calls do not invalidate a graph capture."""
 NOT_SUPPORTED = 207000
 """ACL_ERROR_RT_FEATURE_NOT_SUPPORT."""
+NO_CONTEXT = 107002
+"""ACL_ERROR_RT_CONTEXT_NULL."""
 LAST_KERNEL_WITHOUT_PINNING = (5, 10)
 """The newest kernel version that cannot page-lock memory that the runtime did not allocate."""
 
@@ -83,6 +87,11 @@ CALLS = {
     "free_device": "aclrtFree",
 }
 FLAGS = {"create_event": (SYNC | TIME_LINE,), "register_host": (PINNED | MAPPED,), "allocate_device": (HUGE_FIRST,)}
+HOST_CALLS = frozenset({
+    "aclrtDeviceGetPCIBusId", "aclrtHostRegisterV2", "aclrtHostUnregister", "aclrtMallocHost", "aclrtFreeHost",
+    "aclrtMalloc", "aclrtFree",
+})  # fmt: skip
+"""Functions that may fail on a healthy device, and that CANN does not give the report of a failed one."""
 
 
 class AscendRuntime(DeviceRuntime):
@@ -116,9 +125,12 @@ class AscendRuntime(DeviceRuntime):
             self.call("aclrtSetDevice", device)
             self._context = self._current_context()
 
-    def error_message(self, code: int) -> str:
-        """See `Library`."""
-        return self.read_error_text()
+    def error_message(self, name: str, code: int) -> str:
+        """See `Library`. No one else can read the message afterwards, so it is kept if it may be a device's report."""
+        text = self.read_error_text()
+        if name not in HOST_CALLS and code not in (NO_CONTEXT, NOT_SUPPORTED):
+            failure_report.keep(self.name, code, text)
+        return text
 
     @contextmanager
     def current(self) -> Iterator[None]:
@@ -158,15 +170,18 @@ class AscendRuntime(DeviceRuntime):
     def _current_context(self) -> int:
         """Return the thread's context, or 0 if it has none, which the runtime reports as an error."""
         context = c_void_p()
-        if self.call_unchecked("aclrtGetCurrentContext", byref(context)):
-            self.read_error_text()  # clear the message so that it is not attributed to a later error
+        if code := self.call_unchecked("aclrtGetCurrentContext", byref(context)):
+            self.error_message("aclrtGetCurrentContext", code)  # so that it is not attributed to a later error
             return 0
         return context.value or 0
 
     def query(self, event: int) -> bool:
         """See `DeviceRuntime`."""
         status = c_int()
+        earlier_report = failure_report.read(self.name)
         self.call("aclrtQueryEventStatus", event, byref(status))
+        if earlier_report:
+            failure_report.discard(self.name, earlier_report)
         return status.value == COMPLETE
 
     def register_host(self, address: int, nbytes: int) -> None:

@@ -111,7 +111,7 @@ class CudaRuntime(DeviceRuntime):
                 function = getattr(CDLL("libcuda.so.1"), CONTEXT_STATE, None)
         return function
 
-    def error_message(self, code: int) -> str:
+    def error_message(self, name: str, code: int) -> str:
         """See `Library`."""
         self.call_unchecked("cudaGetLastError")
         return self.read_error_text(code)

@@ -21,6 +21,8 @@ else:
 __all__ = ["Argument", "Library", "pci_numa_node"]
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
+MAX_DETAIL = 300
+"""Characters of the library's message in an exception."""
 
 Argument: TypeAlias = object
 """A ctypes argument: a number, or `ctypes.byref` of an output variable."""
@@ -98,13 +100,13 @@ class Library(ABC):
         return name
 
     @abstractmethod
-    def error_message(self, code: int) -> str:
-        """Return the message for the call that just failed on this thread, and clear the error state."""
+    def error_message(self, name: str, code: int) -> str:
+        """Return the message for the call of `name` that just failed on this thread, and clear the error state."""
 
     def read_error_text(self, *arguments: Argument) -> str:
-        """Call the library's error message function, and return one line of at most 300 characters."""
+        """Call the library's error message function, and return its whole text."""
         assert self._text is not None
-        return " ".join((self._text(*arguments) or b"").decode(errors="replace").split())[:300]
+        return (self._text(*arguments) or b"").decode(errors="replace").strip()
 
     def has(self, name: str) -> bool:
         """Return True if this version of the library has the function."""
@@ -134,7 +136,7 @@ class Library(ABC):
 
     def make_error(self, name: str, code: int) -> Degraded:
         """Return the exception for an error code that the function `name` just returned."""
-        detail = self.error_message(code)
+        detail = " ".join(self.error_message(name, code).split())[:MAX_DETAIL]
         cause = f"code {code}{': ' if detail else ''}{detail.rstrip('.')}"
         return Degraded(f"{self.device} failed in {self.symbol(name)}: {cause}.")
 

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from baft_client.connection.refusal import record_usage_error
+from baft_client.device import failure_report
 from baft_client.process import _stack
 from baft_client.process._device_watch import DeviceWatch
 from baft_client.process._empty_loop import EmptyLoop
@@ -22,7 +23,7 @@ from baft_client.process._progress import SAMPLE_INTERVAL, ProgressWatch
 from baft_client.process.exit_reason import current_error, describe_error
 from baftd.deadline import call_with_deadline
 from baftd.errors import NotResumable
-from baftd.supervision._errors import without_stacks
+from baftd.supervision._errors import quote_reports, without_stacks
 from baftd.supervision.rank_file import (
     AUDITED_SUFFIX,
     DIRECTORY_VARIABLE,
@@ -146,8 +147,12 @@ class RunReporter:
             return
         record_usage_error(error)
         what = f"left: {reason or 'no reason given'}" if error is None else f"raised {describe_error(error)}"
+        trace = _format_traceback(error)
+        if reports := failure_report.read_all():
+            note = note or quote_reports(reports.values())
+            trace = (trace + _format_reports(reports))[-MAX_TRACEBACK:]
         summary = without_stacks(f"rank {file.identity.rank} {what}")[: 500 - len(note)] + note
-        self._write_error(file, RankError(now, summary, _format_traceback(error)))
+        self._write_error(file, RankError(now, summary, trace))
 
     def stopped(self, error: NotResumable) -> None:
         """Report that `error` stops the job. A framework may wrap it in another before the session ends."""
@@ -252,6 +257,10 @@ class RunReporter:
 
 def _format_traceback(error: BaseException | None) -> str:
     return "" if error is None else "".join(traceback.format_exception(error))[-MAX_TRACEBACK:]
+
+
+def _format_reports(reports: Mapping[str, str]) -> str:
+    return "".join(f"\nThe runtime of {device} has reported to baftd:\n{text}\n" for device, text in reports.items())
 
 
 def _estimate_import_time() -> float:

@@ -77,6 +77,8 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
     "sim_is_capturing": (c_int, c_void_p),
     "sim_fail": (None, c_int64, c_int, c_char_p),
     "sim_crash": (None,),
+    "sim_set_report": (None, c_char_p),
+    "sim_take_report": (c_char_p,),
     "sim_get_counters": (None, c_int, c_void_p),
     "sim_get_state": (None, c_void_p),
     "sim_get_trace": (c_size_t, c_void_p, c_size_t),

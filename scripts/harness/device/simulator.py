@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from enum import IntEnum
 from typing import Any, NamedTuple
 
+from baft_client.device import failure_report
 from baft_client.device.ascend import AscendRuntime
 from baft_client.device.cuda import CudaRuntime
 from baft_client.device.runtime import Device
@@ -190,6 +191,7 @@ class Simulator:
     def close(self) -> None:
         """Discard pending work, so that the device no longer touches the caller's memory."""
         self.lib.sim_crash()
+        failure_report.clear()  # the next simulator's devices have the same names
 
     def configure(self, **options: Any) -> None:
         """Change fields of `Config` other than `devices` and `seed`."""
@@ -376,9 +378,18 @@ class Simulator:
         """
         self.lib.sim_fail(skip, sticky, function.encode() if function else None)
 
-    def crash(self) -> None:
-        """Raise a sticky error now, as a kernel with an illegal memory access would."""
+    def crash(self, report: str = "") -> None:
+        """Raise a sticky error now, as a kernel with an illegal memory access would.
+
+        Args:
+            report: CANN's text about the cause. Only the first thread that meets the error can read it, and only once.
+        """
+        self.lib.sim_set_report(report.encode())
         self.lib.sim_crash()
+
+    def take_report(self) -> str:
+        """Return what a framework adds to its exception after `crash`: the report, unless another thread has it."""
+        return (self.lib.sim_take_report() or b"").decode()
 
     # ------------------------------------------------------------ observation
 

@@ -20,8 +20,23 @@ static const int CODES[] = {
     [SIM_STICKY] = 507015,      /* ACL_ERROR_RT_AICORE_EXCEPTION */
 };
 
+/* The report of a failed device goes to the first thread that queries, waits or enqueues (Context::PopContextErrMsg).
+ * Assumption: here every call fails after a crash, so any call takes it. */
+static void claim_report(void) {
+    if (sim.crashed && !sim.report_owner) sim.report_owner = this_thread();
+}
+
+static const char *read_report(void) {
+    static __thread char text[sizeof sim.report];
+    if (sim.report_owner != this_thread() || !*sim.report) return NULL;
+    snprintf(text, sizeof text, "%s", sim.report);
+    *sim.report = 0;
+    return text;
+}
+
 static int finish(int status) {
     if (status) this_thread()->acl_error = CODES[status];
+    if (status == SIM_STICKY) claim_report();
     return CODES[leave(status)];
 }
 
@@ -42,11 +57,29 @@ static struct stream *own_stream(void *handle) {
     return stream && stream->device == DEVICE ? stream : NULL;
 }
 
-/* The message is per thread by default, and reading it clears it (aclGetRecentErrMsg). */
+/* A call's own message is per thread by default, and reading it clears it (aclGetRecentErrMsg). */
 SIM_API const char *aclGetRecentErrMsg(void) {
+    pthread_mutex_lock(&lock);
+    const char *report = read_report();
+    pthread_mutex_unlock(&lock);
     int code = this_thread()->acl_error;
     this_thread()->acl_error = 0;
+    if (report) return report;
     return code ? "EE9999: inner error.\n  TraceBack (most recent call last)" : NULL;
+}
+
+void sim_set_report(const char *text) {
+    pthread_mutex_lock(&lock);
+    snprintf(sim.report, sizeof sim.report, "%s", text);
+    pthread_mutex_unlock(&lock);
+}
+
+const char *sim_take_report(void) {
+    pthread_mutex_lock(&lock);
+    claim_report();
+    const char *report = read_report();
+    pthread_mutex_unlock(&lock);
+    return report;
 }
 
 /* ------------------------------------------------------------ devices and contexts */

@@ -93,6 +93,8 @@ struct simulator {
     struct sim_counters counters;
     struct sim_state state;
     struct vector trace, calls, holds;
+    char report[4096];           /* of the sticky error, until it is read */
+    struct thread *report_owner; /* the first thread that has met that error */
     char misuses[MAX_MISUSES][200];
 };
 

@@ -128,6 +128,8 @@ SIM_API int sim_is_capturing(void *stream);
 /* Fail the runtime call after the next `skip` ones, counting only `function` if it is not NULL. Negative: cancel. */
 SIM_API void sim_fail(int64_t skip, int sticky, const char *function);
 SIM_API void sim_crash(void); /* a sticky error, now */
+SIM_API void sim_set_report(const char *text); /* what CANN says about the cause of a sticky error */
+SIM_API const char *sim_take_report(void);     /* for the framework, whose call has just met that error */
 
 /* Observation. The functions with `capacity` fill in at most that many items, and return how many exist. */
 SIM_API void sim_get_counters(int this_thread, struct sim_counters *counters);
