@@ -192,7 +192,7 @@ def _extend_timeouts(undo: ExitStack) -> None:
             try:
                 backend: Any = group._get_backend(device)
                 if (timeout := backend.options._timeout) < LONG_TIMEOUT:
-                    backend._set_default_timeout(LONG_TIMEOUT)
+                    _set_timeout(backend, LONG_TIMEOUT)
                     undo.callback(_reset_timeout, backend, timeout)
             except (AttributeError, RuntimeError) as error:
                 get_logger("torch").debug("timeout_not_extended", device=device.type, error=repr(error))
@@ -200,7 +200,13 @@ def _extend_timeouts(undo: ExitStack) -> None:
 
 def _reset_timeout(backend: Any, timeout: timedelta) -> None:
     if backend.options._timeout == LONG_TIMEOUT:  # the script may have set another one
-        backend._set_default_timeout(timeout)
+        _set_timeout(backend, timeout)
+
+
+def _set_timeout(backend: Any, timeout: timedelta) -> None:
+    """PyTorch's nccl2 has only the public method, and older releases have only the private one."""
+    setter = getattr(backend, "_set_default_timeout", None) or backend.set_timeout
+    setter(timeout)
 
 
 def _before_first_transfer(action: Callable[[], object]) -> ExitStack:

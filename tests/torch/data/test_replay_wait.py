@@ -4,8 +4,10 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch.distributed as dist
@@ -68,6 +70,20 @@ def test_a_rank_that_cannot_wait_has_a_long_timeout_until_the_replay_is_over(ran
     while group_timeout() != 77:
         assert time.monotonic() < deadline
         time.sleep(0.05)
+
+
+@pytest.mark.parametrize("setter", ["_set_default_timeout", "set_timeout"])
+def test_each_backend_gets_the_long_timeout_through_the_method_that_it_has(monkeypatch, setter):
+    """The NCCL backend of PyTorch 2.15 has only the second."""
+    original = timedelta(minutes=10)
+    backend = SimpleNamespace(options=SimpleNamespace(_timeout=original))
+    setattr(backend, setter, lambda timeout: setattr(backend.options, "_timeout", timeout))
+    group = Mock(_device_types=[SimpleNamespace(type="cuda")], _get_backend=lambda device: backend)
+    monkeypatch.setitem(dist.distributed_c10d._world.pg_map, group, None)
+    with ExitStack() as undo:
+        replay_wait._extend_timeouts(undo)
+        assert backend.options._timeout == replay_wait.LONG_TIMEOUT
+    assert backend.options._timeout == original
 
 
 def test_a_loader_that_all_ranks_open_later_delays_nobody(ranks):
