@@ -18,6 +18,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from baftd._advice import format_install_command
+from baftd.deadline import call_with_deadline
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
 from baftd.storage.base._throttling import LONG_WAIT, SHORT_WAIT, Waiter, current_waiter
 from baftd.storage.io.writer import run_niced
@@ -491,6 +492,21 @@ class ObjectStoreClient:
         for at in range(0, len(wanted), 1000):
             batch = wanted[at : at + 1000]
             self.request(partial(work, batch), batch[0], is_change=True, is_compound=len(wanted) > 1)
+
+    def remove_directory(self, name: str) -> None:
+        """Remove the prefix `name` if it is empty, where it is a directory that would otherwise stay listed.
+
+        That applies to local files, and to Azure's hierarchical namespace. Both refuse if the directory has an entry.
+        A failure is only logged, because a leftover directory holds no data.
+        """
+        scheme, _, root = self.url.partition("://")
+        try:
+            if scheme == "file":
+                call_with_deadline(root, partial(os.rmdir, os.path.join(root, name)), self._timeout)
+            elif scheme == "az":
+                self.waiting_briefly().remove([name])
+        except (OSError, Degraded) as error:
+            get_logger("daemon").debug("directory_not_removed", path=self._locate(name), error=str(error))
 
 
 @cache

@@ -448,8 +448,11 @@ class ObjectTier:
         inventory = self._inventory(job, "deleting the checkpoints")
         for checkpoint, objects in reversed(inventory.objects().items()):
             _remove(inventory.store, inventory.prefix(checkpoint), objects)
-        _, names = inventory.store.children(f"{job}/")
+        prefixes, names = inventory.store.children(f"{job}/")
         inventory.store.remove(f"{job}/{name}" for name in names if is_tag_file(name) or fence_epoch(name))
+        for prefix in filter(checkpoint_of, prefixes):
+            inventory.store.remove_directory(f"{job}/{prefix}")
+        inventory.store.remove_directory(job)
 
     def _announce_deletion(self, inventory: ObjectInventory, checkpoint: CheckpointId) -> None:
         """Write a deletion marker, then check for pins. Pinning does the reverse, so one side sees the other."""
@@ -473,9 +476,11 @@ class ObjectTier:
             if self._is_relocated(job):
                 break
             objects = inventory.list_checkpoint(checkpoint)
+            prefix = inventory.prefix(checkpoint)
+            if not objects and not dry_run:
+                inventory.store.remove_directory(prefix)
             if not _is_abandoned(checkpoint, objects, newest):
                 continue
-            prefix = inventory.prefix(checkpoint)
             if not dry_run:
                 _remove(inventory.store, prefix, objects)
             nbytes = sum(found.nbytes for found in objects.values())
@@ -590,4 +595,5 @@ def _remove(store: ObjectStoreClient, prefix: str, objects: Objects) -> int:
     if CHECKPOINT_MANIFEST in objects:
         store.remove([f"{prefix}/{CHECKPOINT_MANIFEST}"])
     store.remove(f"{prefix}/{name}" for name in objects if name != CHECKPOINT_MANIFEST)
+    store.remove_directory(prefix)
     return sum(found.nbytes for found in objects.values())
