@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import re
-import resource
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
@@ -40,7 +39,6 @@ __all__ = [
 DOCKER_SHM = 64 << 20
 """The default size of /dev/shm in Docker and Kubernetes containers."""
 _UNLIMITED = 1 << 62
-_ACCELERATORS = ("/dev/nvidiactl", "/dev/kfd", "/dev/davinci_manager")
 
 
 @dataclass(frozen=True)
@@ -57,9 +55,8 @@ class Limit:
 class MemoryLimits:
     """The host's memory limits and usage.
 
-    `fs_type` is "" if unknown, and `memlock` is -1 if unlimited. `accelerator` is set if there is a GPU or NPU, whose
-    driver pins the slots that it copies into. `numa` is None without a memory binding. `omits_gpu_memory` is set if the
-    kernel counts GPUs as part of the host's memory, which `memory_total` and `memory_available` do not.
+    `fs_type` is "" if unknown. `numa` is None without a memory binding. `omits_gpu_memory` is set if the kernel counts
+    GPUs as part of the host's memory, which `memory_total` and `memory_available` do not.
 
     The daemon's `MemoryBudget` adds the bytes that are `reserved` but not yet allocated, `memory_limit` (0 for none),
     and `arena_used`, which counts toward that limit. For an optional slot it also adds `peak_margins`, a result of
@@ -74,8 +71,6 @@ class MemoryLimits:
     memory_available: int
     swap_total: int = 0
     swap_free: int = 0
-    memlock: int = -1
-    accelerator: bool = False
     cgroups: tuple[CgroupLimit, ...] = ()
     reserved: int = 0
     memory_limit: int = 0
@@ -168,7 +163,7 @@ def check(
             hint=f"{advice} Or use fewer slots, lower memory_reserve, or remove old slots (baftd gc --dry-run).",
             missing=need.total - held - lowest.available,
         )
-    return Headroom(lowest.available, lowest.name, tuple(_warnings(found, need)))
+    return Headroom(lowest.available, lowest.name, tuple(_warnings(found)))
 
 
 def available(readings: MemoryLimits, reserve: int = 0) -> int:
@@ -259,7 +254,7 @@ def _kernel_limits(found: MemoryLimits, extra: int) -> dict[str, Limit]:
     return limits
 
 
-def _warnings(found: MemoryLimits, need: MemoryRequest) -> list[str]:
+def _warnings(found: MemoryLimits) -> list[str]:
     warnings = []
     if found.fs_type and found.fs_type not in MEMORY_FILE_SYSTEMS:
         warnings.append(
@@ -270,11 +265,6 @@ def _warnings(found: MemoryLimits, need: MemoryRequest) -> list[str]:
         warnings.append(
             f"swap of {format_bytes(found.swap_total)} is enabled: the kernel may swap slots out, which makes "
             "snapshot copies wait for the disk."
-        )
-    if found.accelerator and 0 <= found.memlock < need.own:
-        warnings.append(
-            f"memlock is {format_bytes(found.memlock)}: slots of {format_bytes(need.own)} cannot be pinned for the "
-            "accelerator. Raise it (ulimit -l unlimited, LimitMEMLOCK=infinity), for the training processes too."
         )
     return warnings
 
@@ -303,7 +293,6 @@ def read(
     if own := kernel.host_without_gpus():  # A container may have a meminfo of its own, with lower figures.
         total = min(total, own.total)
         memory_available = min(memory_available, own.available)
-    soft, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     return MemoryLimits(
         shm_dir=path,
         fs_total=space.f_blocks * space.f_frsize,
@@ -313,8 +302,6 @@ def read(
         memory_available=memory_available,
         swap_total=memory.get("SwapTotal", 0),
         swap_free=memory.get("SwapFree", 0),
-        memlock=-1 if soft == resource.RLIM_INFINITY else soft,
-        accelerator=any(map(os.path.exists, _ACCELERATORS)),
         cgroups=kernel.cgroups(),
         numa=kernel.numa_limit(policy[1] if policy else ""),
         omits_gpu_memory=own is not None,

@@ -103,13 +103,18 @@ def test_all_limits_that_are_too_small_are_named_at_once() -> None:
 
 
 def test_warnings() -> None:
-    odd = replace(ROOMY, fs_type="ext4", swap_total=GIB, memlock=64 * 1024, accelerator=True)
-    disk, swap, memlock = check("/dev/shm", own=GIB, readings=odd).warnings
+    odd = replace(ROOMY, fs_type="ext4", swap_total=GIB)
+    disk, swap = check("/dev/shm", own=GIB, readings=odd).warnings
     assert "ext4, not on tmpfs" in disk
     assert "swap of 1.00 GiB is enabled" in swap
-    assert "memlock is 64.0 KiB" in memlock
-    for fine in (replace(odd, memlock=2 * GIB), replace(odd, accelerator=False), replace(odd, memlock=-1)):
-        assert len(check("/dev/shm", own=GIB, readings=fine).warnings) == 2
+
+
+def test_a_low_memlock_is_no_reason_to_warn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ascend's driver does not count pinned memory against it. The trainer warns if pinning does fail."""
+    exists = os.path.exists
+    monkeypatch.setattr(os.path, "exists", lambda path: path == "/dev/davinci_manager" or exists(path))
+    monkeypatch.setattr("resource.getrlimit", lambda kind: (65536, 65536))
+    assert "memlock" not in "".join(check("/dev/shm", own=MIB, readings=read("/dev/shm")).warnings)
 
 
 # ---------------------------------------------------------------------------------------------- reading
