@@ -84,7 +84,7 @@ def changed_slots(before: Mapping[str, Slot], after: Mapping[str, Slot]) -> Iter
 
 def is_generator(value: object) -> bool:
     """Return True for a random number generator other than the global ones."""
-    if not (has_type(value, torch.Generator) or rng.is_generator(value)):
+    if not (has_type(value, torch._C.Generator) or rng.is_generator(value)):
         return False
     return all(value is not each for each in (torch.default_generator, *rng.global_generators()))
 

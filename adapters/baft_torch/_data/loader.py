@@ -201,14 +201,14 @@ def generators_of(loader: Any) -> dict[str, torch.Generator]:
     for path, part in components(inner_loader(loader)).items():  # a prefetcher may hide them
         if all(getattr(part, "generator", None) is not each for each in found.values()):
             found[f"inner.{path}"] = getattr(part, "generator", None)
-    return {path: each for path, each in found.items() if isinstance(each, torch.Generator)}
+    return {path: each for path, each in found.items() if isinstance(each, torch._C.Generator)}
 
 
 def reseed_collator(loader: Any) -> None:
     """Give a seeded collator of Transformers the generator that it would create at its first call."""
     collator = _collator(loader)
     if getattr(collator, "seed", None) and hasattr(collator, "create_rng") and not workers_of(loader):
-        if isinstance(generator := getattr(collator, "generator", None), torch.Generator):
+        if isinstance(generator := getattr(collator, "generator", None), torch._C.Generator):
             generator.manual_seed(collator.seed)
         elif generator is None:
             collator.create_rng()

@@ -189,7 +189,7 @@ def find_generators(loader: Any, others: Mapping[str, Any], extra: Iterable[obje
 
 def _generators_in(part: object) -> Iterator[tuple[str, Any]]:
     for name, value in ObjectGraph.attributes(part).items():
-        if is_generator(value) or type(value) is torch.Generator:
+        if is_generator(value) or issubclass(type(value), torch._C.Generator):
             yield name, value
 
 
@@ -221,7 +221,7 @@ def _is_seeded(saved: Record, path: str, generator: Any) -> bool:
 
 def _identify_seed(generator: Any) -> int:
     """Return the seed of a `torch.Generator`. Other generators do not keep theirs, so their state stands for it."""
-    return generator.initial_seed() if isinstance(generator, torch.Generator) else _digest(generator)
+    return generator.initial_seed() if isinstance(generator, torch._C.Generator) else _digest(generator)
 
 
 def _digest(generator: Any) -> int:

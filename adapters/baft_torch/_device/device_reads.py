@@ -7,6 +7,7 @@ placeholder. The session replaces the placeholders once the device has passed th
 from __future__ import annotations
 
 import ctypes
+import sys
 import weakref
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -36,10 +37,7 @@ class DeviceNumber:
 
 def state_dict_of(owner: Any) -> Any:
     """Return `owner.state_dict()`. A GradScaler's has `DeviceNumber`s where the method would call `item()`."""
-    scaler = torch.amp.GradScaler
-    methods = ("state_dict", "get_scale", "_get_growth_tracker")
-    is_plain = isinstance(owner, scaler) and all(getattr(type(owner), m) is getattr(scaler, m) for m in methods)
-    if not is_plain or getattr(owner, "_scale", None) is None:
+    if not _is_known_scaler(owner) or getattr(owner, "_scale", None) is None:
         return owner.state_dict()
     unstarted = object.__new__(type(owner))  # copy.copy() would also call item()
     vars(unstarted).update(vars(owner), _scale=None, _growth_tracker=None)
@@ -49,6 +47,19 @@ def state_dict_of(owner: Any) -> Any:
         "scale": DeviceNumber(owner._scale),
         "_growth_tracker": DeviceNumber(owner._growth_tracker),
     }
+
+
+def _is_known_scaler(owner: object) -> bool:
+    """Return whether `owner` builds its state as torch's GradScaler does, or as torch_npu's, which only adds a flag."""
+    original = torch.amp.grad_scaler.GradScaler  # torch_npu may have rebound `torch.amp.GradScaler`
+    if not isinstance(owner, original):
+        return False
+    of_npu = getattr(sys.modules.get("torch_npu.npu.amp.grad_scaler"), "GradScaler", original)
+    kind = type(owner)
+    has_known_reads = all(
+        getattr(kind, name) is getattr(original, name) for name in ("get_scale", "_get_growth_tracker")
+    )
+    return has_known_reads and kind.state_dict in (original.state_dict, of_npu.state_dict)
 
 
 class DeviceReads:

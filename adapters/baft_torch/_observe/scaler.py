@@ -53,7 +53,7 @@ class ScalerWatch:
         self._counted_optimizer: int | None = None
         """The optimizer whose overflows are counted, so that one bad batch counts once."""
         self._is_inside = False
-        for kind in _with_subclasses(torch.amp.GradScaler):
+        for kind in _with_subclasses(torch.amp.grad_scaler.GradScaler):
             if "step" in vars(kind):
                 _wrap_step(kind)
         _WATCHES.add(self)

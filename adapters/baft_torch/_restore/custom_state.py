@@ -299,7 +299,7 @@ class CustomState:
         """Yield a wrapper's GradScaler and, unless its `state_dict()` has entries of its own, its data attributes."""
         wrapper, initial = self._wrappers[name], self._initial[name]
         for key, value in vars(wrapper).items():
-            if isinstance(value, torch.amp.GradScaler):
+            if isinstance(value, torch.amp.grad_scaler.GradScaler):
                 yield key, {"scaler": to_tree(state_dict_of(value), f"{name}.{key}", reads)}
             elif name in self._skipped_keys or key in ("param_groups", "defaults"):
                 continue

@@ -183,7 +183,7 @@ def _is_special_tensor(value: object) -> bool:
 def _type_change(path: str, value: object) -> Finding | None:
     """Describe how an item of a dict in `extra` differs after a resume, if the restarted script has none like it."""
     is_evidence = True
-    if isinstance(value, torch.Generator):
+    if isinstance(value, torch._C.Generator):
         problem = "is a Generator that was added after attach(), and is restored as a tensor"
         remedy = "Create it before attach()" + NEW_JOB_NAME
     elif isinstance(value, Enum):

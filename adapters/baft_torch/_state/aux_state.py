@@ -84,7 +84,7 @@ class TorchWalker(Walker):
 
     def accessors(self, value: Any) -> Accessors | None:
         """See `Walker`."""
-        if isinstance(value, torch.amp.GradScaler):
+        if isinstance(value, torch.amp.grad_scaler.GradScaler):
             return Accessors(partial(state_dict_of, value), value.load_state_dict)
         return super().accessors(value)
 
@@ -122,7 +122,7 @@ class TorchWalker(Walker):
         if isinstance(value, torch.device):
             return {KIND: "device", "value": str(value)}
         # Existing load_state_dict() methods expect a generator's state as a tensor.
-        if isinstance(value, torch.Generator) and (self._in_object or not self.can_nest(path)):
+        if isinstance(value, torch._C.Generator) and (self._in_object or not self.can_nest(path)):
             return {KIND: "generator", "value": tensor_to_tree(value.get_state(), path)}
         if type(value) is timedelta:
             return {KIND: "timedelta.v1", "value": [value.days, value.seconds, value.microseconds]}

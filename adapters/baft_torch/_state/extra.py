@@ -124,7 +124,7 @@ def _without_new_passes(objects: Iterable[Any]) -> Iterator[None]:
     loaders = [value for value in objects if isinstance(value, DataLoader) and hasattr(value, "next_iter_state")]
     idle: list[Any] = [loader for loader in loaders if loader._iterator is None]
     pending = [loader.next_iter_state for loader in idle]
-    generators = [part for part in _stateful_parts(idle) if isinstance(part, torch.Generator)]
+    generators = [part for part in _stateful_parts(idle) if isinstance(part, torch._C.Generator)]
     with preserved({str(index): each for index, each in enumerate(generators)}) if idle else nullcontext():
         yield
     for loader, state in zip(idle, pending, strict=True):
@@ -143,7 +143,7 @@ def with_value(state: dict[str, object], name: str, tree: object, borrowed_bytes
 def generators_in(extra: Mapping[str, Any]) -> dict[str, Any]:
     """Return the generators among the values of `extra` by their saved names, with `torch.Generator`'s interface."""
     return {
-        f"extra.{name}": value if isinstance(value, torch.Generator) else HostGenerator(value)
+        f"extra.{name}": value if isinstance(value, torch._C.Generator) else HostGenerator(value)
         for name, value in extra.items()
-        if isinstance(value, torch.Generator) or (rng.is_generator(value) and not hasattr(value, "state_dict"))
+        if isinstance(value, torch._C.Generator) or (rng.is_generator(value) and not hasattr(value, "state_dict"))
     }

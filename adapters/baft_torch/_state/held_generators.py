@@ -41,7 +41,7 @@ def _find_generators(holders: Iterable[tuple[str, object]]) -> dict[str, torch.G
         for name, value in getattr(holder, "__dict__", {}).items():
             members = value.values() if type(value) is dict else value if type(value) in (list, tuple) else (value,)
             for index, member in enumerate(members):
-                if issubclass(type(member), torch.Generator):
+                if issubclass(type(member), torch._C.Generator):
                     found.setdefault(id(member), (f"{path}.{name}" + ("" if member is value else f".{index}"), member))
     named: dict[str, torch.Generator] = {}
     for name, generator in found.values():

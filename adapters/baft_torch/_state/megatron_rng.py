@@ -21,12 +21,12 @@ class TrackedGenerator:
     def get_state(self) -> torch.Tensor:
         """Return the state."""
         state: torch.Tensor | torch.Generator = self.tracker.get_states()[self.name]
-        return state.get_state() if isinstance(state, torch.Generator) else state
+        return state.get_state() if isinstance(state, torch._C.Generator) else state
 
     def set_state(self, state: torch.Tensor) -> None:
         """Restore the result of `get_state`."""
         states = self.tracker.get_states()
-        if isinstance(states.get(self.name), torch.Generator):  # CUDA graphs keep a reference to the generator
+        if isinstance(states.get(self.name), torch._C.Generator):  # CUDA graphs keep a reference to the generator
             states[self.name].set_state(state)
         else:
             self.tracker.set_states({**states, self.name: state})

@@ -70,7 +70,7 @@ def chosen_seed() -> int | None:
 
 def get_generator_state(generator: Any) -> bytes:
     """Return the state of a generator of torch, NumPy or Python."""
-    if isinstance(generator, torch.Generator):
+    if isinstance(generator, torch._C.Generator):
         return bytes(generator.get_state().numpy().tobytes())
     state = rng.state_of(generator)
     if isinstance(generator, random.Random):
@@ -80,7 +80,7 @@ def get_generator_state(generator: Any) -> bytes:
 
 def set_generator_state(generator: Any, encoded: bytes) -> None:
     """Restore the result of `get_generator_state`."""
-    if isinstance(generator, torch.Generator):
+    if isinstance(generator, torch._C.Generator):
         generator.set_state(_tensor(encoded))
         return
     state = decode(encoded)

@@ -125,7 +125,7 @@ class TorchObjects(Framework):
         """Return a sample of a tensor, or the tensors that hold the state of a module, optimizer or generator."""
         if _is(value, torch.Tensor):
             return None if self._is_saved(value) else _sample(value)
-        if _is(value, torch.Generator):
+        if _is(value, torch._C.Generator):
             return _sample(torch.Generator.get_state(value))
         if _is(value, nn.Module):
             named = [(path + name, each) for path, module in _submodules(value) for name, each in _used_tensors(module)]
@@ -146,7 +146,7 @@ class TorchObjects(Framework):
         value = node.value
         if any(is_instance(value, "megatron.core.rerun_state_machine", name) for name in _MEGATRON_RERUN_CLASSES):
             return None
-        if _is(value, torch.Generator):
+        if _is(value, torch._C.Generator):
             return generator_candidate(node, lambda before, after: bool(before != after))
         if _is(value, nn.Module):
             is_part = isinstance(node.key, Member)
@@ -175,7 +175,7 @@ class TorchObjects(Framework):
 
     def generator_state(self, generator: Any) -> object:
         """Return the seed of a `torch.Generator`, and the state of any other."""
-        is_torch = _is(generator, torch.Generator)
+        is_torch = _is(generator, torch._C.Generator)
         return torch.Generator.initial_seed(generator) if is_torch else super().generator_state(generator)
 
     def is_saved_with_holder(self, node: Node) -> bool:

@@ -143,7 +143,7 @@ class Inventory:
     def _visit(self, value: Any, place: _Place) -> None:
         kind = type(value)
         self._charge(references=BASE_COST)
-        if has_type(value, torch.Generator) or rng.is_generator(value):
+        if has_type(value, torch._C.Generator) or rng.is_generator(value):
             if is_generator(value):
                 self.parts.append(Stamp(partial(get_generator_state, value), 40 * BASE_COST, place.variable))
         elif issubclass(kind, kinds.ARRAYS):

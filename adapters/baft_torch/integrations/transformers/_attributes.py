@@ -89,7 +89,7 @@ def is_data(value: Any) -> bool:
 
 def _accessors(value: Any) -> Accessors | None:
     """Like `accessors`, but only for the kinds of object that are certainly state, since the user listed none."""
-    is_state = isinstance(value, torch.Generator) or rng.is_generator(value) or hasattr(type(value), "state_dict")
+    is_state = isinstance(value, torch._C.Generator) or rng.is_generator(value) or hasattr(type(value), "state_dict")
     return accessors(value) if is_state else None
 
 
