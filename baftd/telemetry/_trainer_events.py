@@ -623,9 +623,15 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "On Ascend, set `MS_FORMAT_MODE=1`.",
             lead="{first} and similar tensors ({tensors} in all, {size}) need a conversion",
         ),
+        "per_stream_queue": Entry(
+            "torch_npu has a task queue for each stream, so the host waits for the device at each snapshot and update.",
+            "Unset `PER_STREAM_QUEUE`, unless it gains more than that costs.",
+            logs_remedy=True,
+        ),
         "not_registered": Entry(
             "The device runtime could not pin the slots, so copies are slower.",
             "Check the limit on locked memory (`ulimit -l`), and run `baftd selftest`.",
+            logs_remedy=True,
         ),
         "no_pinned_buffer": Entry(
             "MindSpore could not allocate pinned memory, so copies are slower.",

@@ -9,10 +9,14 @@ for another user's receive could deadlock a pipeline, so the call runs in a help
 tried if it takes long.
 
 After a failed launch, the queue raises one error and then silently drops all operations.
+
+With PER_STREAM_QUEUE=1, each stream has a queue of its own, and only a wait for the compute stream itself drains its
+queue without the GIL. The host then also waits for the device, which is slower but misses no failed launch.
 """
 
 from __future__ import annotations
 
+import os
 import threading
 from contextlib import suppress
 from queue import Empty, SimpleQueue
@@ -22,6 +26,7 @@ import torch
 
 from baft_client.device import script_errors
 from baftd.errors import Degraded
+from baftd.telemetry import get_logger
 
 __all__ = ["TaskQueue"]
 
@@ -30,6 +35,16 @@ FIRST_TIMEOUT = 1.0
 MAX_STREAMS = 8
 HIGH_PRIORITY = -1
 """Selects the pool that has the fewest other users."""
+
+
+def _has_queue_per_stream() -> bool:
+    """Return whether PER_STREAM_QUEUE is on. torch_npu ignores it while the queues are off."""
+
+    def is_on(name: str, default: str) -> bool:
+        return os.environ.get(name, default).strip() not in ("", "0")
+
+    has_queues = is_on("TASK_QUEUE_ENABLE", "1") and not is_on("ASCEND_LAUNCH_BLOCKING", "0")
+    return has_queues and is_on("PER_STREAM_QUEUE", "0")
 
 
 class _Waiter:
@@ -62,16 +77,27 @@ class TaskQueue:
         self._probe = self._module.Event()
         self._error_seen = False
         """Whether the script has received, or will receive, the error that stopped the queue."""
+        self._is_per_stream = _has_queue_per_stream()
+        if self._is_per_stream:
+            note = f"with PER_STREAM_QUEUE, the host waits for {device} at each snapshot and update"
+            get_logger("torch").warning("per_stream_queue", note=note)
 
     def _start_waiter(self) -> _Waiter:
         return _Waiter(self._module.Stream(self._device, priority=HIGH_PRIORITY))
 
     def drain(self) -> None:
-        """Wait until all operations are launched, but not for the device. Raise the error of a failed launch."""
+        """Wait until all operations are launched, and raise the error of a failed launch.
+
+        This waits for the device only if each stream has its own queue.
+        """
+        max_streams = MAX_STREAMS
+        if self._is_per_stream:
+            self._waiters[0].stream = self._module.current_stream(self._device)
+            max_streams = 1
         finished: SimpleQueue[_Waiter] = SimpleQueue()
         first, tried = None, 0
         while first is None:
-            if tried < MAX_STREAMS:
+            if tried < max_streams:
                 if tried == len(self._waiters):
                     self._waiters.append(self._start_waiter())
                 self._waiters[tried].requests.put(finished)

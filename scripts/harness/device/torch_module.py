@@ -246,11 +246,13 @@ def _add_task_queue(members: dict[str, Any], queue: TaskQueue) -> None:
     stream_class, event_class = members["Stream"], members["Event"]
 
     def npu_stream(self: Any) -> Any:
-        queue.drain(holds_gil=True)
+        if queue.serves(self):
+            queue.drain(holds_gil=True)
         return self.native_handle
 
     def synchronize(self: Any) -> None:
-        queue.drain(holds_gil=False)
+        if queue.serves(self):
+            queue.drain(holds_gil=False)
         torch.Stream.synchronize(self)
 
     extension: Any = sys.modules["torch_npu._C"]
@@ -260,7 +262,7 @@ def _add_task_queue(members: dict[str, Any], queue: TaskQueue) -> None:
         wait()
 
     def record(self: Any, stream: Any = None, launch: Any = event_class.record) -> None:
-        if queue.stopped:
+        if queue.stopped and queue.serves(members["current_stream"]() if stream is None else stream):
             self.query = lambda: False
         else:
             launch(self, stream)

@@ -25,7 +25,10 @@ class _PollRequest(ctypes.Structure):
 
 
 class TaskQueue:
-    """The queue of all devices of this process."""
+    """The queue of all devices of this process.
+
+    With PER_STREAM_QUEUE=1, each stream has a queue of its own. A fault then affects only that of the current stream.
+    """
 
     def __init__(self) -> None:
         self.stopped = False
@@ -34,15 +37,22 @@ class TaskQueue:
         """Is set when a thread begins to wait for the stuck queue."""
         self._errors: list[Exception] = []
         self._pipe: tuple[int, int] | None = None
+        self._faulty_stream: int | None = None
+
+    def serves(self, stream: torch.Stream) -> bool:
+        """Return whether the stream's operations pass through the queue that has the faults."""
+        return os.environ.get("PER_STREAM_QUEUE") != "1" or stream.stream_id == self._faulty_stream
 
     def fail(self) -> None:
         """Fail a launch. Later in-place operations of this thread are dropped, and only the next drain raises."""
         self.stopped = True
+        self._faulty_stream = torch.accelerator.current_stream().stream_id
         self._errors.append(torch.OutOfMemoryError(LAUNCH_ERROR))
         _DropOperations(self).__enter__()
 
     def block(self) -> None:
         """Stop launching for MAX_STUCK_MS, as when the device's own queue is full behind a dead peer."""
+        self._faulty_stream = torch.accelerator.current_stream().stream_id
         self._pipe = os.pipe()
 
     def drain(self, *, holds_gil: bool) -> None:

@@ -68,6 +68,7 @@ def test_slots_that_cannot_be_pinned(jobs: Jobs, flavor: str, memory: str) -> No
     killed = crash_and_resume(jobs, simulator, {}, flavor=flavor, amp=True)
     assert killed.reports[0]["host_memory"] == memory
     assert killed.output.count("not_registered") == 1
+    assert "ulimit -l" in killed.output
 
 
 @pytest.mark.sample(1)

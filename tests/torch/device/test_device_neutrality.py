@@ -38,6 +38,13 @@ def test_a_failed_launch_reaches_the_script_and_ends_the_snapshots(jobs: Jobs, w
     jobs.run(scenario="failed_launch", flavor="npu", where=where).check()
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("where", ["window", "update", "state_dict", "silent_state_dict", "boundary", "synchronize"])
+def test_a_failed_launch_is_noticed_in_the_compute_streams_own_queue(jobs: Jobs, where: str) -> None:
+    ended = jobs.run(scenario="failed_launch", flavor="npu", where=where, env={"PER_STREAM_QUEUE": "1"}).check()
+    assert ended.output.count("[per_stream_queue]") == 1
+
+
 @pytest.mark.full
 def test_a_pending_cuda_error_reaches_the_script(jobs: Jobs) -> None:
     jobs.run(scenario="unchecked_launch", flavor="cuda").check()
@@ -49,10 +56,12 @@ def test_a_failed_call_of_baftd_only_skips_a_snapshot(jobs: Jobs, flavor: str) -
     jobs.run(scenario="own_failure", flavor=flavor).check()
 
 
+@pytest.mark.parametrize("per_stream", ["0", "1"])
 @pytest.mark.parametrize("where", ["window", "update"])
 @pytest.mark.sample(1)
-def test_a_step_is_rescued_behind_a_stuck_task_queue(zygote: Zygote, jobs: Jobs, where: str) -> None:
-    stuck = jobs.run(scenario="stuck_queue", flavor="npu", where=where, env={"BAFTD_EXIT_WAIT": "8s"})
+def test_a_step_is_rescued_behind_a_stuck_task_queue(zygote: Zygote, jobs: Jobs, where: str, per_stream: str) -> None:
+    env = {"BAFTD_EXIT_WAIT": "8s", "PER_STREAM_QUEUE": per_stream}
+    stuck = jobs.run(scenario="stuck_queue", flavor="npu", where=where, env=env)
     assert stuck.codes == [-signal.SIGTERM], stuck.output
     training = Jobs(zygote, TRAINING, jobs.dirs)
     expected = training.run(scenario="reference", flavor="npu").check().reports
