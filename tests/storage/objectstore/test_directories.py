@@ -62,7 +62,7 @@ def test_only_a_store_that_may_have_directories_gets_a_request(root, monkeypatch
 
     async def refuse(store, names):
         deleted.extend(names)
-        raise obstore.exceptions.GenericError("409 Conflict: DirectoryIsNotEmpty")
+        raise obstore.exceptions.GenericError("status code: 409 Conflict: <Code>DirectoryIsNotEmpty</Code>")
 
     client = ObjectStoreClient(f"file://{root}", clock=time.monotonic)
     client.url = f"{scheme}://bucket"
