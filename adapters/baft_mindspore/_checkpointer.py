@@ -58,6 +58,7 @@ from baft_mindspore._state.transient import find_carried_gradients
 from baft_mindspore._state.unsaved import MindSporeObjects, find_random_operators
 from baft_mindspore._state.updates import OptimizerUpdates
 from baft_mindspore._util.framework import wait_for_device
+from baftd._releases import warn_if_untested
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
 
@@ -124,6 +125,7 @@ class Checkpointer(BodyCheckpointer):
         local = {id(one.parameter) for one in parameters.parameters.named}
         self._hooks: OptimizerUpdates = self._track_updates(optimizers, local, hooks=hooks)
         super().__init__(session, self._hooks, framework="mindspore")
+        warn_if_untested("mindspore")
         self._log = DataLog(self._log, self._policy)
         session.clock_windows.update_skipped = self._is_update_skipped
         session.run_specific.append("rng.op_seeds*")  # a restart compiles again, which draws them

@@ -12,6 +12,8 @@ import mindspore as ms
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
 from baft_mindspore._state.compiled import build_model
 from baft_mindspore._util.framework import disable_dataset_warmup, has_device_queue
+from baftd._private_names import DATA_SINKING
+from baftd._releases import check_features
 from baftd.errors import UsageError
 
 __all__ = [
@@ -98,6 +100,8 @@ def _wrap(model: Any, process: Callable[..., None], callback: _Resumer, *, sinks
         if callback not in cb_params.list_callback:
             process(epoch, train_dataset, list_callback, cb_params, *rest)
             return
+        if sinks:
+            check_features(DATA_SINKING)
         epoch_index = 1 if sinks else 0  # index of initial_epoch, which follows sink_size
         args = [*rest, *([-1, 0] if sinks else [0])[len(rest) :]]
         if parallel_of(cb_params.train_network).mode in GRAPH_PARALLEL and not has_device_queue(train_dataset):

@@ -5,17 +5,18 @@ from __future__ import annotations
 from importlib import metadata
 
 from baftd._advice import format_install_command
+from baftd._releases import SUPPORTED, release_numbers
 from baftd.errors import UsageError
 
 __all__ = ["MIN_VERSION", "check_mindformers", "check_versions", "installed_version"]
 
-MIN_VERSION = (2, 7, 1)
+MIN_VERSION = release_numbers(SUPPORTED["mindspore"][0])
 """The oldest supported MindSpore. Before it, a tensor has two buffers and does not expose which one is current."""
 MINDFORMERS_REQUIRES: dict[tuple[int, ...], tuple[int, int]] = {
     (1, 8): (2, 7), (1, 9): (2, 9), (2, 0): (2, 10), (2, 1): (2, 11),
 }  # fmt: skip
 """The supported MindFormers releases, and the MindSpore version that each one's package metadata requires."""
-NEWEST_TESTED = (2, 10)
+NEWEST_TESTED = release_numbers(SUPPORTED["mindspore"][1])
 """The newest MindSpore version that the tests run on."""
 
 
@@ -28,13 +29,13 @@ def check_versions(mindspore: str | None = None, numpy: str | None = None) -> No
     numpy = installed_version("numpy") if numpy is None else numpy
     if not mindspore:
         raise UsageError("MindSpore is not installed.", hint=f"Run `{format_install_command('mindspore')}`.")
-    if _parse_version(mindspore) < MIN_VERSION:
+    if release_numbers(mindspore) < MIN_VERSION:
         oldest = _format_version(MIN_VERSION)
         raise UsageError(
             f"MindSpore {mindspore} is too old: baft_mindspore needs {oldest} or newer.",
             hint=f"pip install 'mindspore>={oldest}'",
         )
-    if _parse_version(numpy) >= (2,):
+    if release_numbers(numpy) >= (2,):
         raise UsageError(
             f"MindSpore {mindspore} does not work with numpy {numpy}: datasets and bfloat16 fail.",
             hint="pip install 'numpy<2'",
@@ -47,7 +48,7 @@ def check_mindformers(mindformers: str, mindspore: str) -> str:
     Raises:
         UsageError: The MindFormers release is too old.
     """
-    release, framework = _parse_version(mindformers)[:2], _parse_version(mindspore)[:2]
+    release, framework = release_numbers(mindformers)[:2], release_numbers(mindspore)[:2]
     tested = ", ".join(
         f"{_format_version(one)} with MindSpore {_format_version(required)}"
         for one, required in MINDFORMERS_REQUIRES.items()
@@ -74,16 +75,6 @@ def installed_version(package: str) -> str:
     except metadata.PackageNotFoundError:
         names = metadata.packages_distributions().get(package, [])
         return metadata.version(names[0]) if names else ""
-
-
-def _parse_version(version: str) -> tuple[int, ...]:
-    """Return the leading numeric components: "2.7.1.post1" -> (2, 7, 1)."""
-    found = []
-    for part in version.split("."):
-        if not part.isdigit():
-            break
-        found.append(int(part))
-    return tuple(found)
 
 
 def _format_version(version: tuple[int, ...]) -> str:

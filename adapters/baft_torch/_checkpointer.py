@@ -72,6 +72,8 @@ from baft_torch._state.watch import PLAIN_READS
 from baft_torch._state.weight_samples import WeightSampler, WeightSamples
 from baft_torch._util.patching import MethodHooks
 from baft_torch._util.resume_step import ResumeStep
+from baftd._private_names import MEGATRON_RNG
+from baftd._releases import check_features, check_objects, warn_if_untested
 from baftd.errors import Degraded, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
@@ -130,6 +132,7 @@ class Checkpointer(BodyCheckpointer):
         *,
         schedule: Any = None,
     ) -> None:
+        _check_releases(state, optimizers, extra, schedule)
         _describe_rank(session, state)
         for tree in state.optimizers:
             tree.is_wrapper = tree.optimizer in optimizers.wrappers
@@ -546,6 +549,7 @@ class Checkpointer(BodyCheckpointer):
         optimizers = [*self._optimizers, *self._wrappers]
         held = find_held_generators(self._state.models, optimizers, self._generators.values())
         if not self._saves_megatron_tracker:
+            check_features(MEGATRON_RNG)
             held |= tracked_generators()
         self._generators.update(held)
         self._data.cursor.extra_generators.update(held)
@@ -936,6 +940,16 @@ class Checkpointer(BodyCheckpointer):
     def _view_shard(self, shard: Any) -> Any:
         """Return this rank's saved shard with the tensor shapes that the live state has."""
         return shard
+
+
+def _check_releases(state: TrainingState, optimizers: OptimizerSet, extra: ExtraState, schedule: Any) -> None:
+    """Raise UsageError if the release of PyTorch lacks a private name that the attached objects need."""
+    modules = [module for root in (*state.models.given, *extra.modules.values()) for module in root.modules()]
+    params = [named.tensor for named in state.models.parameters()]
+    check_objects(*modules, *params, *optimizers.optimizers, *optimizers.wrappers, schedule)
+    warn_if_untested("torch_npu")
+    if state.models.tables:
+        warn_if_untested("torchrec")
 
 
 def _describe_rank(session: Session, state: TrainingState) -> None:

@@ -343,7 +343,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             logs_remedy=True,
         ),
         "untested_versions": Entry(
-            "This combination of MindSpore and MindFormers has not been tested.", "Test the resume with `baftd check`."
+            "A framework is newer than the tested releases, or MindSpore and MindFormers are an untested pair.",
+            "Test the resume with `baftd check`.",
         ),
     },
     "A framework's own checkpoints": {

@@ -51,6 +51,7 @@ framework torch torchrec torchrec "$fbgemm" "torch==2.$(($(cut -d. -f2 <<<"$fbge
 # torchtitan pins these exactly. If the index lacks such a version, uv would silently choose an older torchtitan.
 printf '%s\n' torch_checkpointing torch_remat >"$root/unpinned.txt"
 UV_OVERRIDE=.venv/latest/unpinned.txt framework torch torchtitan 'torchtitan>=0.5'
+framework torch streams --no-deps litdata mosaicml-streaming # only their sources are read
 framework torch trl trl
 environment mindspore mindspore hypothesis pytest pytest-timeout pytest-xdist
 framework mindspore mindformers mindformers

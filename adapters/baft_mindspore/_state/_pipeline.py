@@ -31,6 +31,7 @@ from baft_client.adapter import rng
 from baft_client.adapter._patching import patch_attribute
 from baft_mindspore._state._known_loaders import is_known_stateless
 from baft_mindspore._state._user_code import UserCode
+from baftd._releases import check_objects
 
 __all__ = ["Pipeline", "is_split", "list_samplers", "walk"]
 
@@ -56,6 +57,7 @@ class Pipeline:
     """
 
     def __init__(self, dataset: Any) -> None:
+        check_objects(dataset)
         self.dataset = dataset
         self.size = int(dataset.get_dataset_size())
         self._nodes = [node for node, _ in walk(dataset)]

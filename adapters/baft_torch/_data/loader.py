@@ -25,17 +25,19 @@ from torch.utils.data import (
 
 from baft_torch._state.aux_state import walk_values
 from baft_torch._util.patching import override_method
+from baftd._private_names import FABRIC_LOADER
+from baftd._releases import check_features, check_objects
 from baftd.pipeline.events import EventKind
 
 if TYPE_CHECKING:
     from baft_torch._observe.waits import WaitTracker
 
 __all__ = [
-    "USE_BATCHES", "base_loader", "can_load_position", "components", "drop_initial_iterator", "generators_of",
-    "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_instance",
-    "is_map_style", "is_persistent", "is_reiterable", "is_torch_loader", "loading_roots", "prepared_loader",
-    "reseed_collator", "set_epoch", "stream_is_stateless", "unsaved_sampler", "unwrap_fabric", "watch_loader",
-    "workers_of", "wrapped_loader", "wrapped_samplers",
+    "USE_BATCHES", "base_loader", "can_load_position", "check_releases", "components", "drop_initial_iterator",
+    "generators_of", "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source",
+    "is_instance", "is_map_style", "is_persistent", "is_reiterable", "is_torch_loader", "loading_roots",
+    "prepared_loader", "reseed_collator", "set_epoch", "stream_is_stateless", "unsaved_sampler", "unwrap_fabric",
+    "watch_loader", "workers_of", "wrapped_loader", "wrapped_samplers",
 ]  # fmt: skip
 
 USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
@@ -177,6 +179,14 @@ def components(loader: Any) -> dict[str, Any]:
             if child is not None and all(child is not each for _, each in found):
                 found.append((name if part is loader else f"{path}.{name}", child))
     return dict(found)
+
+
+def check_releases(loader: Any) -> None:
+    """Raise UsageError if a library behind the loader lacks a private name that its resume needs."""
+    parts = [*components(loader).values(), *components(inner_loader(loader)).values()]
+    check_objects(*parts)
+    if any(type(part).__module__.endswith("fabric.wrappers") for part in parts):
+        check_features(FABRIC_LOADER)
 
 
 def set_epoch(loader: Any, epoch: int) -> None:

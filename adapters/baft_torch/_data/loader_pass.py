@@ -22,6 +22,7 @@ from baft_torch._data.late_resume import is_extrapolated
 from baft_torch._data.length import length_of
 from baft_torch._data.loader import (
     can_load_position,
+    check_releases,
     generators_of,
     has_running_workers,
     inner_loader,
@@ -78,6 +79,7 @@ class LoaderPass:
         self, loader: Any, warn: Callable[[str, str], None], extra_generators: Mapping[str, Any] | None = None
     ) -> None:
         """Wrap a loader. The dataset may draw from `extra_generators`, so a resume must not leave them advanced."""
+        check_releases(loader)
         self.loader = loader
         self.generators: dict[str, Any] = {}
         self.extra_generators = dict(extra_generators or {})

@@ -9,6 +9,7 @@ from typing import Any
 
 from baft_torch._data.batches import BatchCursor
 from baft_torch._state import rng as _rng
+from baftd._releases import check_objects
 
 _EXACT = ("TrainPipelineBase.progress", "TrainPipelineSparseDist.progress")
 
@@ -30,6 +31,7 @@ class PipelineRunner:
 
     def run(self, pipeline: Any, batches: Iterator[Any], epochs: int) -> Iterator[Any]:
         """Yield the results of `pipeline.progress()` until it has trained all `batches`."""
+        check_objects(pipeline)
         if type(pipeline).progress.__qualname__ not in _EXACT or not getattr(pipeline, "_execute_all_batches", True):
             self._warn("dataloader_inexact", f"{type(pipeline).__name__} may have work in flight that is not saved")
         if self._cursor.epoch >= epochs and not self._queued:

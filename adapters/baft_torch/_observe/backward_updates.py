@@ -24,6 +24,8 @@ from baft_torch._state.watch import PLAIN_READS, TensorWatch
 from baft_torch._state.weight_samples import WeightSamples
 from baft_torch._util.classes import is_instance
 from baft_torch._util.patching import MethodHooks, patch_attribute
+from baftd._private_names import DDP_OPTIMIZER_HOOK, OPTIMIZERS_IN_BACKWARD
+from baftd._releases import check_features
 from baftd.errors import UsageError
 
 __all__ = ["BackwardUpdates", "find_unsavable_optimizer", "in_backward_optimizers"]
@@ -97,6 +99,8 @@ class BackwardUpdates:
     def _end_probe(self, probe: _Probe) -> None:
         self._probe, self._has_probed = None, True
         self.found = self.has_run = probe.finish()
+        if self.found:  # the updates may be declared in a way that this release of torch hides
+            check_features(OPTIMIZERS_IN_BACKWARD)
 
 
 class _Probe:
@@ -193,6 +197,7 @@ def _ddp_optimizers(models: Sequence[nn.Module]) -> Iterator[Any]:
     for module in (each for model in models for each in model.modules()):
         for hook, _ in vars(module).get("_comm_hooks", ()):
             if getattr(hook, "__module__", None) == _DDP_HOOKS:
+                check_features(DDP_OPTIMIZER_HOOK)
                 values = [cell.cell_contents for cell in hook.__closure__]
                 yield from (v.functional_optimizer for v in values if is_instance(v, _DDP_HOOKS, "_OptimizerHookState"))
 

@@ -28,7 +28,7 @@ from baft_torch._data.loader import (
 )
 from baft_torch._data.other_loaders import restart_workers
 from baft_torch._util.patching import patch_attribute
-from baftd._releases import check_not_too_old, unsupported_release
+from baftd._releases import check_not_too_old, unsupported_release, warn_if_untested
 from baftd.errors import UsageError
 
 __all__ = ["Prepared"]
@@ -241,6 +241,7 @@ def _check_supported(accelerator: Any) -> None:
     check_not_too_old("accelerate", accelerate.__version__)
     if missing := [name for name in _REQUIRED if not hasattr(accelerator, name)]:
         raise unsupported_release("accelerate", f"Accelerator has no {', '.join(missing)}")
+    warn_if_untested("accelerate")
     if problem := _unsupported_feature(accelerator):
         raise UsageError(f"{problem}.", hint="Turn the feature off, or use accelerator.save_state() for this job.")
     for kind, found in (("model", accelerator._models), ("optimizer", accelerator._optimizers)):

@@ -32,6 +32,8 @@ from baft_torch._observe.waits import WaitTracker
 from baft_torch._state import rng as _rng
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._support import Warn
+from baftd._private_names import SEVERAL_LOADERS
+from baftd._releases import check_features
 
 __all__ = ["TrainingData"]
 
@@ -335,6 +337,8 @@ class TrainingData:
         """Make the CombinedLoader iterate over tracked loaders. All other code still sees the user's own loaders."""
         self._tracking.close()
         combined, data = self._loop._combined_loader, self
+        if len(combined.flattened) > 1:
+            check_features(SEVERAL_LOADERS)
         base: Any = type(combined)
         self._loaders = [
             TrackedLoader(loader, self._warn, is_restoring=self._is_restoring) for loader in combined.flattened

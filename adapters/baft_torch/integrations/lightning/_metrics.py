@@ -10,6 +10,8 @@ from typing import Any
 import torch
 
 from baft_torch._util.patching import MethodHooks
+from baftd._private_names import LOGGED_METRICS
+from baftd._releases import check_features
 
 __all__ = ["MetricState"]
 
@@ -30,6 +32,8 @@ class MetricState:
         metric_type = import_module("torchmetrics").Metric
         modules = trainer.lightning_module.named_modules()
         self._metrics = {name: each for name, each in modules if isinstance(each, metric_type)}
+        if self._metrics:
+            check_features(LOGGED_METRICS)
         self._pending: dict[str, Any] = {}
         """Saved sums of keys that this run has not logged yet. `self.log()` creates each entry on its first call."""
 

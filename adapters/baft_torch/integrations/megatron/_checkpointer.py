@@ -27,6 +27,7 @@ from baft_torch.integrations.megatron._iterators import OpenIterators
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._pipeline import ScheduleObserver, pause_evaluations
 from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState
+from baftd._releases import warn_if_untested
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import BaftError, UsageError
 
@@ -68,6 +69,7 @@ class MegatronCheckpointer(Checkpointer):
                 f"invalid attach(scheduler=): expected an OptimizerParamScheduler, got {type(scheduler).__name__}.",
                 hint="Pass other schedulers in extra=.",
             )
+        warn_if_untested("megatron.core")
         values = {**(extra or {}), "megatron.loss_scalers": _LossScalers(parts.scalers)}
         if scheduler is not None:
             values["megatron.scheduler"] = _Scheduler(scheduler)

@@ -22,6 +22,7 @@ from baft_client.session import Session
 from baft_torch._data.worker_state import patch_worker_states
 from baft_torch.integrations.dcp import CheckpointStore
 from baft_torch.integrations.torchtitan._releases import CheckpointManager, ModelWrapper, check_manager, filesystem
+from baftd._releases import check_objects
 from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.display import join_limited
@@ -72,6 +73,7 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         self._enabled = getattr(config, "enable", True)  # 0.4 builds no manager if checkpoints are off
         if self._enabled:
             check_job_name(config.job)
+            check_objects(self, kwargs.get("dataloader"))
             patch_worker_states()  # the DCP mode has no `RecordingFetcher`, which would do this in each worker
         self._job = config.job
         is_default = config.keep_latest_k == CheckpointManager.Config().keep_latest_k

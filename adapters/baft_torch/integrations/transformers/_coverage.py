@@ -15,6 +15,8 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
 from baft_client.adapter.overrides import is_own
+from baftd._private_names import DEFERRED_LOADS
+from baftd._releases import supports_feature
 
 __all__ = ["covers_engine", "covers_optimizer", "covers_weights"]
 
@@ -62,6 +64,8 @@ def covers_engine(trainer: Any) -> bool:
 
 
 def _has_stock_loads(trainer: Any) -> bool:
+    if not supports_feature(DEFERRED_LOADS):  # an override or a hook under a new name would go unnoticed
+        return False
     return _are_stock(trainer, _LOAD_METHODS) and _are_stock(transformers.trainer, _LOAD_FUNCTIONS)
 
 

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["capture", "restore"]
+__all__ = ["capture", "is_trl_trainer", "restore"]
+
+
+def is_trl_trainer(trainer: Any) -> bool:
+    """Return True if the trainer's class is one of TRL's, or derives from one."""
+    return any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)
 
 
 def capture(trainer: Any) -> dict[str, Any]:
@@ -16,7 +21,7 @@ def capture(trainer: Any) -> dict[str, Any]:
         period = _generation_period(trainer)
         needed = trainer._buffered_inputs if trainer._step % period else None
         state.update(step=trainer._step, period=period, rollouts=list(needed or ()))
-    if not any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
+    if not is_trl_trainer(trainer):
         return state
     metrics = getattr(trainer, "_metrics", None)
     if isinstance(metrics, Mapping) and isinstance(metrics.get("train"), Mapping):
