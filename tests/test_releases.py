@@ -9,7 +9,8 @@ from types import ModuleType
 
 import pytest
 
-from baftd._releases import check_not_too_old, explain_missing_names
+from baft_client.adapter._release_checks import report_if_untested
+from baftd._releases import SUPPORTED, check_not_too_old, explain_missing_names
 from baftd.errors import UsageError
 from tests.support.framework_jobs import framework_path
 
@@ -39,6 +40,24 @@ def test_versions_are_compared_as_numbers():
     check_not_too_old("lightning", "2.10.0rc1")
     with pytest.raises(UsageError, match=r"transformers 4\.9\.0 is not supported: it is older than 4\.57"):
         check_not_too_old("transformers", "4.9.0")
+
+
+@pytest.mark.parametrize(
+    ("newest", "version", "warnings"),
+    [
+        ("1.9", "1.9.7+cpu", 0),
+        ("1.9", "1.2", 0),
+        ("1.9", "unknown", 0),
+        ("1.9", "1.10.0rc1", 1),
+        ("0.2.78", "0.2.79", 1),
+    ],
+)
+def test_a_release_above_the_range_gets_one_warning(newest, version, warnings, monkeypatch, caplog):
+    monkeypatch.setitem(SUPPORTED, "streaming", ("0.1", newest))
+    for _ in range(2):
+        report_if_untested("streaming", version)
+    assert [record.msg.name for record in caplog.records] == ["untested_versions"] * warnings
+    assert caplog.text.count(f"mosaicml-streaming {version} is newer than {newest}") == warnings
 
 
 @pytest.mark.full

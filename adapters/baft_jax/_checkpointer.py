@@ -11,6 +11,7 @@ from jax.experimental import multihost_utils
 
 from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
 from baft_client.adapter import rng
+from baft_client.adapter._release_checks import report_if_untested
 from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import load_aux_state
 from baft_client.adapter.unsaved import ArrayLoopSearch, SavedArrays, SavedObjects
@@ -24,7 +25,6 @@ from baft_jax._placement import can_describe
 from baft_jax._restore import Template, is_promoted, tree_record
 from baft_jax._state import StepState
 from baft_jax._unsaved import JaxObjects, sample_array
-from baftd._releases import warn_if_untested
 from baftd.errors import ModelMismatch, UnsupportedTensor, UsageError
 from baftd.settings import Settings
 
@@ -94,7 +94,7 @@ class Checkpointer(LoopCheckpointer):
         """Initialize the checkpointer. Use `attach` instead of calling this directly."""
         self._updates = StepUpdates()
         super().__init__(session, self._updates, framework="jax")
-        warn_if_untested("jax")
+        report_if_untested("jax")
         session.disable_standby()  # it would prevent donation, or copy from the devices, in every step
         self._extra = extra
         self._register_extra(extra)

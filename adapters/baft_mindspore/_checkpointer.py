@@ -14,6 +14,7 @@ import mindspore as ms
 from baft_client._body_checkpointer import BodyCheckpointer
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._omissions import Omissions
+from baft_client.adapter._release_checks import report_if_untested
 from baft_client.adapter._requires_grad import RequiresGrad, decode_changes
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
@@ -58,7 +59,6 @@ from baft_mindspore._state.transient import find_carried_gradients
 from baft_mindspore._state.unsaved import MindSporeObjects, find_random_operators
 from baft_mindspore._state.updates import OptimizerUpdates
 from baft_mindspore._util.framework import wait_for_device
-from baftd._releases import warn_if_untested
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
 
@@ -125,7 +125,7 @@ class Checkpointer(BodyCheckpointer):
         local = {id(one.parameter) for one in parameters.parameters.named}
         self._hooks: OptimizerUpdates = self._track_updates(optimizers, local, hooks=hooks)
         super().__init__(session, self._hooks, framework="mindspore")
-        warn_if_untested("mindspore")
+        report_if_untested("mindspore")
         self._log = DataLog(self._log, self._policy)
         session.clock_windows.update_skipped = self._is_update_skipped
         session.run_specific.append("rng.op_seeds*")  # a restart compiles again, which draws them

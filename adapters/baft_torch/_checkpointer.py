@@ -16,6 +16,8 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from baft_client._body_checkpointer import BodyCheckpointer
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._omissions import Omissions
+from baft_client.adapter._private_names import MEGATRON_RNG
+from baft_client.adapter._release_checks import check_features, check_objects, report_if_untested
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter._unsaved.start_over import OPENING, StartOverCheck
 from baft_client.adapter.epoch_work import EPOCH_WORK
@@ -72,8 +74,6 @@ from baft_torch._state.watch import PLAIN_READS
 from baft_torch._state.weight_samples import WeightSampler, WeightSamples
 from baft_torch._util.patching import MethodHooks
 from baft_torch._util.resume_step import ResumeStep
-from baftd._private_names import MEGATRON_RNG
-from baftd._releases import check_features, check_objects, warn_if_untested
 from baftd.errors import Degraded, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
@@ -947,9 +947,9 @@ def _check_releases(state: TrainingState, optimizers: OptimizerSet, extra: Extra
     modules = [module for root in (*state.models.given, *extra.modules.values()) for module in root.modules()]
     params = [named.tensor for named in state.models.parameters()]
     check_objects(*modules, *params, *optimizers.optimizers, *optimizers.wrappers, schedule)
-    warn_if_untested("torch_npu")
+    report_if_untested("torch_npu")
     if state.models.tables:
-        warn_if_untested("torchrec")
+        report_if_untested("torchrec")
 
 
 def _describe_rank(session: Session, state: TrainingState) -> None:

@@ -174,3 +174,20 @@ def test_a_shuffle_that_is_seeded_from_the_clock_is_reported(jobs):
     config = {"library": "webdataset_unseeded", "front_end": "batches", "batch_size": 12, "job": uuid4().hex}
     jobs.run(**config, stop=5).check()
     assert "dataloader_inexact" in jobs.run(**config, stop=8).check().output
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("library", "front_end", "package", "name"),
+    [
+        ("litdata", "batches", "litdata", "_worker_idx"),
+        ("litdata", "lightning", "litdata", "_elastic_drop_first"),
+        ("mosaic", "attached", "streaming", "_resume_shm"),
+        ("webdataset_resampled", "fabric", "lightning", "_num_iter_calls"),
+    ],
+)
+def test_a_release_without_a_private_name_is_refused(jobs, library, front_end, package, name):
+    run = jobs.run(library=library, front_end=front_end, job=uuid4().hex, missing_name=[package, name])
+    remove_mosaic_memory(jobs.dirs.base)
+    assert (run.codes, run.reports) == ([1], [None])
+    assert f"has no {name}, which an exact resume" in run.output

@@ -303,6 +303,7 @@ class TestDeferredLoads:
             pytest.param({"variant": "overrides_load"}, ALL, id="overrides-load"),
             pytest.param({"variant": "patched_class"}, ALL, id="patched-class"),
             pytest.param({"variant": "patched_instance"}, ALL, id="patched-instance"),
+            pytest.param({"missing_name": ["transformers", "_wrap_model"]}, ALL, id="renamed-method"),
         ],
     )
     def test_reads_only_what_may_not_be_covered(self, trainers: Trainers, changes: Any, reads: set[str]) -> None:
@@ -455,6 +456,14 @@ def test_reshards_with_the_same_global_batch_size(trainers: Trainers) -> None:
         ({"args": {"optim": "galore_adamw_layerwise"}}, "during the backward pass"),
         ({"trainer": "custom_loop"}, "replaces Trainer's training loop"),
         ({"enable": {"extra": {"trainer.state": {}}}}, "reserved names"),
+        (
+            {
+                "args": {"dataloader_persistent_workers": True, "dataloader_num_workers": 1},
+                "missing_name": ["transformers", "_eval_dataloaders"],
+            },
+            "has no _eval_dataloaders",
+        ),
+        ({"trainer": "custom_loop", "missing_name": ["transformers", "_save_rng_state"]}, "has no _save_rng_state"),
     ],
 )
 def test_refuses_before_the_first_step(trainers: Trainers, config: dict[str, Any], message: str) -> None:

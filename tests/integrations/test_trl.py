@@ -90,3 +90,9 @@ def test_resharding_keeps_the_reference_model_and_reports_lost_completions(train
     assert "are generated again" in run.output
     expected = trainers.reference(trainer="grpo", world=2, stop=5)
     assert run.reports[0]["result"]["reference"] == expected["reference"]
+
+
+def test_a_release_without_the_buffer_of_completions_is_refused(trainers: Trainers) -> None:
+    run = trainers.run(trainer="grpo", missing_name=["trl", "_buffered_inputs"])
+    assert (run.codes, run.reports) == ([1], [None])
+    assert "has no _buffered_inputs, which an exact resume with GRPOTrainer needs" in run.output

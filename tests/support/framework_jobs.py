@@ -124,11 +124,19 @@ def _wait(ranks: list[Forked], timeout: float, grace: float) -> bool:
 
 
 def options() -> dict[str, Any]:
-    """Return the keyword arguments of `Jobs.run`. Call it first: it also prepares the process for a test."""
+    """Return the keyword arguments of `Jobs.run`. Call it first: it also prepares the process for a test.
+
+    `missing_name=[package, name]` is not passed on. It imitates a release of that package without a private name.
+    """
     faulthandler.dump_traceback_later(0.9 * float(sys.argv[3]))
     if distributed := sys.modules.get("torch.distributed"):
         keep_gloo_groups_alive(distributed)
-    return dict(json.loads(sys.argv[1]))
+    given = dict(json.loads(sys.argv[1]))
+    if missing_name := given.pop("missing_name", None):
+        from tests.support.releases import remove_name
+
+        remove_name(pytest.MonkeyPatch(), Path(sys.argv[2]).with_suffix(".sources"), *missing_name)
+    return given
 
 
 def report(**values: Any) -> None:

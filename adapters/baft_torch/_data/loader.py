@@ -23,10 +23,10 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from baft_client.adapter._private_names import FABRIC_LOADER
+from baft_client.adapter._release_checks import check_features, check_objects
 from baft_torch._state.aux_state import walk_values
 from baft_torch._util.patching import override_method
-from baftd._private_names import FABRIC_LOADER
-from baftd._releases import check_features, check_objects
 from baftd.pipeline.events import EventKind
 
 if TYPE_CHECKING:

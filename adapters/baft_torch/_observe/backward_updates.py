@@ -15,6 +15,8 @@ import torch
 from torch import nn
 from torch._guards import active_fake_mode
 
+from baft_client.adapter._private_names import DDP_OPTIMIZER_HOOK, OPTIMIZERS_IN_BACKWARD
+from baft_client.adapter._release_checks import check_features
 from baft_torch._observe.tail import BackwardEndHook
 from baft_torch._state.aux_state import walk_values
 from baft_torch._state.models import ModelTree
@@ -24,8 +26,6 @@ from baft_torch._state.watch import PLAIN_READS, TensorWatch
 from baft_torch._state.weight_samples import WeightSamples
 from baft_torch._util.classes import is_instance
 from baft_torch._util.patching import MethodHooks, patch_attribute
-from baftd._private_names import DDP_OPTIMIZER_HOOK, OPTIMIZERS_IN_BACKWARD
-from baftd._releases import check_features
 from baftd.errors import UsageError
 
 __all__ = ["BackwardUpdates", "find_unsavable_optimizer", "in_backward_optimizers"]

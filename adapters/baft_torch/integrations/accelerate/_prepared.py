@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from baft_client.adapter._release_checks import report_if_untested
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import callable_name, describe_overrides, is_own
 from baft_torch._data.loader import (
@@ -28,7 +29,7 @@ from baft_torch._data.loader import (
 )
 from baft_torch._data.other_loaders import restart_workers
 from baft_torch._util.patching import patch_attribute
-from baftd._releases import check_not_too_old, unsupported_release, warn_if_untested
+from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
 
 __all__ = ["Prepared"]
@@ -241,7 +242,7 @@ def _check_supported(accelerator: Any) -> None:
     check_not_too_old("accelerate", accelerate.__version__)
     if missing := [name for name in _REQUIRED if not hasattr(accelerator, name)]:
         raise unsupported_release("accelerate", f"Accelerator has no {', '.join(missing)}")
-    warn_if_untested("accelerate")
+    report_if_untested("accelerate")
     if problem := _unsupported_feature(accelerator):
         raise UsageError(f"{problem}.", hint="Turn the feature off, or use accelerator.save_state() for this job.")
     for kind, found in (("model", accelerator._models), ("optimizer", accelerator._optimizers)):

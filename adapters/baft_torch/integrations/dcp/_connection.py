@@ -13,11 +13,11 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed.checkpoint import staging
 
+from baft_client.adapter._release_checks import report_if_untested
 from baft_client.explicit import ExplicitSession
 from baft_client.session import SAVE_TIMEOUT
 from baft_torch._dist.group import identify
 from baft_torch.integrations.dcp._checkpoint import OpenCheckpoint
-from baftd._releases import warn_if_untested
 from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.errors import Degraded, RankError, UsageError
 from baftd.settings import Settings
@@ -75,7 +75,7 @@ class Connection:
         framework_limit: FrameworkLimit | None = None,
     ) -> None:
         """Connect and open the newest checkpoint. All ranks of `group` must call this."""
-        warn_if_untested("torch")
+        report_if_untested("torch")
         self.timeout = timeout
         self.checkpoint: OpenCheckpoint | None = None
         """The checkpoint that the session resumed from, until the first save."""

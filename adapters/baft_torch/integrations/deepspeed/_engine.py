@@ -6,7 +6,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from baftd._releases import explain_missing_names, unsupported_release, warn_if_untested
+from baft_client.adapter._release_checks import report_if_untested
+from baftd._releases import explain_missing_names, unsupported_release
 from baftd.errors import UsageError
 
 __all__ = [
@@ -70,7 +71,7 @@ def check_supported(engine: Any) -> None:
         engine, *_COUNTERS, "_take_model_step", "basic_optimizer", "has_moe_layers", "mp_world_size",
         "managed_gradient_accumulation", "torch_autocast_z0_gradscaler",
     )  # fmt: skip
-    warn_if_untested("deepspeed")
+    report_if_untested("deepspeed")
     if engine.basic_optimizer is None:
         raise UsageError(
             "the DeepSpeed engine has no optimizer, so it has no training state.",

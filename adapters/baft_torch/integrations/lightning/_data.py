@@ -11,6 +11,8 @@ from copy import deepcopy
 from math import ceil, inf
 from typing import Any
 
+from baft_client.adapter._private_names import SEVERAL_LOADERS
+from baft_client.adapter._release_checks import check_features
 from baft_torch._data.job import DataJob
 from baft_torch._data.length import length_of
 from baft_torch._data.libraries import is_elastic, library_of
@@ -32,8 +34,6 @@ from baft_torch._observe.waits import WaitTracker
 from baft_torch._state import rng as _rng
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._support import Warn
-from baftd._private_names import SEVERAL_LOADERS
-from baftd._releases import check_features
 
 __all__ = ["TrainingData"]
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter._private_names import LOGGED_METRICS
+from baft_client.adapter._release_checks import check_features
 from baft_torch._util.patching import MethodHooks
-from baftd._private_names import LOGGED_METRICS
-from baftd._releases import check_features
 
 __all__ = ["MetricState"]
 

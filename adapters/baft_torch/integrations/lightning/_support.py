@@ -8,7 +8,8 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any, TypeAlias
 
-from baftd._releases import check_not_too_old, check_objects, unsupported_release, warn_if_untested
+from baft_client.adapter._release_checks import check_objects, report_if_untested
+from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
 
 __all__ = [
@@ -99,7 +100,7 @@ def check_trainer(trainer: Any, *, has_layout: bool = False) -> None:
             attrgetter(path)(trainer)
         except AttributeError:
             raise unsupported_release("lightning", f"Trainer.{path} is missing", lightning.__version__) from None
-    warn_if_untested("lightning", lightning.__version__)
+    report_if_untested("lightning", lightning.__version__)
     _check_strategy(trainer.strategy, lightning.strategies)
     check_objects(*vars(trainer.strategy).values())  # among them is the state of its communication hook
     if getattr(trainer.strategy, "_model_averaging_period", None) is not None and not has_layout:

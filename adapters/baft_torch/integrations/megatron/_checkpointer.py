@@ -11,6 +11,7 @@ from megatron.core import dist_checkpointing, parallel_state
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
+from baft_client.adapter._release_checks import report_if_untested
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.process._pauses import pause
@@ -27,7 +28,6 @@ from baft_torch.integrations.megatron._iterators import OpenIterators
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._pipeline import ScheduleObserver, pause_evaluations
 from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState
-from baftd._releases import warn_if_untested
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import BaftError, UsageError
 
@@ -69,7 +69,7 @@ class MegatronCheckpointer(Checkpointer):
                 f"invalid attach(scheduler=): expected an OptimizerParamScheduler, got {type(scheduler).__name__}.",
                 hint="Pass other schedulers in extra=.",
             )
-        warn_if_untested("megatron.core")
+        report_if_untested("megatron.core")
         values = {**(extra or {}), "megatron.loss_scalers": _LossScalers(parts.scalers)}
         if scheduler is not None:
             values["megatron.scheduler"] = _Scheduler(scheduler)

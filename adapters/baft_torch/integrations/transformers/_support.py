@@ -7,10 +7,11 @@ from typing import Any
 
 import transformers
 
+from baft_client.adapter._private_names import EVALUATION_WORKERS, TRAINER_SUBCLASS
+from baft_client.adapter._release_checks import check_features, check_objects, report_if_untested
 from baft_torch.integrations.transformers._loop import loop_class
 from baft_torch.integrations.transformers._trl import is_trl_trainer
-from baftd._private_names import EVALUATION_WORKERS, TRAINER_SUBCLASS
-from baftd._releases import check_features, check_not_too_old, check_objects, unsupported_release, warn_if_untested
+from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
 
 __all__ = ["check_configuration", "check_loop_attributes", "check_trainer"]
@@ -40,9 +41,9 @@ def check_trainer(trainer: Any) -> None:
         method = getattr(transformers.Trainer, name, None)
         if method is None or not set(parameters) <= set(inspect.signature(method).parameters):
             raise unsupported_release("transformers", f"it has no Trainer.{name}({', '.join(parameters)})")
-    warn_if_untested("transformers")
+    report_if_untested("transformers")
     if is_trl_trainer(trainer):
-        warn_if_untested("trl")
+        report_if_untested("trl")
     check_objects(trainer)
     if type(trainer) is not transformers.Trainer:
         check_features(TRAINER_SUBCLASS)

@@ -1,7 +1,7 @@
 """The private names of other projects without which a resume would be inexact and no error would say so.
 
-The adapters look these up with a default, compare them as strings or only write them. `_releases.py` checks them when a
-job begins to use their feature, and tests/test_private_names.py checks them against the real packages.
+The adapters look these up with a default, compare them as strings or only write them. `_release_checks.py` checks them
+when a job begins to use their feature, and a test checks them against the real packages.
 
 A name does not belong here if using it raises an error anyway, or if its loss costs only time or a hint.
 """
