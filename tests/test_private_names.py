@@ -58,11 +58,11 @@ def test_a_release_from_before_a_name_is_not_refused(version, monkeypatch, tmp_p
 
 @pytest.mark.slow
 def test_a_module_that_has_moved_is_refused_unless_no_source_is_readable(monkeypatch, tmp_path):
-    remove_name(monkeypatch, tmp_path, "megatron.core", "unrelated")
+    package = remove_name(monkeypatch, tmp_path, "megatron.core", "unrelated")
     (tmp_path / "megatron/core/tensor_parallel/random.py").unlink()
     with pytest.raises(UsageError, match="has no _CUDA_RNG_STATE_TRACKER"):
         check_features(MEGATRON_RNG)
-    (tmp_path / "megatron/core/__init__.py").unlink()
+    monkeypatch.setattr(package, "__file__", str(tmp_path / "archive.zip/megatron/core/__init__.py"))
     check_features(MEGATRON_RNG)
 
 

@@ -327,6 +327,21 @@ def test_refused_before_the_first_step(jobs: Jobs, feature: str, message: str) -
     assert message in run.output
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("config", "package", "name"),
+    [
+        ({"loader": "several"}, "lightning", "_consumed"),
+        ({"features": ["local_sgd"]}, "lightning", "_model_averager"),
+        ({}, "torchmetrics", "_update_count"),
+    ],
+)
+def test_a_release_without_a_private_name_is_refused(jobs: Jobs, config: Any, package: str, name: str) -> None:
+    run = jobs.run(job="gpt", stop_after=0, missing_name=[package, name], **config)
+    assert run.codes == [1]
+    assert f"has no {name}, which an exact resume" in run.output
+
+
 @full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("auto_attach", "version"), [(False, None), (True, None), (True, "2.4")])

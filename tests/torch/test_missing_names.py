@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from baftd.errors import UsageError
-from tests.support.releases import remove_name
+from tests.support.releases import remove_name, stand_in
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update
 
 
@@ -123,6 +123,15 @@ def test_a_job_that_has_imported_megatron_needs_its_tracker(daemon, monkeypatch,
     remove_name(monkeypatch, tmp_path, "megatron.core", "_CUDA_RNG_STATE_TRACKER")
     with pytest.raises(UsageError, match="has no _CUDA_RNG_STATE_TRACKER"):
         train_one_step(daemon, "megatron")
+
+
+def test_a_train_pipeline_is_refused_before_its_first_batch(daemon, monkeypatch, tmp_path):
+    remove_name(monkeypatch, tmp_path, "torchrec", "_next_index")
+    pipeline = stand_in("torchrec.distributed.train_pipeline.train_pipelines", "TrainPipelineSparseDist")()
+    with attach(daemon, "torchrec", **plain(make_model())) as ckpt:
+        ckpt.resume()
+        with pytest.raises(UsageError, match="has no _next_index"):
+            next(iter(ckpt.progress(pipeline, DataLoader(range(4)), 1)))
 
 
 def test_a_newer_release_gets_one_warning(daemon, monkeypatch, caplog):

@@ -84,9 +84,14 @@ def package_of(module: str) -> str:
 @cache
 def names_in(source: Path) -> frozenset[str]:
     """Return the identifiers and string constants of a module, without running it. A missing file has none."""
-    if not source.is_file():
+    if not _is_source_file(source):
         return frozenset()
     return frozenset(_walk_constants(SourceFileLoader(source.stem, str(source)).get_code(source.stem)))
+
+
+@cache
+def _is_source_file(path: Path) -> bool:
+    return path.suffix == ".py" and path.is_file()
 
 
 def _walk_constants(value: object) -> Iterator[str]:
@@ -117,7 +122,7 @@ def _locate(module: str) -> tuple[str, ModuleType | None, str]:
 def _missing_from_imported(entry: Names) -> list[str]:
     _, imported, module = _locate(entry.module)
     init = Path(getattr(imported, "__file__", None) or "")
-    if imported is None or init.suffix != ".py" or not init.is_file():  # an archive or a frozen program has no sources
+    if imported is None or not _is_source_file(init):  # an archive or a frozen program has no sources
         return []
     parts = module.removeprefix(f"{imported.__name__}.").split(".")
     return missing_names(entry, init.parent.joinpath(*parts).with_suffix(".py"), _version_of(imported))

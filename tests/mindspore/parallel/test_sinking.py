@@ -100,3 +100,11 @@ def test_resumes_under_auto_attach(sharded: GraphJobs) -> None:
     assert list(steps_of(restart)) == [10, 12], "the first call is skipped, and the second resumes"
     assert "signature_incomplete" not in restart.output
     assert_same_steps(restart, sharded.run(**options).check())
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["_warmup_dataset", "IterSampler"])
+def test_a_release_without_a_private_name_is_refused(sharded: GraphJobs, name: str) -> None:
+    run = sharded.run(job="job", world=2, sink_size=2, missing_name=["mindspore", name])
+    assert all(run.codes)
+    assert f"has no {name}, which an exact resume" in run.output
