@@ -332,7 +332,7 @@ def test_refused_before_the_first_step(jobs: Jobs, feature: str, message: str) -
     ("config", "package", "name"),
     [
         ({"loader": "several"}, "lightning", "_consumed"),
-        ({"features": ["local_sgd"]}, "lightning", "_model_averager"),
+        ({"features": ["local_sgd_state"]}, "lightning", "_model_averager"),
         ({}, "torchmetrics", "_update_count"),
     ],
 )

@@ -20,6 +20,7 @@ import torch
 import torch._dynamo  # optimizers import it, so preload it
 import torchmetrics
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState
 from torch.distributed.fsdp import fully_shard
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -463,6 +464,8 @@ def make_trainer(config: Config, module: Any) -> Any:
         arguments["strategy"] = pl.strategies.ModelParallelStrategy(data_parallel_size=world, tensor_parallel_size=1)
     if "local_sgd" in features:
         arguments["strategy"] = pl.strategies.DDPStrategy(model_averaging_period=2)
+    if "local_sgd_state" in features:
+        arguments["strategy"] = pl.strategies.DDPStrategy(ddp_comm_state=PostLocalSGDState(None, None, 1))
     if "custom_strategy" in features:
         arguments["strategy"] = OtherStrategy()
     if "nested_entries" in features:
