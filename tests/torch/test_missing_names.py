@@ -10,6 +10,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer, _apply_optimizer_in_backward
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe, ScheduleLoopedBFS
+from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -26,7 +27,7 @@ def daemon():
 
 @pytest.fixture(autouse=True)
 def group():
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
 
@@ -128,6 +129,7 @@ def test_a_job_that_has_imported_megatron_needs_its_tracker(daemon, monkeypatch,
 def test_a_train_pipeline_is_refused_before_its_first_batch(daemon, monkeypatch, tmp_path):
     remove_name(monkeypatch, tmp_path, "torchrec", "_next_index")
     pipeline = stand_in("torchrec.distributed.train_pipeline.train_pipelines", "TrainPipelineSparseDist")()
+    type(pipeline).progress = lambda _, batches: next(batches)
     with attach(daemon, "torchrec", **plain(make_model())) as ckpt:
         ckpt.resume()
         with pytest.raises(UsageError, match="has no _next_index"):
