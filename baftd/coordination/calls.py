@@ -54,10 +54,15 @@ class WantDurable:
 
 @dataclass(frozen=True)
 class WantOlder:
-    """Request that exactly this step of the attempt be made durable. All ranks must still hold it."""
+    """Request that exactly this checkpoint be made durable, whichever attempt of the lineage has saved it.
+
+    Every rank of the current attempt must still hold its own shard of it.
+    """
 
     token: FencingToken
-    step: int
+    checkpoint: CheckpointId
+    is_optional: bool = False
+    """It replaces no other such request, and no `TierAborted` follows if a rank cannot write its shard."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +117,7 @@ def dispatch(machine: JobCoordinator, node: str, call: Call, now: float) -> Effe
     if isinstance(call, WantDurable):
         return machine.want_durable(call.token, call.step, now, replace=call.replace)
     if isinstance(call, WantOlder):
-        return machine.want_older(call.token, call.step, now)
+        return machine.want_older(call.token, call.checkpoint, now, is_optional=call.is_optional)
     if isinstance(call, ReplicateNow):
         return machine.replicate_now(call.token, call.instead_of, now)
     if isinstance(call, ManifestWritten):

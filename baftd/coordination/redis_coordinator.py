@@ -321,8 +321,9 @@ class RedisCoordinator:
                 if not self._policy.durable:
                     raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
                 await self._with_token(job, "want_durable", token, step=step, replace=call.replace)
-            case WantOlder(token, step):
-                await self._with_token(job, "want_older", token, step=step)
+            case WantOlder(token, checkpoint, is_optional):
+                name = wire.format_checkpoint(checkpoint)
+                await self._with_token(job, "want_older", token, checkpoint=name, optional=is_optional)
             case ReplicateNow(token, instead_of):
                 await self._with_token(job, "replicate_now", token, instead_of=instead_of)
             case ManifestWritten(checkpoint):

@@ -231,6 +231,7 @@ def unpack_view(store: str, packed: Sequence[Any], history: History) -> JobView:
         durable=parse_checkpoint(durable),
         aborted=tuple(int(step) for step in dead),
         persist=(persist.step,) if persist else (),
+        persist_epoch=persist.epoch if persist else 0,
         quarantined=tuple(sorted(history.quarantined)),
         cadence=SnapshotCadence(int(first), int(every), int(probe), before),
         finished=bool(finished),

@@ -421,7 +421,7 @@ def test_an_older_step_is_written_next_and_does_not_become_the_newest(stage: Sta
         token = await begin(coordinator, "a" * 32, 1)
         for step in (2, 3, 6):
             await send_report(coordinator, report(stage, token, 0, step, 1))
-        await coordinator.submit("gpt", WantOlder(token, 2))
+        await coordinator.submit("gpt", WantOlder(token, CheckpointId(token.epoch, 2)))
         for step, following in ((3, 2), (2, 6)):
             assert stage.view.persist == (step,)
             await send_report(coordinator, report(stage, token, 0, step, 1, "durable"))
@@ -777,7 +777,7 @@ def test_a_stale_token_cannot_request_a_durable_write(stage: Stage, stale: Fenci
         coordinator = await stage.open()
         await begin(coordinator, "a" * 32, 1)
         await begin(coordinator, "b" * 32, 1, fresh=True)
-        for request in (WantDurable(stale, 2), WantOlder(stale, 2)):
+        for request in (WantDurable(stale, 2), WantOlder(stale, CheckpointId(stale.epoch, 2))):
             with pytest.raises(Fenced):
                 await coordinator.submit("gpt", request)
         await coordinator.close()

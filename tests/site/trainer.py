@@ -143,6 +143,11 @@ def _scale_loss(spec, scaler, attempt, step):
         scaler.record_update(step)
 
 
+def _auxiliary_state(session, attempt):
+    scaler = session._state.overflows
+    return {"attempt": attempt} | ({"overflows": scaler.state_dict()} if scaler.is_overflowing else {})
+
+
 def _evaluate(until):
     while kernel.now < until:  # probes find it at either line
         kernel.sleep(kernel.random.random())
@@ -187,7 +192,7 @@ def _train(site, group, rank, session):
             _spoiled[group.attempt, effect] = step, spoiled
     session.restored()
     if spec.loss_scale:
-        session._state.overflows.resume(step)
+        session._state.overflows.resume(step, resumed.image and resumed.image.small.get("overflows"))
     site.oracle.on_restored(group.attempt, resumed, origin)
 
     if step:  # a new job has no optimizer state yet
@@ -213,7 +218,7 @@ def _train(site, group, rank, session):
         if spec.has_defect("skips", step, rank):
             session.skip(step, SKIP_REASON, force=force)
         elif force or session.needs_state(step):
-            session.boundary(step, step, sources, {"attempt": group.attempt}, force=force)
+            session.boundary(step, step, sources, _auxiliary_state(session, group.attempt), force=force)
         else:
             session.pass_by(step)
         if step == spec.save_at:

@@ -3,8 +3,8 @@
 The coordinator selects the newest step committed in memory, while every rank still holds it. It publishes the choice in
 the same view that lets ranks free older steps, so the step cannot be freed in between. One write runs at a time. It is
 aborted only if one of its shards cannot be written, and replaced only on request, by the last step of a preempted job.
-A write that a new epoch fences is repeated in that epoch. An older step is selected only on the request of a node
-that knows that all ranks have kept it.
+A write that a new epoch fences is repeated in that epoch. An older step, which may be from an earlier epoch, is
+selected only on the request of a node that expects all ranks to have kept it.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ class DurableWrite:
     checkpoint: CheckpointId
     parts: dict[int, ReportedShard] = field(default_factory=dict)
     complete: bool = False
+    is_optional: bool = False
+    """See `WantOlder`."""
 
 
 class DurableCommitTracker:
@@ -44,8 +46,8 @@ class DurableCommitTracker:
         self.pending: DurableWrite | None = None
         self.requested_step: int | None = None
         """If set, persist the first committed step at or after this one, regardless of the schedule."""
-        self.requested_older: CheckpointId | None = None
-        """A superseded checkpoint that the nodes have kept. It is written before any other."""
+        self.requested_older: DurableWrite | None = None
+        """The write of a superseded checkpoint that the nodes have kept. It starts before any other."""
         self.selected_step = 0
         """The step from which `CommitPolicy.durable_steps` is counted."""
         self._selected_at = now
@@ -101,11 +103,18 @@ class DurableCommitTracker:
             self.requested_step = None
         return True
 
+    def request_older(self, checkpoint: CheckpointId, *, is_optional: bool) -> None:
+        """Request a write of exactly this checkpoint. See `WantOlder`."""
+        if self.pending is not None and self.pending.checkpoint == checkpoint:
+            self.pending.is_optional = self.pending.is_optional and is_optional
+        elif checkpoint != self.latest and not (is_optional and self.requested_older is not None):
+            self.requested_older = DurableWrite(checkpoint, is_optional=is_optional)
+
     def start_older(self) -> bool:
         """Start persisting `requested_older`, if there is one and no write is running. Return True if it started."""
         if self.requested_older is None or self.pending is not None:
             return False
-        self.pending, self.requested_older = DurableWrite(self.requested_older), None
+        self.pending, self.requested_older = self.requested_older, None
         return True
 
     def _is_scheduled(self, step: int, now: float) -> bool:

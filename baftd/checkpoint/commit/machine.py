@@ -234,6 +234,7 @@ class JobCoordinator:
                     sorted(s for s, step in self._steps.items() if step.abort_reason is not None and s > committed)
                 ),
                 persist=(self._durable.pending.checkpoint.step,) if self._durable.pending else (),
+                persist_epoch=self._durable.pending.checkpoint.epoch if self._durable.pending else 0,
                 quarantined=tuple(sorted(self.history.quarantined)),
                 replicated=self.history.valid_replicated(self._peer.latest),
                 replicating=self._peer.in_progress,
@@ -889,17 +890,18 @@ class JobCoordinator:
         self._durable.request(step, replacement=self._committed if replace else None)
         return Effects((), (PublishView(self.view),)) if self._select_for_persist(now) else Effects()
 
-    def want_older(self, token: FencingToken, step: int, now: float) -> Effects[CoordinatorEvent]:
-        """Request that exactly this step of the current epoch be persisted next, even if it is superseded.
+    def want_older(
+        self, token: FencingToken, checkpoint: CheckpointId, now: float, *, is_optional: bool = False
+    ) -> Effects[CoordinatorEvent]:
+        """Request that exactly this checkpoint be persisted next, even if it is superseded. See `WantOlder`.
 
         Raises:
             Fenced: The token is stale.
         """
         self._check_token(token)
-        checkpoint, pending = CheckpointId(token.epoch, step), self._durable.pending
-        if not self.policy.durable or checkpoint in (self._durable.latest, pending and pending.checkpoint):
+        if not self.policy.durable:
             return Effects()
-        self._durable.requested_older = checkpoint
+        self._durable.request_older(checkpoint, is_optional=is_optional)
         return Effects((), (PublishView(self.view),)) if self._select_for_persist(now) else Effects()
 
     def manifest_written(self, checkpoint: CheckpointId, now: float) -> Effects[CoordinatorEvent]:
@@ -931,7 +933,8 @@ class JobCoordinator:
         pending = self._durable.pending
         if token != self.history.token or pending is None or pending.checkpoint.step != step:
             return Effects()
-        aborted = TierAborted(pending.checkpoint, rank, reason)
+        is_expected = pending.is_optional and not pending.complete
+        aborted = () if is_expected else (TierAborted(pending.checkpoint, rank, reason),)
         self._final_write_failed = bool(self._finishing) and pending.checkpoint == self._committed
         self._durable.pending = None
         self._invalidate_view()
@@ -939,7 +942,7 @@ class JobCoordinator:
         if not self._finishing:
             self._select_for_persist(now)
         end = self._finish_if_done(now)
-        return Effects(end.records, (aborted, *end.actions, PublishView(self.view)))
+        return Effects(end.records, (*aborted, *end.actions, PublishView(self.view)))
 
     def durable_pins(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints that retention must keep: the newest, the pending one, and the resume checkpoint.
@@ -963,10 +966,12 @@ class JobCoordinator:
         return True
 
     def _on_durable_report(self, report: ShardReport, events: list[CoordinatorEvent]) -> tuple[Verdict, str]:
+        pending = self._durable.pending
         checkpoint = self._checkpoint_of(report)
+        if pending is not None and pending.checkpoint.step == checkpoint.step:  # It may precede the resume checkpoint.
+            checkpoint = pending.checkpoint
         if checkpoint == self._durable.latest:
             return Verdict.COMMITTED, ""
-        pending = self._durable.pending
         if pending is None or pending.checkpoint != checkpoint:
             return Verdict.DEAD, "this step is no longer being persisted"
         if self._durable.add_report(report, self._world):

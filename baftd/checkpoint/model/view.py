@@ -48,6 +48,8 @@ class JobView:
     replicating: CheckpointId | None = None
     cadence_by: CadenceProposal | None = None
     """The proposal that determines the schedule, with the node and rank that need it. None if there is no proposal."""
+    persist_epoch: int = 0
+    """The epoch that has saved the step in `persist`. With 0, that is the head epoch or its resume checkpoint."""
 
     @property
     def token(self) -> FencingToken | None:
@@ -56,7 +58,9 @@ class JobView:
 
     @cached_property
     def persisting(self) -> frozenset[CheckpointId]:
-        """The checkpoints that `persist` refers to. One of them may be the resume checkpoint."""
+        """The checkpoints that `persist` refers to. One of them may be the resume checkpoint, or precede it."""
+        if self.persist_epoch:
+            return frozenset(CheckpointId(self.persist_epoch, step) for step in self.persist)
         return frozenset(self.lineage[0].checkpoint_at(step) for step in self.persist) if self.lineage else frozenset()
 
     @property

@@ -61,11 +61,11 @@ class NodeDurableWrites:
                     slot.persisting = True
                     out.actions.append(StartPersist(rank, slot.index, slot.generation, shard, view.token))
         for rank, trainer in self._state.trainers.items():
-            for step in wanted:
+            for checkpoint in view.persisting:
+                step = checkpoint.step
                 if trainer.token != view.token or self._has_result(rank, step):
                     continue
                 # `SlotTable.live_steps` would miss a step that is superseded in memory but still held by its write.
-                checkpoint = view.lineage[0].checkpoint_at(step)
                 if not any(s.shard is not None and s.shard.checkpoint == checkpoint for s in self._state.table(rank)):
                     self._fail(rank, step, f"node {self._state.node} has no verified shard of this step", out)
 

@@ -160,11 +160,17 @@ function command.want_older()
   if is_fenced() then
     return 'fenced'
   end
-  local older = state.epoch .. '.' .. args.step
-  if caller.durable and older ~= state.durable and older ~= state.pending then
-    put('wanted_older', older)
-    choose_durable()
+  if not caller.durable then
+    return
   end
+  if args.checkpoint == state.pending then
+    put('pending_optional', args.optional and state.pending_optional or nil)
+  elseif args.checkpoint ~= state.durable and not (args.optional and state.wanted_older) then
+    put('wanted_older', args.checkpoint)
+    put('older_wanted_in', state.epoch)
+    put('older_optional', args.optional and 1 or nil)
+  end
+  choose_durable()
 end
 
 -- Return the shards for a checkpoint's manifest, or nothing if the manifest is no longer needed.
@@ -202,7 +208,9 @@ function command.durable_failed()
   if is_fenced() or not state.pending or select(2, parse(state.pending)) ~= args.step then
     return
   end
-  emit('given_up', state.pending, args.rank, args.reason, 'durable')
+  if not state.pending_optional or state.complete then
+    emit('given_up', state.pending, args.rank, args.reason, 'durable')
+  end
   local newest = state.pending == state.committed
   drop_pending()
   if call('HLEN', key('finishing')) > 0 then

@@ -7,7 +7,9 @@ local EARLY_SHARE = 0.9
 function choose_durable(early)
   if state.wanted_older and not state.pending then
     -- State that an earlier release has stored can have a request from a previous epoch.
-    put('pending', is_own(state.wanted_older) and state.wanted_older or nil)
+    local is_current = state.older_wanted_in == state.epoch or is_own(state.wanted_older)
+    put('pending', is_current and state.wanted_older or nil)
+    put('pending_optional', is_current and state.older_optional or nil)
     put('wanted_older', nil)
     if state.pending then
       touch()
@@ -55,7 +57,8 @@ local function request_manifest()
 end
 
 local function on_durable_report(report)
-  local checkpoint = checkpoint_at(report.step)
+  -- The pending step may precede the resume checkpoint.
+  local checkpoint = select(2, parse(state.pending)) == report.step and state.pending or checkpoint_at(report.step)
   if checkpoint == state.durable then
     return 'committed', ''
   elseif checkpoint ~= state.pending then
@@ -73,6 +76,7 @@ end
 local function drop_pending()
   call('UNLINK', key('written:' .. state.pending))
   put('pending', nil)
+  put('pending_optional', nil)
   put('complete', nil)
   touch()
   publish()

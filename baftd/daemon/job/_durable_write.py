@@ -231,6 +231,7 @@ class DurableWriter:
     async def request_last(self, token: FencingToken, step: int) -> None:
         """Request a committed step of a job that is ending, at full speed and in place of an older write."""
         self.expedite()
+        await self._job.divergence.overflows.persist_before_end()
         call = self.requests.want(token, step)
         await self._submit(call and replace(call, replace=self._may_replace(token, step)))
 
@@ -246,7 +247,7 @@ class DurableWriter:
         is_own_step = head is not None and head.checkpoint_at(step).epoch == token.epoch
         if has_priority and is_own_step:
             # If a rank has already asked for the diverged step, the coordinator has merged the two requests into that.
-            await request_exact_step(self._context, self._job.name, token, step)
+            await request_exact_step(self._context, self._job.name, token, CheckpointId(token.epoch, step))
 
     def _may_replace(self, token: FencingToken, step: int) -> bool:
         """Return True if this node has much of an older step left to write, and no caller has asked for that one."""
@@ -256,6 +257,7 @@ class DurableWriter:
         return (
             (is_held_up or total - done > max(NEARLY_DONE * total, UNTHROTTLED_BYTES))
             and not job.machine.history.divergence(CheckpointId(token.epoch, step))
+            and not job.divergence.overflows.is_overflowing  # The older step may be the last good one.
             and not job.end_of(token).has_lost_node  # A lost node may have written its part of the older step.
             and not any(one.reason is Reason.SAVE and one.step < step for one in self.requests.waiting)
         )
@@ -267,6 +269,8 @@ class DurableWriter:
             del self._outcomes[request]
             self.requests.withdraw(request)
 
+        if request.reason in (Reason.EXIT, Reason.PERSIST):
+            await self._job.divergence.overflows.persist_before_end()
         outcome = self._outcomes[request] = self._context.loop.create_future()
         outcome.add_done_callback(forget)
         self.expedite(0.0)

@@ -3,6 +3,9 @@
 Healthy jobs overflow now and then, so each node keeps the checkpoint from before the last applied update on its own,
 without a message. Only a divergence is marked in the job's history. Under a health monitor, each node likewise keeps
 the last checkpoint that the monitor has vouched for.
+
+Memory does not outlast a node, so the node of rank 0 has the kept checkpoint written if the overflows go on, or if the
+job ends during them. See `Precautions`.
 """
 
 from __future__ import annotations
@@ -20,7 +23,9 @@ from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.coordination.calls import WantOlder
 from baftd.daemon.job._exact_step import request_exact_step
+from baftd.daemon.job._precautions import Precautions
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
 
@@ -50,6 +55,13 @@ class OverflowMonitor:
         self._unproven_before_restart = 0
         self._has_lacked_memory = False
         self._marking = asyncio.Lock()
+        self._precautions = Precautions()
+        self._requesting = asyncio.Lock()
+
+    @property
+    def is_overflowing(self) -> bool:
+        """True if a local rank has skipped its last update."""
+        return any(report.overflows for report in self._reports.values())
 
     @property
     def first_unproven_step(self) -> int:
@@ -65,6 +77,7 @@ class OverflowMonitor:
         """Handle the report that comes with a snapshot of the current attempt, before that can displace another."""
         self._record(rank, report)
         self._keep_fallback(rank)
+        self._take_precaution()
 
     def on_heartbeat(self, rank: int, report: OverflowReport | None, *, needs_slot: bool) -> None:
         """Handle a heartbeat of the current attempt. A trainer that `needs_slot` is waiting for one to save a step."""
@@ -72,6 +85,7 @@ class OverflowMonitor:
             return
         self._record(rank, report)
         self._keep_fallback(rank, needs_slot=needs_slot)
+        self._take_precaution()
         if not self.is_marked_correctly(rank) and not self._marking.locked():
             self._context.tasks.start(self._try_to_mark(rank), f"overflow mark of {self._machine.job}")
 
@@ -130,6 +144,50 @@ class OverflowMonitor:
         ]
         return max(good, key=history.order, default=None)
 
+    # ------------------------------------------------------------------ its write before a verdict
+
+    async def persist_before_end(self) -> None:
+        """Have the checkpoint before ongoing overflows written, however few they are. Call it before a final save."""
+        await self._request_precaution()
+
+    def _take_precaution(self) -> None:
+        if self._requesting.locked() or (good := self._unsaved_good_step()) is None:
+            return
+        if self._precautions.is_due(good, self._reports[0].overflows, self._context.clock()):
+            self._context.tasks.start(self._request_precaution(), f"last good step of {self._machine.job}")
+
+    def _unsaved_good_step(self) -> CheckpointId | None:
+        """Return the checkpoint before the overflows of rank 0, if a write of it is possible and still missing."""
+        report, view = self._reports.get(0), self._machine.last_view
+        if report is None or not report.overflows or view is None:
+            return None
+        if self._token != view.token and view.has_own_commit:  # Rank 0 has moved to another node.
+            return None
+        good = self._newest_before(0, report.last_update)
+        if good is None or not self._can_be_written(good) or self._precautions.is_requested(good, view):
+            return None
+        has_better_durable = view.durable is not None and good.step <= view.durable.step < report.last_update
+        return None if has_better_durable else good
+
+    def _can_be_written(self, good: CheckpointId) -> bool:
+        """Return True unless the checkpoint is durable, or has other shards than the current ranks would write."""
+        head, origin = self._machine.history.head, self._machine.history.find(good.epoch)
+        is_same_world = head is not None and origin is not None and origin.world == head.world
+        return is_same_world and self._context.tier is not None and not self._is_durable(good)
+
+    async def _request_precaution(self) -> None:
+        async with self._requesting:
+            good, view = self._unsaved_good_step(), self._machine.last_view
+            if good is None or view is None or view.token is None:
+                return
+            try:
+                # It is optional because the ranks free the step as soon as an update is applied.
+                await self._context.coordinator.submit(self._machine.job, WantOlder(view.token, good, is_optional=True))
+            except BaftError as error:  # The next report tries again.
+                self._log.debug("coordinator_unclear", why=str(error))
+            else:
+                self._precautions.on_requested(good, view, self._context.clock())
+
     # ------------------------------------------------------------------ marks
 
     def is_marked_correctly(self, rank: int) -> bool:
@@ -156,10 +214,8 @@ class OverflowMonitor:
     async def _persist_last_good(self, mark: Divergence) -> None:
         """Make the step before a new mark durable. Of all the ranks that report it, only one has its mark accepted."""
         head, good = self._machine.history.head, mark.last_finite
-        if head is None or mark not in head.divergences or good is None or good.epoch != head.token.epoch:
-            return
-        if self._context.tier is not None and not self._is_durable(good):
-            await request_exact_step(self._context, self._machine.job, head.token, good.step)
+        if head is not None and mark in head.divergences and good is not None and self._can_be_written(good):
+            await request_exact_step(self._context, self._machine.job, head.token, good)
 
     async def _try_to_mark(self, rank: int) -> None:
         try:
