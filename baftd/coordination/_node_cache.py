@@ -47,6 +47,8 @@ class NodeCache:
         """The position in the log up to which rows were applied."""
         self.outdated: set[bytes] = set()
         """The nodes whose cached entry is not the one that their row describes."""
+        self.vanished: set[str] = set()
+        """The nodes that were last known to be running, and that a whole log has not listed."""
         self._rows: dict[bytes, _Row] = {}
         self._digests: dict[bytes, bytes] = {}
         self._entries: dict[bytes, _Entry] = {}
@@ -66,6 +68,8 @@ class NodeCache:
                 changes[item[0]] = _parse_row(item)
         if is_whole:
             self._drop_entries(self._digests.keys() - self._rows.keys() - changes.keys())
+            missing = (self.view.get(name.decode(errors="replace")) for name, row in changes.items() if row is None)
+            self.vanished.update(lease.info.name for lease in missing if lease is not None and not lease.stopped)
         for name, row in changes.items():
             if row != self._rows.get(name):
                 self._set_row(name, row)
@@ -117,6 +121,7 @@ class NodeCache:
         if row is None:
             return
         self._rows[name] = row
+        self.vanished.discard(name.decode(errors="replace"))
         if row.digest != self._digests.get(name):
             self.outdated.add(name)
         if row.last_seen is not None:

@@ -6,7 +6,6 @@ import hashlib
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from importlib.resources import files
 from typing import NamedTuple
 
 from msgspec import DecodeError, msgpack
@@ -52,7 +51,7 @@ class RedisRosters:
 
     def __init__(self, link: RedisLink, time: Callable[[], float] | None) -> None:
         self._link, self._time = link, time
-        self._script = Script((files("baftd.coordination") / "lua" / "roster.lua").read_text())
+        self._script = Script.read("clock", "roster")
         self._cache: dict[str, _Copy] = {}
 
     async def jobs(self) -> list[str]:

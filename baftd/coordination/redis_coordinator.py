@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +56,7 @@ from baftd.coordination.calls import (
 from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner
+from baftd.coordination.redis_errors import ServerUnusable
 from baftd.coordination.redis_events import EventReader
 from baftd.coordination.redis_failover import FailoverMonitor
 from baftd.coordination.redis_jobs import CommandReply, RedisJobs
@@ -182,6 +183,15 @@ class RedisCoordinator:
         """See `Coordinator.health`."""
         return replace(self._link.health(), waiting=self._waiting)
 
+    def declare_hung(self, waited: float) -> Unreachable:
+        """Record that a caller has given up after `waited` seconds, and return its error. The next reply ends that."""
+        why = f"it does not answer (no reply within {waited:.2g} s)"
+        return self._link.record_failure(ServerUnusable(why, hint="", kind="hung"))
+
+    def vanished_nodes(self) -> Collection[str]:
+        """Return the nodes that were running when the server lost its registry, and have not registered again."""
+        return self._nodes.cache.vanished
+
     async def require(self, job: str) -> None:
         """See `Coordinator.require`."""
         await self._call(job, "view")
@@ -226,13 +236,14 @@ class RedisCoordinator:
         await self._call(job, "view")
         return self._jobs.view(job)
 
-    async def join(self, job: str, inventory: ShardInventory | None) -> NodeJoined:
-        """See `Coordinator.join`."""
+    async def join(self, job: str, inventory: ShardInventory | None, written_at: float | None = None) -> NodeJoined:
+        """See `Coordinator.join`. `written_at` is when, by `clock`, this node last saw a durable write begin."""
         node = self._node_info
         # A server that lost its data no longer knows this node, so peers could not find it.
         await self._nodes.register(node)
         await self._warn_if_settings_differ()
-        accepted = await self._call(job, "join", node=node.name, incarnation=node.incarnation)
+        since_write = None if written_at is None else self._clock() - written_at
+        accepted = await self._call(job, "join", node=node.name, incarnation=node.incarnation, since_write=since_write)
         if accepted:
             self._joined.add(job)
             if inventory is not None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
-from importlib.resources import files
 from typing import Any
 
 from baftd import __version__
@@ -14,6 +13,7 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.view import JobView
 from baftd.coordination import redis_wire as wire
+from baftd.coordination._script_clock import ScriptClock
 from baftd.coordination.redis_link import Arguments, RedisLink, Script, parsing_reply
 from baftd.coordination.redis_wire import CachedJob
 from baftd.errors import ProtocolError, Unreachable
@@ -27,8 +27,7 @@ _MOVED = b"moved "
 @cache
 def _script() -> Script:
     """Return the Lua script that makes a job's decisions."""
-    parts = ("clock", "state", "cadence", "store", "memory", "copies", "durable", "commands")
-    return Script("\n".join((files("baftd.coordination") / "lua" / f"{name}.lua").read_text() for name in parts))
+    return Script.read("clock", "state", "cadence", "store", "memory", "copies", "durable", "commands")
 
 
 @dataclass(frozen=True)
@@ -60,6 +59,7 @@ class RedisJobs:
         """Each job's highest epoch in any reply, including replies from former servers."""
         self._other_stores: dict[str, str] = {}
         """Each job's newest store ID from another coordinator."""
+        self._clocks: dict[str, ScriptClock] = {}
 
     def cached(self, job: str) -> CachedJob:
         """Return the cached state from the latest reply."""
@@ -74,6 +74,7 @@ class RedisJobs:
         """Drop a job's cache but keep its store ID. Nodes know that ID, so a new job's ID must sort after it."""
         self._cache[job] = CachedJob(self.cached(job).store)
         self._newest_epochs.pop(job, None)
+        self._clocks.pop(job, None)
 
     def supersede(self, job: str, store: str) -> None:
         """Make the job's next command start a store whose ID sorts after `store`, unless it has one already."""
@@ -95,9 +96,14 @@ class RedisJobs:
 
         other_store = self._other_stores.get(job, "")
         claimed = known if known.store >= other_store else CachedJob(other_store)
+        clock = self._clocks.get(job) or ScriptClock()
+        sent_at = 0.0
 
         def ask(replaces: bytes | None, server: str) -> tuple[str, bytes, bytes]:
-            context = wire.pack_context(claimed, self._policy, server, replaces, self._random_bits(), time)
+            nonlocal sent_at
+            sent_at = clock.local_time()
+            bits = self._random_bits()
+            context = wire.pack_context(claimed, self._policy, server, replaces, bits, time, clock.expected())
             return command, context, packed
 
         def confirm_identity(reply: bytes) -> Arguments | None:
@@ -118,7 +124,10 @@ class RedisJobs:
         if not reply:
             return CommandReply(None, wire.empty_view(self._policy))
         with parsing_reply(f"job {job}", self._link.address):
-            store, packed_view, lineage, records, highest, since, added, result = wire.unpack(reply)
+            store, packed_view, lineage, records, highest, since, added, result, now = wire.unpack(reply)
+            if now is not False:
+                clock.observe(now, sent_at)
+                self._clocks[job] = clock
             view = self.update_cache(job, known, store.decode(), packed_view, int(lineage), records, int(highest))
             return CommandReply(result, view, since.decode(), added.decode() if added else "")
 

@@ -13,6 +13,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from importlib.resources import files
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -137,6 +138,11 @@ class Script:
     """A Lua script, which the server caches by its digest."""
 
     text: str
+
+    @classmethod
+    def read(cls, *parts: str) -> Script:
+        """Join files of the directory `lua`, which are named without their suffix."""
+        return cls("\n".join((files("baftd.coordination") / "lua" / f"{name}.lua").read_text() for name in parts))
 
     @cached_property
     def digest(self) -> str:
@@ -344,6 +350,10 @@ class RedisLink:
 
     async def _failed(self, failure: ServerUnusable) -> Unreachable:
         await self._drop()
+        return self.record_failure(failure)
+
+    def record_failure(self, failure: ServerUnusable) -> Unreachable:
+        """Count the server as unavailable until it next answers, and return the error to raise."""
         now = self._clock()
         if self._unreachable_since is None:
             self._unreachable_since = now

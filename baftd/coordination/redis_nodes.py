@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import cache
-from importlib.resources import files
 from typing import Any
 
 import msgpack
@@ -15,7 +14,8 @@ import msgpack
 from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.coordination._node_cache import NodeCache
-from baftd.coordination.redis_link import MAX_BACKOFF, RedisLink, Script, parsing_reply
+from baftd.coordination._script_clock import ScriptClock
+from baftd.coordination.redis_link import MAX_BACKOFF, RedisLink, Script, Text, parsing_reply
 from baftd.errors import FormatError, TryAgain
 from baftd.telemetry import get_logger
 
@@ -33,8 +33,7 @@ _ENTRIES_PER_REQUEST = 512
 
 @cache
 def _script() -> Script:
-    parts = ("clock", "registry_log", "registry")
-    return Script("\n".join((files("baftd.coordination") / "lua" / f"{name}.lua").read_text() for name in parts))
+    return Script.read("clock", "registry_log", "registry")
 
 
 @dataclass(frozen=True)
@@ -58,6 +57,7 @@ class NodeRegistry:
         """Returns the seconds by which Redis may have held up the other nodes' heartbeats."""
         self._link = link
         self._time = time
+        self._script_clock = ScriptClock()
         self._node_info = NodeInfo("", "")
         self._metadata = b""
         self._registered = False
@@ -163,6 +163,16 @@ class NodeRegistry:
         now = "" if self._time is None else repr(self._time())
         grace = self.grace_period if self._registered else 0.0
         arguments = (command, node.name, node.incarnation, payload, self.lease, now, grace)
-        reply = await link.evaluate(_script(), _KEYS, lambda server: (*arguments, link.run_id))
+        sent_at = 0.0
+
+        def complete(server: str) -> tuple[Text, ...]:
+            nonlocal sent_at
+            sent_at = self._script_clock.local_time()
+            return *arguments, link.run_id, self._script_clock.expected() or ""
+
+        packed = await link.evaluate(_script(), _KEYS, complete)
         with parsing_reply("the node registry", link.address):
-            return msgpack.unpackb(reply, raw=True)
+            reply = msgpack.unpackb(packed, raw=True)
+            if reply[0] == b"lives":
+                self._script_clock.observe(reply[2], sent_at)
+            return reply

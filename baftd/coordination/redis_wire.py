@@ -78,11 +78,18 @@ class CachedJob:
 
 
 def pack_context(
-    known: CachedJob, policy: CommitPolicy, server: str, replaces: bytes | None, random_bits: int, now: float | None
+    known: CachedJob,
+    policy: CommitPolicy,
+    server: str,
+    replaces: bytes | None,
+    random_bits: int,
+    now: float | None,
+    expected: float | None,
 ) -> bytes:
     """Encode the caller's cached versions and policy, which accompany every command.
 
     `replaces` is the server identity that the job had stored before the caller read `server`, if the caller knows it.
+    `now` replaces the script's clock, and `expected` is `ScriptClock.expected`.
     """
     return pack(
         {
@@ -93,6 +100,7 @@ def pack_context(
             "lineage": known.lineage,
             "random": f"{random_bits & (1 << 64) - 1:016x}",
             "now": now,
+            "expected": expected,
             "interval": policy.interval,
             "fixed": policy.interval_fixed,
             "copies": policy.copies,

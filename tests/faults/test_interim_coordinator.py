@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from baftd.daemon.interim.coordinator import TAKEOVER_DELAY
+from baftd.daemon.interim.takeover import MAX_TAKEOVER_DELAY
 from scripts.harness.cluster import DEFAULT_TIMEOUT, Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.redis_server import free_port
@@ -70,7 +70,7 @@ def wait_for(cluster: Cluster, tier: str, step: int, names: list[str] = NODE_NAM
     wait_until(
         lambda: min(cluster.committed(name, tier=tier) for name in names) >= step,
         f"step {step} in tier {tier}",
-        timeout=TAKEOVER_DELAY + DEFAULT_TIMEOUT,
+        timeout=MAX_TAKEOVER_DELAY + DEFAULT_TIMEOUT,
     )
 
 

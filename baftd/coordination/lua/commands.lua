@@ -9,7 +9,8 @@ end
 function command.view()
 end
 
--- Add the node to the job. Return false if a newer instance of it has joined.
+-- Add the node to the job. Return false if a newer instance of it has joined. `since_write` is the seconds for which
+-- the node has seen no durable write begin, which restores the timer of a server that has lost it.
 function command.join()
   local known = call('HGET', key('nodes'), args.node)
   if known and known > args.incarnation then
@@ -20,6 +21,9 @@ function command.join()
     publish()
   end
   call('HSET', key('nodes'), args.node, args.incarnation)
+  if args.since_write and now() - args.since_write < number('decided_at') then
+    put('decided_at', now() - args.since_write)
+  end
   return true
 end
 

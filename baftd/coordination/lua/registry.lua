@@ -4,12 +4,13 @@
 -- uncertain, the run ID of the server that last held the registry, the two keys of registry_log.lua, and the clock.
 --
 -- ARGV: command, node name, instance ID, metadata (for 'changes', the caller's cursor in the log), lease seconds, the
--- time ("" for the server's), the grace period, and the server's run ID. The grace period is the seconds within which
--- every live node sends a heartbeat after a server outage or data loss, or 0 if this node has not registered before.
+-- time ("" for the server's), the grace period, the server's run ID, and the time that the caller expects (see
+-- clock.lua). The grace period is the seconds within which every live node sends a heartbeat after a server outage or
+-- data loss, or 0 if this node has not registered before.
 
 local command, name, incarnation, lease = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[5])
 local grace = tonumber(ARGV[7])
-local now = tonumber(ARGV[6]) or steady_time(KEYS[7])
+local now = tonumber(ARGV[6]) or steady_time(KEYS[7], tonumber(ARGV[9]))
 
 local known, seen = read_node(name)
 local age = known and now - seen

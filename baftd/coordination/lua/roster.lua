@@ -6,20 +6,23 @@
 --
 -- A caller whose roster is outdated gets the patches since its version, and checks that they lead to the stored tag.
 -- They may not, if its version was lost in a failover. It then asks for the whole roster.
+--
+-- The roster's timers and its displayed times come from the time in the reply. That never goes back during a run (see
+-- clock.lua, which precedes this text), and returns to the server's clock after a long time without reports. A step
+-- forward is not hidden. It looks like an outage, after which no silence counts.
 
 local command, server, known, known_version = ARGV[1], ARGV[3], ARGV[4], tonumber(ARGV[5])
-local now = tonumber(ARGV[2])
+local now, offset = tonumber(ARGV[2]), 0
 if not now then
-  local time = redis.call('TIME')
-  now = tonumber(time[1]) + tonumber(time[2]) / 1e6
+  now, offset = steady_time(KEYS[1], nil, command == 'read')
 end
 local stamp = string.format('%.6f', now)
-local REPORT_TTL, KEPT_PATCHES = 86400, 64
+local REPORT_TTL, KEPT_PATCHES, LONG_IDLE = 86400, 64, 600
 local TURN_INTERVAL, SECONDS_PER_REPORT, SECONDS_PER_BYTE = 0.4, 0.0002, 1e-7
 
-local tag, synced, since, last_server, turn, changed, turn_bytes, version = unpack(
-  redis.call('HMGET', KEYS[1], 'tag', 'synced', 'since', 'server', 'turn', 'changed', 'turn_bytes', 'version')
-)
+local tag, synced, since, last_server, turn, changed, turn_bytes, version, stored_drop = unpack(redis.call(
+  'HMGET', KEYS[1], 'tag', 'synced', 'since', 'server', 'turn', 'changed', 'turn_bytes', 'version', 'dropped_offset'
+))
 tag = tag or ''
 
 local function age(time)
@@ -64,6 +67,13 @@ local function take_turn()
 end
 
 local idle, reports = age(synced), false
+local dropped_offset = tonumber(stored_drop) or 0
+if idle > LONG_IDLE and dropped_offset ~= offset then
+  dropped_offset = offset
+  if command ~= 'read' then
+    redis.call('HSET', KEYS[1], 'dropped_offset', offset)
+  end
+end
 
 if command == 'write' and tag == known then
   local job, new_version, roster, patch = ARGV[6], ARGV[8], ARGV[9], ARGV[10]
@@ -95,4 +105,4 @@ elseif command == 'sync' then
 end
 
 local update = tag ~= known and (read_patches() or redis.call('HGET', KEYS[1], 'roster'))
-return { stamp, tostring(idle), tostring(age(since)), tag, update, reports }
+return { string.format('%.6f', now - dropped_offset), tostring(idle), tostring(age(since)), tag, update, reports }

@@ -78,7 +78,7 @@ end
 
 local clock = caller.now
 local function now()
-  clock = clock or steady_time(KEYS[1])
+  clock = clock or steady_time(KEYS[1], caller.expected)
   return clock
 end
 
@@ -235,6 +235,6 @@ local function reply(result)
     history = changed_epoch() or call('HVALS', key('history'))
   end
   return cmsgpack.pack({
-    state.store, packed_view, number('lineage'), history, number('highest'), since, entry_id, result,
+    state.store, packed_view, number('lineage'), history, number('highest'), since, entry_id, result, clock or false,
   })
 end

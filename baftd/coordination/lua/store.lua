@@ -48,7 +48,7 @@ local function new_store()
   put('news', nil)
   reset_epoch()
   put('wanted', nil)
-  put('decided_at', now())
+  put('decided_at', state.decided_at or now()) -- If it was lost, the nodes correct it as they join.
   if is_own(state.durable) then
     put('decided_step', select(2, parse(state.durable)))
   end

@@ -223,7 +223,9 @@ class RosterHandler:
         silent = [node for node in members if seen.silent[node] >= limit]
         if not silent or roster.phase != "running":
             return silent
-        running = {lease.info.name for lease in await self._context.coordinator.nodes() if not lease.stopped}
+        coordinator = cast("RedisCoordinator", self._context.coordinator)
+        running = {lease.info.name for lease in await coordinator.nodes() if not lease.stopped}
+        running.update(coordinator.vanished_nodes())
 
         def is_excused(node: str) -> bool:
             may_be_upgrading = node not in running and seen.silent[node] < LONG_SILENCE * self._lease

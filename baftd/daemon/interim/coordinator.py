@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined, PublishView
@@ -20,8 +20,10 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView
 from baftd.coordination.calls import Finish, Join, Submission, WantDurable, not_joined
+from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.interface import OUTAGE_TIMEOUT, Health, Listener
 from baftd.daemon.interim.membership import InterimMembership
+from baftd.daemon.interim.takeover import MAX_TAKEOVER_DELAY, TakeoverDelay
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
@@ -31,11 +33,11 @@ if TYPE_CHECKING:
 
 __all__ = ["ClusterCoordinator"]
 
-TAKEOVER_DELAY = 10.0
-"""Seconds that an outage must last before an attempt moves, unless someone waits for a durable write."""
 RETRY_DELAY = 3.0
 """Seconds before a failed move is repeated."""
 CHECK_INTERVAL = 1.0
+WAIT_SLICES = 4
+"""The parts in which a wait for Redis is timed. A stall of this daemon then uses up only one of them."""
 SETTLE_TIMEOUT = 3.0
 """Seconds after a move within which the nodes are expected to have reported their newest steps again."""
 
@@ -54,6 +56,9 @@ class _Attempt:
     problem: str = ""
     """Why the last move failed."""
     check: asyncio.Task[None] | None = None
+    takeover: TakeoverDelay = field(default_factory=TakeoverDelay)
+    unanswered_since: float | None = None
+    """When the first of the reports that Redis has failed to answer was sent."""
 
 
 class ClusterCoordinator:
@@ -158,15 +163,43 @@ class ClusterCoordinator:
         """See `Coordinator.join`."""
         try:
             if (session := self._sessions.get(job)) is None:
-                return await self._redis.join(job, inventory)
+                known = self._attempts.get(job)
+                return await self._redis.join(job, inventory, known.written_at if known else None)
             return cast(NodeJoined, (await session.call(Join(self._context.instance_id, inventory)))[0])
         finally:
             self._wake.set()
 
     async def report(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """See `Coordinator.report`."""
-        session = self._sessions.get(job)
-        return await (self._redis.report(job, messages) if session is None else session.call(*messages))
+        if (session := self._sessions.get(job)) is not None:
+            return await session.call(*messages)
+        attempt, sent_at = self._attempt(job), self._context.clock()
+        try:
+            replies = await self._report_within(job, messages, self._takeover_delay(job))
+        except Unreachable:
+            if attempt.unanswered_since is None:
+                attempt.unanswered_since = sent_at
+                self._wake.set()
+            raise
+        attempt.unanswered_since = None
+        return replies
+
+    async def _report_within(
+        self, job: str, messages: Sequence[RankMessage], timeout: float
+    ) -> Sequence[CoordinatorReply]:
+        """Report to Redis, which counts as hung after `timeout` seconds, even if its link would wait longer."""
+        if timeout >= MAX_TAKEOVER_DELAY:
+            return await self._redis.report(job, messages)
+        call = asyncio.ensure_future(self._redis.report(job, messages))
+        try:
+            for _ in range(WAIT_SLICES):
+                await asyncio.wait([call], timeout=timeout / WAIT_SLICES)
+                if call.done():
+                    return call.result()
+        finally:
+            if not call.done():
+                await cancel_and_wait(call)
+        raise self._redis.declare_hung(timeout)
 
     async def submit(self, job: str, call: Submission) -> None:
         """See `Coordinator.submit`."""
@@ -223,6 +256,9 @@ class ClusterCoordinator:
     def _on_move(self, name: str, last: JobView | None) -> None:
         attempt = self._attempt(name)
         attempt.moved_at, attempt.problem = self._context.clock(), ""
+        attempt.unanswered_since = None
+        if name in self._sessions:
+            attempt.takeover.on_takeover(attempt.moved_at)
         if name in self._jobs:
             self._jobs[name].durable.requests.on_move(last)
         self._wake.set()
@@ -300,11 +336,25 @@ class ClusterCoordinator:
         except BaftError as error:  # repeated with the next check
             job.log.debug("coordinator_unclear", why=str(error))
 
+    def _takeover_delay(self, name: str) -> float:
+        """Return the seconds that an outage must last before the attempt moves, unless someone waits for a write."""
+        job = self._jobs.get(name)
+        interval = job.progress.interval_seconds(job.view.cadence.every) if job and job.view else 0.0
+        return self._attempt(name).takeover.seconds(interval, self.interim.nodes.count, self._context.clock())
+
+    def _outage_seconds(self, name: str) -> float:
+        since = self._attempt(name).unanswered_since
+        return max(self._redis.health().away, 0.0 if since is None else self._context.clock() - since)
+
     async def _move_if_due(self, job: LocalJob) -> None:
+        left = self._takeover_delay(job.name) - self._outage_seconds(job.name)
+        if left > CHECK_INTERVAL:
+            return
+        await asyncio.sleep(max(left, 0.0))
         away = self._redis.health().away
         is_writing = job.view is not None and bool(job.view.persist)
         is_active = job.machine.allocator.registered_ranks() or is_writing or job.durable.requests.waiting
-        if away < TAKEOVER_DELAY or not is_active:
+        if self.health().serves(job.name) or not is_active:
             return
         try:
             await self._move(job.name)

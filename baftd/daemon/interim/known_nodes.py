@@ -27,6 +27,11 @@ class KnownNodes:
         """Return True if no node is known."""
         return not self._latest and not self._others
 
+    @property
+    def count(self) -> int:
+        """The approximate number of known nodes, in constant time."""
+        return len(self._latest) + len(self._others)
+
     def leases(self) -> NodeView:
         """Return the known nodes."""
         if self._combined is None:

@@ -1,0 +1,125 @@
+"""Redis restarts, loses its data, dies or hangs, and the job keeps its pace."""
+
+import signal
+
+from tests.site.hardware import Rates
+from tests.site.kernel import kernel
+from tests.site.registry import scenario
+from tests.site.scenarios.membership import SMALL, start
+from tests.site.spec import REFERENCE_RATES, UNATTENDED
+
+SHORT_STEPS = SMALL | {"step_seconds": 0.5, "rates": REFERENCE_RATES, "settings": UNATTENDED}
+
+
+def _restart_redis(site, *, empty):
+    site.log.add("FAULT", redis="restarts", empty=empty)
+    site.redis.kill()
+    site.sleep(0.5)
+    site.redis.start(empty=empty)
+
+
+def _expect_writes_despite_restarts(site, *, empty):
+    start(site, spares=0)
+    for _ in range(6):
+        _restart_redis(site, empty=empty)
+        site.sleep(12)
+    written = {event.fields["step"] for event in site.log.find("durable")}
+    assert abs(len(written) - site.log.elapsed // 25) <= 1, written
+
+
+@scenario(**SMALL, settings={"durable_every": "25 s"})
+def writes_keep_their_pace_while_redis_is_emptied(site):
+    _expect_writes_despite_restarts(site, empty=True)
+
+
+@scenario(**SMALL, settings={"durable_every": "25 s"}, full=True)
+def writes_keep_their_pace_while_redis_restarts(site):
+    _expect_writes_despite_restarts(site, empty=False)
+
+
+@scenario(**SMALL, settings={"durable_every": "60 s"}, rates=Rates(disk=0.1), full=True)
+def write_that_a_restart_of_redis_ends_is_repeated(site):
+    site.sleep(65)
+    assert site.nodes[0].service.jobs["job"].view.persist
+    _restart_redis(site, empty=True)
+    site.wait_until(lambda: site.committed["durable"], "a durable checkpoint", 25)
+
+
+@scenario(nnodes=(2, 2), **SMALL, full=True)
+def node_is_lost_while_redis_is_emptied(site):
+    _, lost, _ = start(site)
+    site.sleep(5)
+    site.lose(lost)
+    _restart_redis(site, empty=True)
+    site.wait_for_resume(within=25)
+
+
+def _steps_lost_in_crash(site, begin_outage=None, after=0.0):
+    site.wait_for_commit("peer")
+    site.sleep(3 + kernel.random.random())
+    if begin_outage:
+        begin_outage()
+        site.sleep(after)
+    site.send(signal.SIGKILL, site.ranks[1])
+    site.sleep(3)
+    trained = site.step
+    if begin_outage:
+        site.impair.end()
+        site.redis.start()
+    return trained - site.wait_for_resume().step
+
+
+def _expect_small_losses(site, begin_outage, delays):
+    site.wait_for_resume()
+    usual = _steps_lost_in_crash(site)
+    lost = {delay: _steps_lost_in_crash(site, begin_outage, delay) for delay in delays}
+    site.log.add("steps_lost", usual=usual, in_outage=lost)
+    assert max(lost.values()) <= usual + 2, f"{usual} steps are lost without an outage, and after these seconds: {lost}"
+
+
+@scenario(**SHORT_STEPS)
+def crash_early_in_an_outage(site):
+    _expect_small_losses(site, site.redis.kill, [3])
+
+
+@scenario(**SHORT_STEPS)
+def crash_early_in_a_hang_of_redis(site):
+    _expect_small_losses(site, site.impair.hang_redis, [3])
+
+
+DELAYS = (0.5, 1, 1.5, 2, 2.5, 4, 6, 9)
+
+
+@scenario(nodes=[3], **SHORT_STEPS, full=True)
+def crash_at_any_time_in_an_outage(site):
+    _expect_small_losses(site, site.redis.kill, DELAYS)
+
+
+@scenario(nodes=[3], **SHORT_STEPS, full=True)
+def crash_at_any_time_in_a_hang_of_redis(site):
+    _expect_small_losses(site, site.impair.hang_redis, DELAYS)
+
+
+@scenario(**SHORT_STEPS | {"step_seconds": 2}, full=True)
+def crash_in_a_hang_of_redis_with_longer_steps(site):
+    _expect_small_losses(site, site.impair.hang_redis, (2, 4, 6, 8, 11))
+
+
+@scenario(**SHORT_STEPS, full=True)
+def repeated_stalls_of_redis_move_the_job_once(site):
+    start(site, spares=0)
+    for _ in range(5):
+        site.redis.core.occupy(1.7)
+        site.sleep(10)
+    assert len(site.log.find("interim_coordinator")) <= site.spec.nodes
+
+
+@scenario(**SHORT_STEPS, full=True)
+def stalled_daemon_does_not_blame_redis(site):
+    start(site, spares=0)
+    site.redis.slowdown = 100
+    for _ in range(12):
+        site.pause(1.5, site.nodes[1].daemon)
+        site.sleep(0.5 + kernel.random.random())
+    site.redis.slowdown = 1
+    assert not site.log.find("interim_coordinator")
