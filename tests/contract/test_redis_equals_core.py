@@ -44,7 +44,16 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.coordination import redis_wire as wire
-from baftd.coordination.calls import Finish, ManifestWritten, Propose, ReplicateNow, Submission, WantDurable, dispatch
+from baftd.coordination.calls import (
+    Finish,
+    ManifestWritten,
+    Propose,
+    ReplicateNow,
+    Submission,
+    WantDurable,
+    WantOlder,
+    dispatch,
+)
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
 from baftd.errors import BaftError, TryAgain
@@ -384,6 +393,13 @@ class CoordinatorPair:
         step = self.passed.get(a % 4, 0) - b % 3
         await self._submit(WantDurable(self._token(c), step, replace=b % 2 == 1))
 
+    async def _older(self, a: int, b: int, c: int) -> None:
+        """Request the resume checkpoint or a step before it."""
+        head = self.core.history.head
+        if head is not None and head.parent is not None:
+            older = CheckpointId(head.parent.epoch, max(1, head.parent.step - a % 3))
+            await self._submit(WantOlder(self._token(c), older, is_optional=b % 2 == 1))
+
     async def _write(self, a: int, b: int, c: int) -> None:
         """Report the pending durable write for one rank or all ranks, and sometimes the manifest too."""
         pending = self.core.view.persist[0] if self.core.view.persist else b
@@ -399,7 +415,7 @@ class CoordinatorPair:
         if c == 3:
             head = self.core.history.head
             checkpoint = head.checkpoint_at(pending) if head is not None else CheckpointId(1, pending)
-            await self._submit(ManifestWritten(checkpoint))
+            await self._submit(ManifestWritten(min(self.core.view.persisting, default=checkpoint)))
 
     async def _fail(self, a: int, b: int, c: int) -> None:
         step = self.core.view.persist[0] if self.core.view.persist else b
@@ -457,7 +473,7 @@ def content(view: JobView) -> JobView:
 
 KINDS = ("step",) * 8 + ("seal",) * 4 + ("again", "again", "skip", "join", "lose", "open", "load", "load", "load")
 KINDS += ("reparent", "quarantine", "propose", "want", "write", "write", "write", "fail", "finish", "wait")
-KINDS += ("copy",) * 3 + ("teach",)
+KINDS += ("copy",) * 3 + ("teach", "older")
 SMALL = st.integers(0, 8)
 _ADVANCE = [("wait", 8, 0, 0), ("step", 0, 0, 0), ("step", 0, 0, 0)]
 DURABLE: list[Event] = [*_ADVANCE, ("write", 0, 0, 3), *_ADVANCE, ("fail", 0, 0, 0)]
@@ -474,6 +490,9 @@ UNREACHABLE += [("wait", 0, 0, 0), ("copy", 0, 1, 0), ("step", 0, 0, 0)]
 RESUMED: list[Event] = [("step", 0, 0, 0), ("open", 3, 1, 0), *(("load", rank, 4, 0) for rank in range(4))]
 RESUMED += [("want", 0, 0, 0), ("write", 0, 0, 3), ("want", 0, 0, 0), ("step", 0, 0, 0), ("write", 0, 0, 3)]
 """The restored checkpoint becomes durable."""
+OLDER: list[Event] = [("step", 0, 0, 0), *RESUMED[:6], ("older", 1, 1, 0), ("fail", 0, 0, 0), ("older", 1, 1, 0)]
+OLDER += [("older", 1, 0, 0), ("fail", 0, 0, 0), ("older", 1, 1, 0), ("write", 0, 0, 3), ("write", 0, 0, 3)]
+"""The write of a step before the restored checkpoint fails as an optional and as a required one, and then succeeds."""
 ENDED: list[Event] = [("step", 0, 0, 0), ("open", 0, 1, 0), ("finish", 0, 0, 1), ("load", 0, 0, 0)]
 """All ranks finish before the restored checkpoint is known to be complete."""
 INVALID_FROM_STALE_NODE: list[Event] = [("join", 2, 0, 1), ("lose", 2, 0, 0), ("propose", 2, 0, 0)]
@@ -525,6 +544,7 @@ def test_redis_and_the_state_machine_make_the_same_decisions(
         @example(MOVED)
         @example(UNREACHABLE)
         @example(RESUMED)
+        @example(OLDER)
         @example(ENDED)
         @example(INVALID_FROM_STALE_NODE)
         @example(INVALID_WITH_STALE_TOKEN)

@@ -81,7 +81,7 @@ class Oracle:
         self._losses += 1
 
     def on_members(self, nodes):
-        """The step before a run of overflows keeps no replica, so it may be gone once ranks have changed nodes."""
+        """The step before a run of overflows keeps no replica, so it is gone if ranks move before it is durable."""
         step = self.committed["memory"]
         if self._members != nodes and has_defect(self._spec, "overflow", self.lineage[step], step):
             self._finite["memory"] = self._finite["peer"] = 0

@@ -177,6 +177,8 @@ class ClusterCoordinator:
         try:
             replies = await self._report_within(job, messages, self._takeover_delay(job))
         except Unreachable:
+            if (session := self._sessions.get(job)) is not None:  # An error would hold up its first commit.
+                return await session.call(*messages)
             if attempt.unanswered_since is None:
                 attempt.unanswered_since = sent_at
                 self._wake.set()
@@ -187,19 +189,21 @@ class ClusterCoordinator:
     async def _report_within(
         self, job: str, messages: Sequence[RankMessage], timeout: float
     ) -> Sequence[CoordinatorReply]:
-        """Report to Redis, which counts as hung after `timeout` seconds, even if its link would wait longer."""
+        """Report to Redis, which counts as hung after `timeout` seconds, or once the attempt has moved without it."""
         if timeout >= MAX_TAKEOVER_DELAY:
             return await self._redis.report(job, messages)
         call = asyncio.ensure_future(self._redis.report(job, messages))
+        slices = 0
         try:
-            for _ in range(WAIT_SLICES):
+            while slices < WAIT_SLICES and job not in self._sessions:
                 await asyncio.wait([call], timeout=timeout / WAIT_SLICES)
                 if call.done():
                     return call.result()
+                slices += 1
         finally:
             if not call.done():
                 await cancel_and_wait(call)
-        raise self._redis.declare_hung(timeout)
+        raise self._redis.declare_hung(timeout * slices / WAIT_SLICES)
 
     async def submit(self, job: str, call: Submission) -> None:
         """See `Coordinator.submit`."""

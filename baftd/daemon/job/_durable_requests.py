@@ -140,7 +140,8 @@ class DurableRequests:
             self._token, self._wanted, self._finished, self.flush_failure = token, 0, {}, ""
         self._view, previous = view, self._view
         if view and previous and view.store != previous.store and previous.token == token:
-            self._wanted = max([self._wanted, *previous.persist])  # The new coordinator has dropped that write.
+            dropped = (checkpoint.step for checkpoint in previous.persisting if checkpoint != previous.durable)
+            self._wanted = max([self._wanted, *dropped])  # A new coordinator continues no write.
         commands: list[Answer | Repeat | Check] = []
         if token and view and view.store != self._store and joined and not (self.is_moving or self._is_repeating):
             self._store = view.store
