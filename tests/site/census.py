@@ -14,7 +14,7 @@ from tests.site.system import real_cpu_time, replace
 
 TRAINING_STEPS = 10
 OUTAGE_SECONDS = 25
-"""The interim coordinator takes over after about 10 s."""
+"""The interim coordinator takes over within about 10 s."""
 HANG_TIMEOUT = 30
 
 

@@ -53,8 +53,9 @@ def overflows_leave_no_slot_for_another_snapshot(site):
 def retention_waits_for_the_verdict(site):
     overflow_from(site, 12)
     site.wait_until(lambda: site.step >= 30, "many durable writes")
-    before = max(event.fields["step"] for event in site.log.find("durable") if event.fields["step"] < 12)
-    assert site.log.find("removed", step=before - 2)
+    written = [event.fields["step"] for event in site.log.find("durable")]
+    *_, earlier, before = sorted(step for step in written if step < 12)
+    assert site.log.find("removed", step=earlier)
     assert not site.log.find("removed", step=before)
 
 
