@@ -47,7 +47,7 @@ class NodeCache:
         """The position in the log up to which rows were applied."""
         self.outdated: set[bytes] = set()
         """The nodes whose cached entry is not the one that their row describes."""
-        self.vanished: set[str] = set()
+        self.vanished: dict[str, NodeInfo] = {}
         """The nodes that were last known to be running, and that a whole log has not listed."""
         self._rows: dict[bytes, _Row] = {}
         self._digests: dict[bytes, bytes] = {}
@@ -69,7 +69,7 @@ class NodeCache:
         if is_whole:
             self._drop_entries(self._digests.keys() - self._rows.keys() - changes.keys())
             missing = (self.view.get(name.decode(errors="replace")) for name, row in changes.items() if row is None)
-            self.vanished.update(lease.info.name for lease in missing if lease is not None and not lease.stopped)
+            self.vanished |= {lease.info.name: lease.info for lease in missing if lease and not lease.stopped}
         for name, row in changes.items():
             if row != self._rows.get(name):
                 self._set_row(name, row)
@@ -121,7 +121,7 @@ class NodeCache:
         if row is None:
             return
         self._rows[name] = row
-        self.vanished.discard(name.decode(errors="replace"))
+        self.vanished.pop(name.decode(errors="replace"), None)
         if row.digest != self._digests.get(name):
             self.outdated.add(name)
         if row.last_seen is not None:

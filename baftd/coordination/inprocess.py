@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -113,6 +113,10 @@ class InProcessCoordinator:
     async def nodes(self, *, sure: bool = False, max_age: float = 0.0) -> NodeView:
         """Return this node."""
         return NodeView([NodeLease(self._node_info, True, 0.0)])
+
+    def vanished_nodes(self) -> Mapping[str, NodeInfo]:
+        """Return no nodes."""
+        return {}
 
     def health(self) -> Health:
         """Report the coordinator as reachable, since it runs in this process."""

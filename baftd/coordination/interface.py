@@ -97,6 +97,10 @@ class Coordinator(Protocol):
         """
         ...
 
+    def vanished_nodes(self) -> Mapping[str, NodeInfo]:
+        """Return the nodes that were running when the store lost its registry, and have not registered again."""
+        ...
+
     def health(self) -> Health:
         """Return whether the store is reachable and, if not, for how long."""
         ...

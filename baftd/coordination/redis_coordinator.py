@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -188,8 +188,8 @@ class RedisCoordinator:
         why = f"it does not answer (no reply within {waited:.2g} s)"
         return self._link.record_failure(ServerUnusable(why, hint="", kind="hung"))
 
-    def vanished_nodes(self) -> Collection[str]:
-        """Return the nodes that were running when the server lost its registry, and have not registered again."""
+    def vanished_nodes(self) -> Mapping[str, NodeInfo]:
+        """See `Coordinator.vanished_nodes`."""
         return self._nodes.cache.vanished
 
     async def require(self, job: str) -> None:

@@ -434,6 +434,7 @@ class Service:
         context.links = links = await open_links(
             self.settings,
             nodes=context.coordinator.nodes,
+            vanished=context.coordinator.vanished_nodes,
             answer=self.node_dispatcher.answer_other,
             counters=context.counters,
             clock=self.hooks.clock,

@@ -223,7 +223,7 @@ class RosterHandler:
         silent = [node for node in members if seen.silent[node] >= limit]
         if not silent or roster.phase != "running":
             return silent
-        coordinator = cast("RedisCoordinator", self._context.coordinator)
+        coordinator = self._context.coordinator
         running = {lease.info.name for lease in await coordinator.nodes() if not lease.stopped}
         running.update(coordinator.vanished_nodes())
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from baftd.checkpoint.model._node_view import NodeView
@@ -27,10 +27,17 @@ CONTROL_PORT = 7411
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
-async def find_node(nodes: Callable[[], Awaitable[NodeView]], node: str) -> NodeInfo:
-    """Return a node's metadata from `nodes`, which is `Coordinator.nodes`. Raises `Unreachable` if it is not listed."""
+async def find_node(
+    nodes: Callable[[], Awaitable[NodeView]], node: str, *, vanished: Callable[[], Mapping[str, NodeInfo]] = dict
+) -> NodeInfo:
+    """Return a node's metadata from `nodes`, which is `Coordinator.nodes`. Raises `Unreachable` if it is not listed.
+
+    `vanished` returns the nodes that an emptied Redis has forgotten. They may only be cut off from it.
+    """
     if lease := (await nodes()).get(node):
         return lease.info
+    if info := vanished().get(node):
+        return info
     raise Unreachable(
         f"node {node} is not registered.",
         hint="Check that its daemon is running, and that its `redis` setting names the same server and database.",
@@ -42,14 +49,14 @@ async def open_links(
     *,
     nodes: Callable[[], Awaitable[NodeView]],
     answer: Callable[[str, NodeRequest], Awaitable[NodeReply]],
+    vanished: Callable[[], Mapping[str, NodeInfo]] = dict,
     counters: Counters | None = None,
     clock: Callable[[], float] = time.monotonic,
 ) -> Links:
     """Open the control channel and start listening.
 
-    The `address` and `key` of the result go into `NodeInfo.control` and `NodeInfo.key`. `nodes` is
-    `Coordinator.nodes`; `answer` and `counters` are passed to `Links`. Requests from other daemons may arrive
-    immediately.
+    The `address` and `key` of the result go into `NodeInfo.control` and `NodeInfo.key`. `nodes` and `vanished` are
+    passed to `find_node`, and `answer` and `counters` to `Links`. Requests from other daemons may arrive immediately.
 
     Raises:
         UsageError: The keys are insecure, corrupt, or missing but required, or the address cannot be bound.
@@ -68,7 +75,7 @@ async def open_links(
     links = Links(
         settings.node,
         listen=await resolve_listen_address(settings.listen, CONTROL_PORT, settings.redis, keys=keys is not None),
-        find=partial(find_node, read_nodes),
+        find=partial(find_node, read_nodes, vanished=vanished),
         answer=answer,
         keys=keys,
         allowed=AllowList(settings.keys / "allowed", clock=clock) if keys is not None else None,
