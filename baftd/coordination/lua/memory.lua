@@ -294,7 +294,11 @@ local function on_memory_report(report, rank_progress)
   end
   local entry = steps()[step]
   if not entry then
-    drop_step(step) -- State that 0.6.0 has stored can have this step's keys from a removed job of the same name.
+    -- State that 0.6.0 has stored can have this step's keys from a removed job of the same name. Check first, because
+    -- a full server accepts every write of a script that has begun with a deletion.
+    if call('EXISTS', key('parts:' .. checkpoint), key('replicas:' .. checkpoint)) > 0 then
+      drop_step(step)
+    end
     entry = { parts = 0, plan = job_plan(report.plan), first = report.rank }
     open[step], open_dirty[step] = entry, true
     touch()
