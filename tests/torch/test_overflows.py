@@ -88,8 +88,8 @@ def test_healthy_overflows(jobs: Jobs, daemon: Daemon, name: str) -> None:
 def test_the_count_survives_a_restart(jobs: Jobs) -> None:
     story = {"overflows": STUCK, "is_fixed": True}
     jobs.run(kill_at=LAST_UPDATE + 15, save_at=3, **story).check_killed()
-    # The end of the job frees the memory, and a snapshot of the earlier attempt cannot be made durable.
-    assert resumed_step(jobs, steps=LAST_UPDATE + 30, **story) == 3
+    # The end of the job frees the memory, so the good step of the earlier attempt must be durable.
+    assert resumed_step(jobs, steps=LAST_UPDATE + 30, **story) == GOOD
 
 
 @pytest.mark.full
