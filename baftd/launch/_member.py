@@ -79,6 +79,8 @@ class Member(Membership):
         self._environment: Mapping[str, str] = {}
         self._health: tuple[tuple[float, int], str] | None = None
         """After which attempt the health check has last run, and its finding."""
+        self._offered_to = 0.0
+        """The `Roster.created_at` of the roster to which this node has last offered itself."""
         self._status: int | None = None
         """The command's status, once this node is to exit after an attempt."""
         self._started_at, self._last_event = time.monotonic(), 0
@@ -156,7 +158,9 @@ class Member(Membership):
         report = self._link.report
         is_member = self.node in roster.members and roster.nodes.get(self.node) == report.instance
         was_offered = report.state == "ready" and roster.generation == report.generation + 1
-        return is_member and was_offered and roster.phase in ("running", "ending")
+        # An ending attempt lists a member's new process too. If its roster was restored, it began before the offer.
+        has_ended_since = roster.phase == "ending" and roster.created_at == self._offered_to
+        return is_member and was_offered and (roster.phase == "running" or has_ended_since)
 
     def _join_attempt(self, roster: Roster) -> Start:
         self._attempt_id = roster.attempt_id
@@ -185,6 +189,7 @@ class Member(Membership):
         cache_problem = check_cache()
         if self._is_over() or self._is_canceled() or is_outdated():
             return
+        self._offered_to = roster.created_at
         host, port = choose_endpoint(link.host, roster.port)
         # A running attempt may list this node for an earlier process, whose node rank this one must not take.
         state = "unhealthy" if problem else "checking" if roster.phase == "running" else "ready"

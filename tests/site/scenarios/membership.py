@@ -210,3 +210,17 @@ def spare_replaces_the_only_node(site):
     saved = only.save().step
     site.lose(only)
     assert site.wait_for_resume(within=25).step == saved
+
+
+@scenario(nnodes=(2, 2), **SMALL)
+def rebooted_node_stays_out_of_an_attempt_that_a_restored_roster_ends(site):
+    survivor, lost = start(site, spares=0)
+    site.redis.kill()
+    site.lose(lost)
+    site.boot(lost.name)
+    site.send(signal.SIGSTOP, survivor.daemon)
+    site.redis.start(empty=True)
+    site.sleep(8)  # The rebooted node offers itself to a new roster.
+    site.pause(0.1, survivor.daemon)
+    site.pause(4, site.nodes[1].daemon)
+    site.wait_for_resume()
