@@ -154,6 +154,8 @@ def _pack_report(message: RankMessage) -> dict[str, Any]:
             place = message.place or {}
             fields["light"] = bool(place.get("light", False))
             fields |= {name: float(place.get(name, 0.0)) for name in ("spacing", "idle")}
+            if place.get("left_out"):
+                fields["left_out"] = place["left_out"]
         return fields
     if isinstance(message, RestoreReport):
         checkpoint = message.checkpoint
@@ -219,7 +221,8 @@ def empty_view(policy: CommitPolicy) -> JobView:
 
 def unpack_view(store: str, packed: Sequence[Any], history: History) -> JobView:
     """Decode a view from a script's reply and the history of its lineage."""
-    version, _, committed, durable, dead, pending, cadence, by, finished, peer, copying, copied_in = packed
+    version, _, committed, durable, dead, pending, cadence, by, finished, peer, copying, copied_in, *rest = packed
+    left_out = rest[0] if rest else None  # The event stream may still have views of release 0.6.0.
     first, every, probe, earlier = unpack(cadence)
     before = tuple(SnapshotCadence(int(a), int(b), int(c)) for a, b, c in earlier)
     persist = parse_checkpoint(pending)
@@ -237,6 +240,7 @@ def unpack_view(store: str, packed: Sequence[Any], history: History) -> JobView:
         replicated=ReplicatedCheckpoint(safe, int(copied_in)) if (safe := parse_checkpoint(peer)) is not None else None,
         replicating=parse_checkpoint(copying or None),
         cadence_by=_proposal(unpack(by)) if by else None,
+        left_out=left_out.decode() if left_out else "",
     )
 
 

@@ -17,19 +17,25 @@ _LONG_CYCLE = 10.0
 """Seconds of replication and pause from which the cost of the moment says too little about the usual one."""
 
 
-def node_loss_line(loss: NodeLossStatus, unreachable: Sequence[str] = ()) -> str:
+def node_loss_line(loss: NodeLossStatus, unreachable: Sequence[str] = (), slow_senders: Sequence[str] = ()) -> str:
     """Format the steps that a node failure would lose, the step to resume from, and what delays replication.
 
     Args:
         loss: The daemon's estimate.
         unreachable: Nodes whose daemons are lost or stopped. Their ranks may still be training.
+        slow_senders: See `JobProgress.slow_senders`.
     """
     if loss.gone:
         event = "ranks have exited" + (f" or are unreachable on {join_limited(unreachable, 4)}" if unreachable else "")
         return _format_after_failure(loss, event)
     if not loss.steps and loss.tier is None:
         return "losing one node now costs nothing: no step has completed yet"
-    return f"losing one node now costs {_format_cost(loss)}{_format_cause(loss)}"
+    text = f"losing one node now costs {_format_cost(loss)}{_format_cause(loss)}"
+    if slow_senders and (loss.why or loss.late):
+        text += f"; replication waits for {join_limited(slow_senders, 4)}"
+    if loss.left_out:
+        text += f"; a node with replicas costs {pluralize(loss.others_steps, 'step')}, but {loss.left_out}"
+    return text
 
 
 def survival_line(survival: Survival) -> str:
@@ -79,6 +85,8 @@ def _format_cause(loss: NodeLossStatus) -> str:
     if loss.why:
         newer = "newer " if loss.tier == "peer" else ""
         return f"; no {newer}replicas for {format_age(loss.waited)}: {loss.why}"
+    if loss.left_out:
+        return ""
     if loss.late:
         return f"; replication is still running after {format_age(loss.waited)}"
     if loss.tier != "peer" and not loss.replication_seconds:

@@ -126,8 +126,10 @@ def node_loss_issue(status: StatusReply, job: JobStatus) -> Issue | None:
     """Describe and rate what the loss of a node would cost a job, if it spans several."""
     if (loss := job.node_loss) is None:
         return None
-    text = node_loss_line(loss, [node.name for node in status.nodes if not (node.alive or node.retired)])
-    return Issue("degraded" if loss.late else "warning" if loss.gone or loss.why else "note", text)
+    unreachable = [node.name for node in status.nodes if not (node.alive or node.retired)]
+    progress = status.progress.get(job.job)
+    text = node_loss_line(loss, unreachable, progress.slow_senders if progress is not None else ())
+    return Issue("degraded" if loss.late else "warning" if loss.gone or loss.why or loss.left_out else "note", text)
 
 
 def daemon_issues(status: StatusReply) -> Iterator[Issue]:

@@ -4,7 +4,7 @@
 - No abandoned step is restored, and no epoch is given to two attempts.
 - A restart finds the newest committed step. If one node has lost its memory, it finds the newest replicated step, and
   in any case the newest durable one. A node that a spare has replaced counts as lost while it does not answer.
-  Steps that are not finite do not count.
+  Steps that are not finite do not count, nor do rounds that leave out a node, nor steps whose transfer is too slow.
 - Nothing is quarantined, unless the scenario makes replicas differ. Steps that are then in doubt count as absent.
 - Every complete durable checkpoint holds the right bytes, and the newest one is never deleted.
 - A daemon never calls a job healthy after a quarantined step, or three aborted ones, that no commit has followed.
@@ -54,6 +54,8 @@ class Oracle:
         self._silent = {}
         self._failed_steps = defaultdict(set)
         """For each daemon and epoch, the steps that have failed since the last commit."""
+        self._left_out = set()
+        self._too_slow = range(0)
         self._doubted = range(0)
         self._quarantine_reasons = defaultdict(set)
         """By step. Each daemon may name other ranks."""
@@ -96,6 +98,12 @@ class Oracle:
         elif event.name == "steps_in_doubt":
             assert self._has_differed(fields["before"]), f"equal replicas were doubted: {event}"
             self._doubted = range(fields["first"], fields["before"])
+        elif event.name == "left_out_of_replication":
+            self._left_out.add(process.node)
+        elif event.name == "rejoined_replication":
+            self._left_out.discard(process.node)
+        elif event.name == "slow_transfer_avoided":
+            self._too_slow = range(fields["instead"] + 1, fields["step"] + 1)
         elif event.name == "run":
             self._printed[process] += fields["text"]
         elif event.name == "finished" and process.name != "daemon":
@@ -104,7 +112,7 @@ class Oracle:
             tier, step = event.fields.get("tier", "durable"), event.fields["step"]
             if self.lineage[step : step + 1] == [self._attempts[event.fields["epoch"]]]:
                 self.committed[tier] = max(self.committed[tier], step)
-                if not self._has_diverged(step):
+                if not self._has_diverged(step) and not (tier == "peer" and self._left_out):
                     self._finite[tier] = max(self._finite[tier], step)
 
     def _on_decision(self, event):
@@ -154,7 +162,8 @@ class Oracle:
         assert selected in (None, step), f"resumed from step {step}, although an operator has selected {selected}"
         for tier, tolerated in (("memory", 0), ("peer", 1), ("durable", np.inf)):
             floor = self._floors[attempt][tier]
-            if step < floor and floor not in self._doubted and selected is None:
+            is_too_slow = tier != "durable" and floor in self._too_slow
+            if step < floor and floor not in self._doubted and selected is None and not is_too_slow:
                 losses = self._losses - self._losses_before[self.lineage[floor]] + self._silent[attempt]
                 assert losses > tolerated, f"resumed from step {step}, although the {tier} tier had step {floor}"
             if step < self._finite[tier]:
@@ -162,6 +171,8 @@ class Oracle:
             if step < self.committed[tier]:
                 self.committed[tier] = self._finite[tier]
         del self.lineage[step + 1 :]
+        self._left_out.clear()
+        self._too_slow = range(0)
         if not self._spec.defect:  # an injected fault may not recur
             self._quarantine_reasons.clear()
 

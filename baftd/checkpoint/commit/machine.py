@@ -237,6 +237,7 @@ class JobCoordinator:
                 quarantined=tuple(sorted(self.history.quarantined)),
                 replicated=self.history.valid_replicated(self._peer.latest),
                 replicating=self._peer.in_progress,
+                left_out=self._peer.left_out,
                 cadence=self._cadences.cadence,
                 cadence_by=self._cadences.deciding_proposal,
                 finished=self._finished_epoch == self.history.epoch > 0,

@@ -11,7 +11,7 @@ a job that trains, so it ends once no step has been committed for the reported `
 
 Every rank keeps its own shard of a step while it is replicated and until the next one is complete: a replica restores
 only one node's ranks, and the other ranks must resume from the same step. Each node reports for its own ranks once
-their replicas are verified.
+their replicas are verified, or once it asks to be left out (`baftd.daemon.replication._bypass`).
 
 The checkpoint that an epoch resumed from is replicated immediately, because a replacement node holds no replicas and
 there is nothing newer yet. The epoch's first own commit takes its place. Likewise, a step whose round failed is
@@ -50,6 +50,9 @@ class PeerCommitTracker:
         self.in_progress: CheckpointId | None = None
         self.reporters: dict[int, tuple[str, str]] = {}
         """For each rank that has reported `in_progress` as replicated, its (node, instance ID)."""
+        self.left_out = ""
+        """`JobView.left_out` of the last complete round."""
+        self._leaving_out = ""
         self.retry_at = now
         """The earliest time at which to replicate the resume checkpoint, or to retry a step."""
         self._aborted: CheckpointId | None = None
@@ -114,6 +117,7 @@ class PeerCommitTracker:
     def start(self, checkpoint: CheckpointId, now: float) -> None:
         """Select `checkpoint` for replication."""
         self.in_progress, self._sent_tensors = checkpoint, False
+        self._leaving_out = ""
         self._spacing = self._idle = 0.0
         if checkpoint.epoch == self._history.epoch:
             self._started_at = now
@@ -126,8 +130,10 @@ class PeerCommitTracker:
         self._sent_tensors = self._sent_tensors or not place.get("light", False)
         self._spacing = max(self._spacing, place.get("spacing", 0.0))
         self._idle = max(self._idle, place.get("idle", 0.0))
+        self._leaving_out = self._leaving_out or place.get("left_out", "")
         if len(self.reporters) < world:
             return False
+        self.left_out = self._leaving_out
         self.in_progress = None
         return True
 

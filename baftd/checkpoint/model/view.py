@@ -48,6 +48,10 @@ class JobView:
     replicating: CheckpointId | None = None
     cadence_by: CadenceProposal | None = None
     """The proposal that determines the schedule, with the node and rank that need it. None if there is no proposal."""
+    left_out: str = ""
+    """If set, `replicated` lacks the replicas of some nodes, which only the durable tier protects. It names one of them
+    and the reason. See `baftd.daemon.replication._bypass`.
+    """
 
     @property
     def token(self) -> FencingToken | None:

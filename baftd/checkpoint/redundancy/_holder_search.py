@@ -8,12 +8,20 @@ from typing import NamedTuple
 
 from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority
 from baftd.checkpoint.redundancy.placement import HolderChoice
-from baftd.errors import BaftError, Degraded, NoRoom
+from baftd.errors import BaftError, Degraded, NoRoom, Unreachable
 
 MAX_SUBSTITUTES = 2
 """Further nodes in other domains that are asked before the replicas stay in this node's domain."""
 MAX_FULL_NODES = 8
 """Refusals for lack of memory after which no further stand-in is asked. Otherwise every node would ask every other."""
+MAX_FAILED_LINKS = 3
+"""Unreachable holders after which the search ends. Each costs a timeout, and the fault is then probably this node's."""
+MAX_SLOW_LINKS = 2
+"""The same for slow holders, which take longer to recognize."""
+
+
+class SlowHolder(Unreachable):
+    """A transfer was stopped, because it was far slower than those of other nodes."""
 
 
 @dataclass
@@ -61,6 +69,9 @@ class HolderSearch:
         self.problems: list[str] = []
         self.shortages: dict[str, NoRoom] = {}
         """The refusals for lack of memory."""
+        self.failed_links = 0
+        self.slow_links = 0
+        """The holders that were unreachable or slow, and those of them that were slow."""
         self._choice, self._exposure, self._copies = choice, exposure, copies
         self._outside, self._is_resume = set(outside), is_resume
         planned = (*previous, *choice.distant, *choice.balanced)
@@ -76,6 +87,8 @@ class HolderSearch:
 
     def next_requests(self) -> list[HolderRequest]:
         """Return the nodes to ask concurrently, or none if the search is over."""
+        if self.failed_links >= MAX_FAILED_LINKS or self.slow_links >= MAX_SLOW_LINKS:
+            return []
         first = self._exits[:1] if self._outside.isdisjoint(self.holders) else []
         nodes = list(dict.fromkeys([*first, *self._untried]))
         if len(self.shortages) >= MAX_FULL_NODES:
@@ -106,6 +119,8 @@ class HolderSearch:
             self.shortages[node] = error
             if node in self._choice.balanced:
                 self._exposure.full_holders.add(node)
+        self.failed_links += isinstance(error, Unreachable)
+        self.slow_links += isinstance(error, SlowHolder)
         self.problems.append(f"{node}: {error.message}")
         if is_exit:
             exposure, kind = self._exposure, NoRoom if isinstance(error, NoRoom) else Degraded

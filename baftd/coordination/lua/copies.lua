@@ -77,6 +77,7 @@ local function choose_replication()
   put('copy_heavy', nil)
   put('copy_spacing', nil)
   put('copy_idle', nil)
+  put('leaving_out', nil)
   call('UNLINK', key('copied'))
   touch()
   if not (is_own(state.committed) and choose_durable(true)) then
@@ -104,12 +105,16 @@ local function on_peer_report(report)
   if report.idle > number('copy_idle') then
     put('copy_idle', report.idle)
   end
+  if report.left_out and not state.leaving_out then
+    put('leaving_out', report.left_out)
+  end
   if call('HLEN', key('copied')) < number('world') then
     return 'pending', ''
   end
   call('UNLINK', key('copied'))
   put('safe', checkpoint)
   put('peer', checkpoint)
+  put('left_out', state.leaving_out)
   put('copied_in', state.epoch)
   put('copying', nil)
   touch()

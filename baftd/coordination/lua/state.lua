@@ -174,7 +174,7 @@ local function view()
     number('version'), number('lineage'), state.committed or false, state.durable or false, dead,
     state.pending or false, state.cadence, state.cadence_by or false,
     state.finished == state.epoch and state.epoch or false,
-    state.peer or false, state.copying or false, number('copied_in'),
+    state.peer or false, state.copying or false, number('copied_in'), state.left_out or false,
   }
 end
 

@@ -15,6 +15,7 @@ local function reset_epoch()
   for _, name in ipairs({
     'committed', 'withdrawn', 'pending', 'complete', 'wanted', 'gave_up', 'copying', 'copy_begun', 'copy_heavy',
     'copy_again', 'not_copied', 'copy_spacing', 'copy_idle', 'copy_newest', 'copy_newest_at', 'wanted_older',
+    'left_out',
   }) do
     put(name, nil)
   end

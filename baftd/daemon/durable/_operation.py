@@ -122,7 +122,7 @@ class ShardOperation:
                 if not readers:
                     break
                 failed = {rank: failure for rank, failure in failed.items() if rank not in readers}
-                for node, reply in (await self._distribute(plan, readers)).items():
+                for node, reply in (await self.distribute(plan, readers)).items():
                     failed.update({shard.rank: (node, shard) for shard in reply.bad})
                 # The fault may be that of the reader's mount.
                 unread = {rank for rank, (_, shard) in failed.items() if shard.absent and shard.tier == "durable"}
@@ -181,7 +181,7 @@ class ShardOperation:
         while (plan := plan_from_memory(await coordinator.history(name), inventories, checkpoint)) is not None:
             plan = replace(plan, sources={rank: held for rank, held in plan.sources.items() if rank not in written})
             with self._counting(plan):
-                replies = await self._distribute(plan, self._assign(plan, self._unresponsive), write_as=token)
+                replies = await self.distribute(plan, self._assign(plan, self._unresponsive), write_as=token)
             for node, reply in replies.items():
                 for fields in read_parts(reply.parts):
                     written[fields["rank"]] = ReportedShard(plan.sources[fields["rank"]].shard, node, "", dict(fields))
@@ -215,7 +215,7 @@ class ShardOperation:
     def _assign(self, plan: RestorePlan, avoided: Collection[str]) -> dict[int, str]:
         return assign_readers(plan, self._stores, self._context.node, avoided=avoided)
 
-    async def _distribute(
+    async def distribute(
         self, plan: RestorePlan, readers: Mapping[int, str], write_as: FencingToken | None = None
     ) -> dict[str, ShardWorkReply]:
         """Send each node its part of the plan. If a node fails or is lost, all of its shards are unavailable."""

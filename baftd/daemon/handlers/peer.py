@@ -150,6 +150,8 @@ class PeerHandler:
             living=living,
             broken=self._has_lost_trainer(job),
             report=report,
+            write_rate=job.durable.meter.rate or 0.0,
+            replication_seconds=job.copy_watch.best_duration or 0.0,
             reached=job.highest_step,
             durable_problem=problem,
             relocated=relocated,

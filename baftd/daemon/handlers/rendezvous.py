@@ -133,7 +133,8 @@ class RendezvousClient:
         def has_moved() -> bool:
             """Return whether the write is for a preempted node, whose shards other nodes have by now."""
             roster, view = context.roster(job.name), job.view
-            return bool(roster and roster.plan == "left" and view and view.peer and view.peer == view.committed)
+            is_replicated = view and view.peer and view.peer == view.committed and not view.left_out
+            return bool(roster and roster.plan == "left" and is_replicated)
 
         while (writes := set(job.durable.final_writes)) and not has_moved():
             if not (await asyncio.wait(writes, timeout=1.0))[1]:

@@ -114,7 +114,7 @@ class ResumeShards:
             self.early_verifier.forget(job.name)
             self.prefetcher.expire(job.name)
 
-        images, bad = await self._loader.load(job, replace(plan, sources=to_load), on_progress)
+        images, bad = await self._loader.load(job, replace(plan, sources=to_load), on_progress, message.transfer_limit)
         images.update(verified)
         self._mark_damaged_slots(job, plan, bad)
         if job.token != token or job.closed:

@@ -11,7 +11,8 @@
 6. Each node gives its ranks their slots (`baftd.daemon.handlers.resume_shards`). They train once all have loaded.
 
 Opening an epoch, or giving it an older parent, abandons all newer steps. Neither happens while a newer step is merely
-unavailable (`baftd.damage`), unless an operator has selected the step. The restore retries and then refuses.
+unavailable (`baftd.damage`), unless an operator has selected the step. The restore retries and then refuses. A step
+whose transfer would take far longer than redoing it is abandoned (`_slow_sources`).
 
 An attempt with another world size reads from all saved ranks. Each node opens the shards that are not in its slots as
 partial shards (`baftd.daemon.recovery.partial_shards`). With the same world size, only the ranks can tell whether their
@@ -51,6 +52,7 @@ from baftd.daemon.recovery._launch import LaunchDecision, decide_launch
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery._preserve import find_abandoned, preserve
 from baftd.daemon.recovery._rollback import with_rollback
+from baftd.daemon.recovery._slow_sources import TransferLimit, find_limit, plan_without
 from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
@@ -110,6 +112,8 @@ class Restore:
         """The nodes that do not need the whole plan."""
         self._unavailable: dict[tuple[int, str, str], str] = {}
         """(rank, tier, node) -> why that source of the planned checkpoint could not be read."""
+        self._limit: TransferLimit | None = None
+        self._awaits_slow_sources = False
 
     @property
     def lost_steps(self) -> int:
@@ -299,7 +303,11 @@ class Restore:
         while bad := await self._read_plan(token):
             before = self.plan.checkpoint
             assert before is not None
-            await self._record_failures(token, bad)
+            failed = [(node, shard) for node, shard in bad if not shard.remaining_seconds]
+            if not failed:
+                notes += await self._avoid_slow_sources(token, [shard for _, shard in bad])
+                continue
+            await self._record_failures(token, failed)
             causes = [f"step {before.step}: {cause}" for cause in self._unavailable.values()]
             retry = retry or RetryWindow(self._context)
             await self._plan_with_retry(before, retry)
@@ -310,6 +318,21 @@ class Restore:
             notes += self.plan.passed_over
             await self._reparent(token, before)
         self.plan = replace(self.plan, passed_over=tuple(dict.fromkeys(notes)))
+
+    async def _avoid_slow_sources(self, token: FencingToken, slow: Sequence[BadShard]) -> Sequence[str]:
+        """Switch to a plan without these sources, and return its notes. If none is faster, lift the limit."""
+        assert self._limit is not None
+        before = self.plan.checkpoint
+        found = await plan_without(self._job, self._spec, self._usable, self.plan, slow, self._limit)
+        if found is None:
+            self._awaits_slow_sources = True
+            return ()
+        self._usable, self.plan = found
+        if self.plan.checkpoint == before:
+            return ()
+        self._unavailable.clear()
+        await self._reparent(token, before)
+        return self.plan.passed_over
 
     async def _read_plan(self, token: FencingToken) -> list[tuple[str, BadShard]]:
         """Repeat `_load_plan` while a node is full and the others fetch shards, which may make its own redundant.
@@ -344,6 +367,11 @@ class Restore:
         request.is_restart = self._launch.is_restart_from(plan.checkpoint)
         holders, nodes = assign_shards(plan, spec.rank_nodes), set(spec.rank_nodes.values())
         current = {rank: held.source.node for rank, held in plan.sources.items() if held.source.tier == "memory"}
+        has_moved = any(current.get(rank, node) != node for rank, node in holders.items())
+        has_transfers = any(held.source.tier == "peer" for held in plan.sources.values()) or has_moved
+        if has_transfers and not self._awaits_slow_sources:
+            self._limit = find_limit(spec, await context.coordinator.history(job.name), survey, plan)
+            request.transfer_limit = self._limit.seconds if self._limit is not None else 0.0
         redundant = redundant_slots(plan, holders, survey.inventories)
         # Verify the slots that stay before anything that could replace them is evicted.
         kept = current if evict_replicated else {rank: current[rank] for ranks in redundant.values() for rank in ranks}

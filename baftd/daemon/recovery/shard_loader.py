@@ -25,6 +25,7 @@ from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._spare import Spare
+from baftd.daemon.recovery._transfer_watch import SlowTransfers, stop_if_slow
 from baftd.daemon.recovery.early_verification import EarlyVerifier
 from baftd.daemon.recovery.prefetch import PrefetchedShard, Prefetcher
 from baftd.daemon.recovery.sources import fetch_into, slot_capacity
@@ -206,12 +207,12 @@ class ShardLoader:
         return [bad for bad in found if bad is not None]
 
     async def load(
-        self, job: LocalJob, plan: RestorePlan, on_progress: Callable[[int, int], None]
+        self, job: LocalJob, plan: RestorePlan, on_progress: Callable[[int, int], None], transfer_limit: float = 0.0
     ) -> tuple[dict[int, SlotShard], list[BadShard]]:
         """Load every source of the plan into a slot and verify it. Raises `NoRoom`.
 
         Return the loaded shards by rank, and the shards that failed. One failure does not affect the other shards.
-        Worker threads call `on_progress` with the bytes done and the total.
+        Worker threads call `on_progress` with the bytes done and the total. See `LoadShardsRequest` for the limit.
         """
         total = plan.nbytes
         done: dict[int, int] = {}
@@ -220,6 +221,16 @@ class ShardLoader:
             done[rank] = count
             on_progress(sum(done.values()), total)
 
+        try:
+            return await stop_if_slow(
+                self._context, self._load(job, plan, progress), plan.sources, done, transfer_limit
+            )
+        except SlowTransfers as slow:
+            return {}, slow.shards
+
+    async def _load(
+        self, job: LocalJob, plan: RestorePlan, progress: Callable[[int, int], None]
+    ) -> tuple[dict[int, SlotShard], list[BadShard]]:
         images: dict[int, SlotShard] = {}
         absent = {
             rank: held for rank, held in plan.sources.items() if not job.machine.find_slot(rank, held.shard.checkpoint)
@@ -234,6 +245,7 @@ class ShardLoader:
                     if slots is not None:
                         await slots.trim(shard.path, rank, shard.source.shard.image_length)
                     images[rank] = await self._adopt(job, plan.sources[rank], shard)
+                    progress(rank, shard.source.shard.image_length)
                 except (BaftError, OSError) as error:  # it is fetched as usual
                     job.log.warning("prefetch_not_used", rank=rank, why=str(error))
         ranks = sorted(plan.sources.keys() - images.keys())
@@ -301,6 +313,7 @@ class ShardLoader:
                     job.apply(job.machine.damaged(rank, held.shard.checkpoint, str(error)))
             else:
                 if found.root_digest == held.shard.root_digest:
+                    progress(rank, found.image_length)
                     return job.files.image(rank, known.index, found)
         return await self._fetch(job, rank, held, progress, shared)
 

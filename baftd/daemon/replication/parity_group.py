@@ -11,11 +11,12 @@ from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy._replica_budget import Priority
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
+from baftd.daemon.replication._bypass import LinkFailure
 from baftd.daemon.replication._census import MEMBERSHIP_TTL
 from baftd.daemon.replication.replicator import Replicator, poll_until_done
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.display import format_bytes
-from baftd.errors import BaftError, Degraded, NoRoom, TryAgain
+from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable
 from baftd.wire.messages.nodes.replication import EncodeParityRequest
 
 __all__ = ["ParityReplicator"]
@@ -35,6 +36,8 @@ class ParityReplicator(Replicator):
             self._has_failed = True  # a member may have left
             if isinstance(error, NoRoom) and command.shards[0].token == command.token:
                 self._job.machine.leftovers.budget.on_allocation_failed(self._context.clock())
+            if isinstance(error, Unreachable) and self._has_bystanders():
+                raise LinkFailure(error.message, error.message) from error
             raise
 
     async def _choose_group(self, command: StartReplication) -> tuple[str, ...]:

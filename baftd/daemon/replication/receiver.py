@@ -72,6 +72,7 @@ class ReplicaReceiver:
         if not reply.takes_part or head is None:
             return reply
         checkpoint = head.checkpoint_at(message.step)
+        reply.sent = placement.sent.get(checkpoint)
         if message.stride:
             own = job.replicas.local_shards(checkpoint)
             reply.has_step = bool(own)
@@ -92,11 +93,15 @@ class ReplicaReceiver:
         """Fetch the requested shards and report the progress. Errors go to the requesting node."""
         shards = await validate_shards(self._context, job, message)
         aux = message.light
+        key, checkpoint = (job.name, message.node, aux), shards[0].checkpoint
+        if message.cancel:
+            if (work := self._tasks.get(key)) is not None and work.checkpoint == checkpoint:
+                await self._stop(key, work)
+            return ReplicateReply()
         if not aux:
             job.replicas.requested_in.update((shard.rank, message.token.epoch) for shard in shards)
         if all(job.replicas.find(shard.rank, shard.checkpoint, shard.root_digest, aux=aux) for shard in shards):
             return ReplicateReply(complete=True)
-        key, checkpoint = (job.name, message.node, aux), shards[0].checkpoint
         ranks = frozenset(shard.rank for shard in shards)
         for other, running in list(self._tasks.items()):
             if other[0] == job.name and other[1] != message.node and running.ranks & ranks:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import overload
 
@@ -15,18 +17,27 @@ from baftd.checkpoint.health.node_loss import MEMORY_FAILURE
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy._holder_search import Exposure, HolderRequest, HolderSearch
+from baftd.checkpoint.redundancy._holder_search import Exposure, HolderRequest, HolderSearch, SlowHolder
 from baftd.checkpoint.redundancy._job_placement import is_outside, sketch_stride
+from baftd.checkpoint.redundancy._transfer_pace import Transfer, TransferPace
 from baftd.checkpoint.redundancy.placement import HolderChoice, PlacementCandidate
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication._bypass import Bypass, LinkFailure
 from baftd.daemon.replication._census import MEMBERSHIP_TTL, REQUEST_TIMEOUT
-from baftd.daemon.runtime._fanout import ask_delegates, ask_node, find_delegates
+from baftd.daemon.runtime._fanout import ask_delegates, ask_node, ask_nodes, find_delegates
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
+from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded, NoRoom, ProtocolError, TryAgain, Unreachable
 from baftd.wire.messages.nodes.delegates import PlacementReply, PlacementRequest
-from baftd.wire.messages.nodes.replication import EncodeParityRequest, ReplicateReply, ReplicateRequest
+from baftd.wire.messages.nodes.replication import (
+    EncodeParityRequest,
+    ReplicaProbeReply,
+    ReplicaProbeRequest,
+    ReplicateReply,
+    ReplicateRequest,
+)
 from baftd.wire.messages.nodes.transfer import RebuildOffer, RebuildRequest
 from baftd.wire.messages.progress import PlacementReport
 
@@ -40,6 +51,11 @@ PLACEMENT_TIMEOUT = 3 * REQUEST_TIMEOUT
 """Seconds for a delegate to take a census and reply."""
 MAX_MEMORY_BACKOFF = 60.0
 """The most seconds between rounds while replicas do not fit."""
+COMPARED_NODES = 3
+"""The nodes whose transfers a slow one is compared with."""
+
+OnProgress = Callable[[int], Awaitable[None]]
+"""Gets the bytes that an unfinished request has stored so far, and may raise to end it."""
 
 
 class Replicator:
@@ -69,12 +85,17 @@ class Replicator:
         self._peers: dict[str, PlacementCandidate] = {}
         """The nodes that the assignment names."""
         self._exposure = Exposure()
+        self._bypass = Bypass(job, None)
+        self._had_left_out = False
+        """Whether the round before the last one has left out any node."""
+        self._awaits_slow_holders = False
 
     def start(self, order: StartReplication) -> None:
         """Cancel the running replication and start the one that `command` asks for."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
+        self._job.replicas.placement.sending_since = None if order.checkpoint is None else self._context.clock()
         if order.checkpoint is not None:
             work = self._replicate(order.checkpoint, order)
             self._task = self._context.tasks.start(work, f"copies of {self._job.name}")
@@ -87,26 +108,57 @@ class Replicator:
     async def _replicate(self, checkpoint: CheckpointId, command: StartReplication) -> None:
         job, shards = self._job, command.shards
         self._bytes_sent = 0
-        if command.last_replicated is None or command.last_replicated.checkpoint != self._placed:
-            self.holders = ()  # That round failed elsewhere, perhaps because these nodes were another's only choice.
+        # If the last round failed elsewhere, these holders were perhaps another node's only choice.
+        has_failed = command.last_replicated is None or command.last_replicated.checkpoint != self._placed
+        has_left_out = job.view is not None and bool(job.view.left_out)
+        has_node_returned = self._had_left_out and not has_left_out
+        self._had_left_out = has_left_out
+        if has_failed or has_node_returned:
+            self.holders = ()
             self._expires_at = min(self._expires_at, self._assigned_at + MEMBERSHIP_TTL)
         try:
-            self.holders, problem = await self._place_replicas(command)
+            self.holders, problem = await self._place_or_bypass(checkpoint, command)
         except Exception as error:  # report every error: all nodes wait until this one succeeds or aborts the step
             self._report_failure(checkpoint, command, error)
             if not isinstance(error, BaftError | OSError):
                 raise
             return
         self._backoff, self._placed = 0.0, checkpoint
-        if command.token == job.token:
+        job.replicas.placement.sending_since = None
+        if command.token == job.token and self.holders:
             self._record_placement(checkpoint, command)
         if problem != self.problem:
             job.log.info("copies", step=checkpoint.step, on=self.holders, missing=problem or None)
             self.problem = problem
         location = {"nodes": list(self.holders), "light": self._bytes_sent <= MAX_AUX_BYTES * len(shards)}
+        if not self.holders:
+            location["left_out"] = problem
         location |= job.planner.replication_schedule()
         for shard in shards:
             job.apply(job.machine.copied(shard.rank, checkpoint, location))
+
+    async def _place_or_bypass(
+        self, checkpoint: CheckpointId, command: StartReplication
+    ) -> tuple[tuple[str, ...], str]:
+        """Return as `_place_replicas`, or no holders and the reason if the round is to complete without this node."""
+        if self._bypass.token != command.token:
+            self._bypass = Bypass(self._job, command.token)
+        bypass = self._bypass
+        self._awaits_slow_holders = False
+        while bypass.should_try(checkpoint):
+            try:
+                placed = await self._place_replicas(command)
+            except LinkFailure as error:
+                if await bypass.on_failure(checkpoint, error):
+                    break
+                if not error.is_slow:
+                    raise
+                self._awaits_slow_holders = True  # Slow replicas are better than none.
+            else:
+                bypass.on_placed(checkpoint)
+                return placed
+        await bypass.wait_until_covered(checkpoint)
+        return (), f"node {self._context.node} is left out of replication: {bypass.reason}"
 
     def _report_failure(self, checkpoint: CheckpointId, command: StartReplication, error: Exception) -> None:
         """Abort the round on all nodes."""
@@ -178,7 +230,7 @@ class Replicator:
         """Replicate all shards to the configured number of nodes.
 
         Return the nodes that succeeded and, if they are too few, the reason. If none succeeded, raises `NoRoom` if a
-        planned holder lacks the memory, and otherwise `Degraded`.
+        planned holder lacks the memory, `LinkFailure` if holders were unreachable or slow, and otherwise `Degraded`.
         """
         context, wanted = self._context, self._context.settings.copies
         assignment = await self._assign(command)
@@ -210,21 +262,48 @@ class Replicator:
             if full := next((node for node in choice.balanced if node in search.shortages), None):
                 shortage = search.shortages[full]
                 raise NoRoom(f"on node {full}, {shortage.message}", missing=shortage.missing)
-            raise Degraded(f"node {self._context.node} has no replicas of its shards on other nodes: {reason}")
+            message = f"node {self._context.node} has no replicas of its shards on other nodes: {reason}"
+            if self._has_bystanders() and (search.failed_links or assignment.unresponsive):
+                raise LinkFailure(message, reason, is_slow=bool(search.slow_links))
+            raise Degraded(message)
         return tuple(succeeded), f"{len(succeeded)} of {wanted} replicas: {reason}" if len(succeeded) < wanted else ""
 
+    def _has_bystanders(self) -> bool:
+        """Return True if other nodes could replicate among themselves without this one."""
+        others = {*self._peers, *self._assignment.unresponsive}
+        return len(others) > 1 and self._context.settings.redundancy != "none"
+
     async def _replicate_to(self, request: HolderRequest, command: StartReplication) -> None:
-        """Replicate to one node. Raises as `poll_until_done`."""
+        """Replicate to one node. Raises `SlowHolder`, or as `poll_until_done`."""
         context, node = self._context, request.node
         message = replication_request(context, context.node, self._job.name, command)
         nbytes = sum(shard.image_length for shard in command.shards) if request.reserves and not message.light else 0
         message.expected_bytes = nbytes if message.whole else nbytes * (64 - self._peers[node].overlap) // 64
         message.priority = request.priority.value
-        started_ns = time.monotonic_ns()
-        reply = await poll_until_done(context, node, message)
+        started, started_ns = context.clock(), time.monotonic_ns()
+        pace = TransferPace(sum(shard.image_length for shard in command.shards), started)
+        reply = await poll_until_done(context, node, message, partial(self._stop_if_slow, node, message, command, pace))
+        placement, checkpoint = self._job.replicas.placement, command.shards[0].checkpoint
+        if not message.light and checkpoint not in placement.sent:
+            placement.sent = {checkpoint: Transfer(reply.fetched, context.clock() - started)}
         self._bytes_sent += reply.fetched + reply.reused
         self._job.counters.add("copy_bytes_sent", reply.fetched)
         self._job.spans.add("copy", started_ns, step=command.shards[0].step, bytes=reply.fetched)
+
+    async def _stop_if_slow(
+        self, holder: str, message: ReplicateRequest, command: StartReplication, pace: TransferPace, done: int
+    ) -> None:
+        """Cancel a transfer and raise `SlowHolder` if other nodes have sent the same step far faster."""
+        context, shard = self._context, command.shards[0]
+        may_stop = self._has_bystanders() and not (message.light or self._awaits_slow_holders)
+        if not may_stop or not pace.is_suspect(done, context.clock()):
+            return
+        present = [peer.node for peer in self._assignment.peers if peer.is_present and peer.node != holder]
+        probe = ReplicaProbeRequest(node=context.node, job=message.job, token=message.token, step=shard.step)
+        answers = await ask_nodes(context, [context.node, *present[:COMPARED_NODES]], probe, ReplicaProbeReply)
+        if pace.is_outpaced(Transfer(*reply.sent) for reply in answers.replies.values() if reply.sent is not None):
+            await context.ask(holder, replace_fields(message, cancel=True), timeout=REQUEST_TIMEOUT)
+            raise SlowHolder(f"the transfer ran at only {format_bytes(int(pace.rate))}/s.")
 
     # ------------------------------------------------------------------ membership
 
@@ -303,7 +382,10 @@ def replication_request(context: DaemonContext, node: str, job: str, command: St
 
 @overload
 async def poll_until_done(
-    context: DaemonContext, node: str, message: ReplicateRequest | EncodeParityRequest
+    context: DaemonContext,
+    node: str,
+    message: ReplicateRequest | EncodeParityRequest,
+    on_progress: OnProgress | None = None,
 ) -> ReplicateReply: ...
 
 
@@ -314,7 +396,10 @@ async def poll_until_done(
 
 
 async def poll_until_done(
-    context: DaemonContext, node: str, message: ReplicateRequest | EncodeParityRequest | RebuildRequest
+    context: DaemonContext,
+    node: str,
+    message: ReplicateRequest | EncodeParityRequest | RebuildRequest,
+    on_progress: OnProgress | None = None,
 ) -> ReplicateReply | RebuildOffer:
     """Repeat a request until it completes or fails. Raises the remote error, or `Unreachable` if progress stops."""
     moved, fetched, reused = context.clock(), 0, 0
@@ -334,3 +419,5 @@ async def poll_until_done(
             raise Unreachable(
                 f"node {node} has made no progress for {STALL_TIMEOUT:g} s while replicating or reconstructing shards."
             )
+        if on_progress is not None:
+            await on_progress(fetched + reused)

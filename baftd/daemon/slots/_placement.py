@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.redundancy._transfer_pace import Transfer
 from baftd.wire.messages.progress import PlacementReport
 
 
@@ -20,6 +21,10 @@ class Placement:
     """Where this node's shards of the replicated step are, and those of the next."""
     planned: tuple[str, ...] = ()
     """The nodes that should hold them, before any has refused."""
+    sending_since: float | None = None
+    """When this node began to place its shards of the running round, until it has."""
+    sent: dict[CheckpointId, Transfer] = field(default_factory=dict)
+    """Its first finished transfer in the newest round that had one."""
     bypasses_twin: bool = False
     """The shards go to another domain, although a node of this one holds all of their tensors."""
     problem: str = ""

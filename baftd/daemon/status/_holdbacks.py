@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from statistics import median_high
 
+from baftd.checkpoint.health.node_loss import MIN_SLOW_SECONDS
 from baftd.wire.messages.progress import CommitTimes, Holdback, JobReport
 
 MIN_ABORTED = 3
@@ -12,6 +13,7 @@ MIN_LAG, MIN_STEP_SHARE = 1.0, 0.5
 """The seconds, and the share of a step, by which a node must usually report after the others."""
 MIN_OPEN_SECONDS = 30.0
 """Seconds for which other nodes must have waited for a report that is missing."""
+MAX_SLOW_SENDERS = 16
 
 
 def find_holdbacks(reports: Mapping[str, JobReport]) -> list[Holdback]:
@@ -26,6 +28,12 @@ def find_holdbacks(reports: Mapping[str, JobReport]) -> list[Holdback]:
     skipping = sorted(_skipping(times), key=lambda found: -found.steps)
     late = sorted(_late(times, max(MIN_LAG, MIN_STEP_SHARE * step_seconds)), key=lambda found: -found.seconds)
     return skipping + late
+
+
+def find_slow_senders(reports: Mapping[str, JobReport]) -> list[str]:
+    """Return the nodes that a long round of replication still waits for. It may be the job's usual time."""
+    slow = (node for node, report in reports.items() if report.sending_seconds > MIN_SLOW_SECONDS / 2)
+    return sorted(slow)[:MAX_SLOW_SENDERS]
 
 
 def _missing(reports: Mapping[str, JobReport], times: Mapping[str, CommitTimes], limit: float) -> Iterator[Holdback]:

@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Sequence
 
-from baftd.checkpoint.health.node_loss import node_loss_cost
+from baftd.checkpoint.health.node_loss import Pace, node_loss_cost, shares_one_store
 from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.view import JobView
@@ -27,6 +27,7 @@ __all__ = [
     "node_loss_status",
     "probe_nodes",
     "recoverable_state",
+    "sending_seconds",
 ]
 
 PROBE_TIMEOUT = 5.0
@@ -99,14 +100,21 @@ def node_loss_status(context: DaemonContext, job: LocalJob, nodes: NodeView) -> 
     now = context.clock()
     job.copy_watch.observe(view, now)
     replicates = context.settings.redundancy != "none"
-    stores = nodes.derive(_live_stores)
+    reached = _current_step(job, view, local)
+    governed = job.planner.replication_schedule().get("spacing", 0.0)
+    pace = Pace(
+        step_seconds=job.progress.median_step,
+        snapshot_seconds=job.progress.interval_seconds(view.cadence.every),
+        spacing=max(context.settings.copies_every, governed),
+    )
     cost = node_loss_cost(
         view,
         job.copy_watch,
-        reached=_current_step(job, view, local),
+        pace,
+        reached=reached,
         now=now,
         copies=replicates,
-        durable=len(stores) < 2,  # with separate stores, the lost node's disk holds part of every durable checkpoint
+        durable=nodes.derive(shares_one_store),
     )
     waited, why, stalled = cost.waited, cost.why, incomplete_status(job)
     if replicates and not why and stalled is not None:
@@ -123,11 +131,15 @@ def node_loss_status(context: DaemonContext, job: LocalJob, nodes: NodeView) -> 
         late=cost.late,
         replication_seconds=job.planner.governor.replication.round_seconds(),
         replication_period=job.planner.governor.replication.period(),
+        left_out=job.copy_watch.left_out,
+        others_steps=min(cost.steps, max(0, reached - view.peer.step)) if job.copy_watch.left_out and view.peer else 0,
     )
 
 
-def _live_stores(nodes: NodeView) -> set[str]:
-    return {lease.info.store for lease in nodes if lease.alive}
+def sending_seconds(job: LocalJob) -> float:
+    """Return for how long the running replication has waited for this node's shards."""
+    since = job.replicas.placement.sending_since
+    return 0.0 if since is None else job.context.clock() - since
 
 
 def placement_report(job: LocalJob) -> PlacementReport | None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.daemon.job._liveness import RUNNING, STALL_TIMEOUT, judge_attempt
-from baftd.daemon.status._holdbacks import find_holdbacks
+from baftd.daemon.status._holdbacks import find_holdbacks, find_slow_senders
 from baftd.daemon.status._stragglers import compare_nodes
 from baftd.daemon.status._survival import find_survival
 from baftd.inspection._incidents import select_incident
@@ -70,6 +70,7 @@ def summarize_job(
         stragglers=comparison.stragglers,
         unwatched=comparison.unwatched,
         holdbacks=find_holdbacks(attempt) if state == "training" and not stall else [],
+        slow_senders=find_slow_senders(attempt),
         has_coordinator=all(report.has_coordinator for report in running),
         interim_coordinator=max((report.interim_coordinator for report in running), default=""),
         epoch=max(report.epoch for report in attempt.values()),

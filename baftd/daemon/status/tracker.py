@@ -24,7 +24,7 @@ from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.status._stragglers import slowest_of_each_stage
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
-from baftd.daemon.status.node_loss import node_loss_status, placement_report
+from baftd.daemon.status.node_loss import node_loss_status, placement_report, sending_seconds
 from baftd.daemon.status.peers import PeerReports
 from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
 from baftd.daemon.status.shared_memory import SharedMemoryReader
@@ -187,6 +187,7 @@ class ActivityTracker:
             has_coordinator=health.serves(record.name),
             interim_coordinator=health.interim.get(record.name, ""),
             commits=commits,
+            sending_seconds=sending_seconds(job) if job is not None and is_running else 0.0,
         )
 
     def _find_ranks(self, job: LocalJob) -> tuple[list[int], bool]:

@@ -183,6 +183,10 @@ class NodeLossStatus(Struct):
     """The usual duration of a replication, or 0 until one has ended."""
     replication_period: float = 0.0
     """The usual seconds from the start of one replication to the next, or 0 until two have started."""
+    left_out: Text = ""
+    """A node whose shards the newest replicas lack, and why. The figures above describe the loss of such a node."""
+    others_steps: Count = 0
+    """With `left_out`: the steps that the loss of a node with replicas would cost."""
 
 
 class IncompleteStatus(Struct):

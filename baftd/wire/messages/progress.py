@@ -252,6 +252,8 @@ class JobReport(Struct, frozen=True, kw_only=True):
     """The node that commits them in place of Redis."""
     commits: CommitTimes | None = None
     """None unless it trains."""
+    sending_seconds: float = 0.0
+    """For how long the running replication has waited for this node's shards."""
 
 
 class JobProgress(Struct, frozen=True, kw_only=True):
@@ -297,3 +299,5 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     interim_coordinator: Text = ""
     """The node that commits its steps in place of Redis."""
     holdbacks: list[Holdback] = []
+    slow_senders: list[Name] = []
+    """The first few nodes for whose shards the running replication has waited for long."""

@@ -58,6 +58,10 @@ class InventoryReply(Message, tag="holdings"):
     """Why the job must not start: its durable directory was renamed or copied from another job."""
     report: JobReport | None = None
     """What the node reports for `baftd status`, if it has the job open."""
+    write_rate: float = 0.0
+    """The bytes per second at which it has written the job's durable shards, or 0 if unknown."""
+    replication_seconds: float = 0.0
+    """The time of the job's replications before any has slowed down, or 0 if unknown."""
 
 
 class SlotNeedsRequest(NodeMessage, tag="slot_needs_request"):

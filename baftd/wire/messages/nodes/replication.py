@@ -35,6 +35,8 @@ class ReplicaProbeReply(Message, tag="keeper_reply"):
     has_step: bool = False
     ranks: Count = 0
     """The number of its shards at that step that this attempt has saved."""
+    sent: tuple[Count, float] | None = None
+    """The bytes and the seconds of the first transfer of its shards at that step that has finished, if any."""
 
 
 class ParticipationRequest(NodeMessage, tag="participation_request"):
@@ -74,6 +76,8 @@ class ReplicateRequest(NodeMessage, tag="keep"):
     """What the receiver should plan to store at every step, or 0 if it only stands in for another node."""
     priority: Count = 0
     """Above 0, the sender has a cheaper holder. See `baftd.checkpoint.redundancy._replica_budget`."""
+    cancel: bool = False
+    """Stop fetching these shards instead, because the transfer is too slow."""
 
 
 class EncodeParityRequest(NodeMessage, tag="encode"):

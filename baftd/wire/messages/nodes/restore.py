@@ -34,6 +34,8 @@ class LoadShardsRequest(NodeMessage, tag="bring"):
     """`plan` has only the shards that the receiver's ranks need if their layout is unchanged. The sender answers
     `ShardSourcesRequest` for the others.
     """
+    transfer_limit: float = 0.0
+    """If set, stop once the transfers from other nodes' memory would take more seconds than this to finish."""
 
 
 class BadShard(Struct, frozen=True, kw_only=True):
@@ -46,6 +48,8 @@ class BadShard(Struct, frozen=True, kw_only=True):
     reason: Text
     absent: bool = False
     """The shard is unavailable, and not known to be corrupt."""
+    remaining_seconds: float = 0.0
+    """If set, its transfer was stopped only because it would have taken this much longer."""
 
 
 class LoadShardsReply(Message, tag="bring_reply"):

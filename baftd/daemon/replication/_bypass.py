@@ -1,0 +1,123 @@
+"""Let the rounds of a job complete without this node, while its links keep it from placing its replicas.
+
+A round needs every node, so one blocked port or slow link would leave all of them without new replicas. Such a node
+reports its ranks as *left out* instead. It keeps its own shards of that step like any other node, so the step survives
+the loss of every node but this one. The coordinator publishes the reason, for `baftd status`.
+
+A complete round frees the previous one, which still had this node's replicas. The node therefore stays in the rounds
+until a step at least as new is durable, and it keeps requesting durable writes while it is left out. Without a durable
+tier that survives its loss, it is never left out.
+"""
+
+from __future__ import annotations
+
+from math import inf, log2
+
+from baftd.checkpoint.health.node_loss import shares_one_store
+from baftd.checkpoint.model.cadence import crosses
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.daemon.job.local_job import LocalJob
+from baftd.errors import Degraded
+
+MIN_FAILING_SECONDS = 10.0
+"""How long links must have failed while new steps were committed. A node that is lost stops the commits."""
+RETRY_SECONDS = 120.0
+"""Roughly the seconds between tries to replicate again. A try that fails delays its round."""
+DURABLE_SECONDS = 240.0
+"""Seconds from the end of one durable write until the next is requested."""
+DURABLE_TIMEOUT = 60.0
+"""Seconds for which a round waits for the first durable write. The next round waits again."""
+
+
+class LinkFailure(Degraded):
+    """No holder has this node's replicas, because they were unreachable or slow."""
+
+    def __init__(self, message: str, cause: str, *, is_slow: bool = False) -> None:
+        super().__init__(message)
+        self.cause = cause
+        self.is_slow = is_slow
+
+
+class Bypass:
+    """Whether this node is left out of the rounds of one attempt."""
+
+    def __init__(self, job: LocalJob, token: FencingToken | None) -> None:
+        self._job = job
+        self.token = token
+        self.reason = ""
+        """Why it is left out or waits to be, or "" if it takes part."""
+        self._first_failure: tuple[CheckpointId, float] | None = None
+        self._tried_step = 0
+        self._needed_step = 0
+        """The step that must be durable first."""
+        self._durable: CheckpointId | None = None
+        self._durable_at = -inf
+
+    def should_try(self, checkpoint: CheckpointId) -> bool:
+        """Return True if the node tries to place its replicas in this round.
+
+        Tries depend on step numbers, because the members of a parity group can only succeed together.
+        """
+        step_seconds = self._job.progress.median_step or RETRY_SECONDS
+        steps = 1 << max(0, round(log2(RETRY_SECONDS / step_seconds)))
+        return not self.reason or crosses(self._tried_step, checkpoint.step, steps)
+
+    def on_placed(self, checkpoint: CheckpointId) -> None:
+        """Record that the node's replicas are on other nodes."""
+        if self.reason:
+            self._job.log.info("rejoined_replication", step=checkpoint.step)
+        self.reason = ""
+        self._first_failure = None
+
+    async def on_failure(self, checkpoint: CheckpointId, error: LinkFailure) -> bool:
+        """Record a failed try. Return True if the node is to be left out, which takes `wait_until_covered`."""
+        job, now = self._job, self._job.context.clock()
+        self._tried_step = checkpoint.step
+        if self.reason:
+            return True
+        self._first_failure = self._first_failure or (checkpoint, now)
+        first_checkpoint, first_at = self._first_failure
+        has_lasted = checkpoint != first_checkpoint and now - first_at >= MIN_FAILING_SECONDS
+        if not (error.is_slow or has_lasted) or not await self._can_be_covered(checkpoint):
+            return False
+        replicated = job.view.peer if job.view is not None else None
+        self._needed_step = (replicated or checkpoint).step
+        self.reason = error.cause[:3000]
+        job.log.warning("left_out_of_replication", step=checkpoint.step, why=self.reason)
+        return True
+
+    async def _can_be_covered(self, checkpoint: CheckpointId) -> bool:
+        context = self._job.context
+        is_resume = self.token is None or checkpoint.epoch != self.token.epoch
+        if is_resume or context.tier is None or self._job.durable.requests.failure:
+            return False
+        nodes = await context.coordinator.nodes(max_age=context.settings.node_lease)
+        return nodes.derive(shares_one_store)
+
+    async def wait_until_covered(self, checkpoint: CheckpointId) -> None:
+        """Request a durable write if one is due, and wait for the first. Raises `Degraded` if that is still missing."""
+        job, now = self._job, self._job.context.clock()
+        assert self.token is not None
+        durable = job.view.durable if job.view is not None else None
+        if durable != self._durable:
+            self._durable = durable
+            self._durable_at = now
+        is_writing = job.view is not None and bool(job.view.persist)
+        is_due = now - self._durable_at >= DURABLE_SECONDS and not is_writing
+        if not self._is_covered():
+            await job.durable.request(self.token, self._needed_step)
+        elif is_due:
+            self._durable_at = now  # A write that fails is not repeated in every round.
+            await job.durable.request(self.token, checkpoint.step)
+        await job.wait_until(lambda: self._is_covered() or job.durable.requests.failure, DURABLE_TIMEOUT)
+        if not self._is_covered():
+            reason = self.reason
+            if job.durable.requests.failure:
+                self.reason = ""
+            raise Degraded(f"node {job.context.node} has no replicas, and no recent durable checkpoint: {reason}")
+
+    def _is_covered(self) -> bool:
+        durable = self._job.view.durable if self._job.view is not None else None
+        if durable is None or durable.step < self._needed_step:
+            return False
+        return not self._job.machine.history.divergence(durable)

@@ -1,0 +1,198 @@
+"""One member is unreachable, slow or stalls: what status says, how the others replicate, and what a restore reads."""
+
+from tests.site.registry import scenario
+from tests.site.spec import JOB, REFERENCE_RATES, UNATTENDED
+
+TYPICAL = {"ranks_per_node": 1, "shard_gb": 11, "step_seconds": 6.0, "rates": REFERENCE_RATES}
+THREE = {"nodes": [3], "nnodes": (3, 3), "settings": UNATTENDED, **TYPICAL}
+PARITY = {"settings": UNATTENDED | {"redundancy": "parity"}}
+FEW_STEPS = 6
+
+
+def settle(site, spares=0):
+    site.wait_for_resume()
+    for _ in range(spares):
+        site.boot()
+    for _ in range(2):
+        site.wait_for_commit("peer")
+
+
+def read_status(node):
+    """Return the job's health and the text of its issues."""
+    from baftd.inspection.health import job_health, job_issues
+
+    status = node.status()
+    return job_health(status, JOB), "\n".join(issue.text for issue in job_issues(status, JOB))
+
+
+def expect_warning(site, text):
+    for node in site.members:
+        health, issues = read_status(node)
+        assert health != "healthy", f"{node.name} calls the job healthy at step {site.step}, {site.committed}"
+        assert text in issues, f"{node.name} does not say {text!r}: {issues}"
+
+
+def holders(node):
+    reports = node.service.jobs[JOB].replicas.placement.reports
+    return reports[max(reports)].holders
+
+
+def sender_to(site, holder):
+    return next(node for node in site.members if holder.name in holders(node))
+
+
+def steps_lost_with(site, node, within):
+    site.lose(node)
+    trained = site.step
+    return trained - site.wait_for_resume(within=within).step
+
+
+def impaired_member(site, impair):
+    """The others replicate around the member, the durable tier covers it, and everything returns to normal."""
+    settle(site)
+    victim, began = site.members[1], site.step
+    usual = [holders(node) for node in site.members]
+    impair(victim)
+    site.sleep(120)
+    lags = []
+    for _ in range(40):
+        site.sleep(10)
+        lags.append(site.step - site.committed["peer"])
+    print("lags", lags)
+    assert sorted(lags)[len(lags) // 2] <= FEW_STEPS
+    assert max(lags) <= 2 * FEW_STEPS
+    assert site.committed["durable"] > began + 40, "the member's shards were not written again"
+    expect_warning(site, f"node {victim.name} is left out")
+    site.impair.end()
+    site.wait_until(lambda: read_status(victim)[0] == "healthy" or site.sleep(10), "a healthy job", within=240)
+    site.sleep(60)
+    assert [holders(node) for node in site.members] == usual
+    assert {read_status(node)[0] for node in site.members} == {"healthy"}
+
+
+@scenario(**THREE | {"full": True})
+def replication_around_a_blocked_port(site):
+    impaired_member(site, site.impair.block_port)
+
+
+@scenario(**THREE | {"full": True})
+def replication_around_a_partitioned_node(site):
+    impaired_member(site, site.impair.partition)
+
+
+@scenario(**THREE | {"nodes": [4], "nnodes": (4, 4), "full": True})
+def replication_around_a_slow_link(site):
+    impaired_member(site, site.impair.slow_link)
+
+
+@scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4), "full": True})
+def parity_around_a_blocked_port(site):
+    impaired_member(site, site.impair.block_port)
+
+
+@scenario(**THREE | {"full": True})
+def replication_with_a_stalling_daemon(site):
+    settle(site)
+    site.impair.stall(site.members[1])
+    for _ in range(20):
+        site.sleep(20)
+        lag = site.step - site.committed["peer"]
+        health, issues = read_status(site.members[0])
+        print("lag", lag, site.step - site.committed["memory"], health, issues)
+    site.impair.end()
+
+
+@scenario(**THREE)
+def healthy_node_lost_beside_a_slow_link(site):
+    """The lost node's replicas were on the slow node."""
+    settle(site, spares=1)
+    victim = site.members[1]
+    sender = sender_to(site, victim)
+    site.impair.slow_link(victim)
+    site.sleep(90)
+    expect_warning(site, f"node {victim.name} is left out")
+    assert steps_lost_with(site, sender, within=90) <= FEW_STEPS
+    site.impair.end()
+
+
+@scenario(**THREE | {"full": True})
+def node_lost_while_it_is_left_out(site):
+    """It costs no more than if the last step with its replicas had been kept."""
+    settle(site, spares=1)
+    victim, replicated = site.members[1], site.committed["peer"]
+    site.impair.block_port(victim)
+    site.wait_until(lambda: site.committed["peer"] > replicated + 2, "a round without the node", within=120)
+    site.lose(victim)
+    assert site.wait_for_resume(within=120).step >= replicated
+    site.impair.end()
+
+
+@scenario(**THREE | {"local_disks": True, "full": True})
+def slow_node_is_awaited_without_shared_storage(site):
+    """Nothing else would survive its loss."""
+    settle(site)
+    victim, replicated = site.members[1], site.committed["peer"]
+    site.impair.slow_link(victim)
+    site.sleep(150)
+    assert site.committed["peer"] <= replicated + 1
+    expect_warning(site, f"replication waits for {victim.name}")
+    site.impair.end()
+
+
+@scenario(**TYPICAL)
+def slow_link_between_two_nodes_is_reported(site):
+    settle(site)
+    assert read_status(site.nodes[0])[0] == "healthy"
+    site.impair.slow_link(site.nodes[1])
+    site.sleep(90)
+    expect_warning(site, "replication waits for n0, n1")
+    site.impair.end()
+
+
+@scenario(**TYPICAL | {"nodes": [3], "full": True})
+def long_rounds_are_healthy(site):
+    """All links are equally slow, so a round takes 200 s, and the replicated step gets twice as old."""
+    for node in site.nodes:
+        site.impair.slow_link(node, 0.055)
+    site.wait_for_resume()
+    while site.log.elapsed < 1200:
+        site.sleep(20)
+        assert read_status(site.nodes[0])[0] == "healthy", read_status(site.nodes[0])
+    site.impair.end()
+
+
+def lose_node_behind_a_slow_holder(site, steps_since_durable):
+    """Return the durable step, the replicated step, and the node to lose, whose holder has just become slow."""
+    settle(site, spares=1)
+    site.members[0].save()
+    durable = site.committed["durable"]
+    site.wait_until(lambda: site.committed["peer"] >= durable + steps_since_durable, "newer replicas", within=2000)
+    victim = site.members[1]
+    sender = sender_to(site, victim)
+    site.impair.slow_link(victim)
+    return durable, site.committed["peer"], sender
+
+
+@scenario(**THREE)
+def restore_redoes_steps_instead_of_a_slow_transfer(site):
+    durable, _, sender = lose_node_behind_a_slow_holder(site, 2)
+    site.lose(sender)
+    assert site.wait_for_resume(within=120).step >= durable
+    site.impair.end()
+
+
+@scenario(**THREE | {"full": True})
+def restore_waits_for_a_slow_transfer_that_beats_redoing(site):
+    _, replicated, sender = lose_node_behind_a_slow_holder(site, 100)
+    site.lose(sender)
+    assert site.wait_for_resume(within=1500).step >= replicated
+    site.impair.end()
+
+
+@scenario(**THREE | {"full": True})
+def restore_waits_for_a_slow_transfer_if_storage_fails(site):
+    _, replicated, sender = lose_node_behind_a_slow_holder(site, 2)
+    site.impair.break_storage(next(node for node in site.members[::2] if node is not sender), "fail")
+    site.lose(sender)
+    assert site.wait_for_resume(within=1500).step >= replicated
+    site.impair.end()
