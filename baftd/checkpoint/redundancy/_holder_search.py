@@ -56,6 +56,7 @@ class HolderSearch:
         outside: Collection[str],
         is_resume: bool,
         now: float,
+        max_failed_links: int = MAX_FAILED_LINKS,
     ) -> None:
         """Order the candidates.
 
@@ -69,6 +70,7 @@ class HolderSearch:
         self.problems: list[str] = []
         self.shortages: dict[str, NoRoom] = {}
         """The refusals for lack of memory."""
+        self._max_failed_links = max_failed_links
         self.failed_links = 0
         self.slow_links = 0
         """The holders that were unreachable or slow, and those of them that were slow."""
@@ -87,7 +89,7 @@ class HolderSearch:
 
     def next_requests(self) -> list[HolderRequest]:
         """Return the nodes to ask concurrently, or none if the search is over."""
-        if self.failed_links >= MAX_FAILED_LINKS or self.slow_links >= MAX_SLOW_LINKS:
+        if self.failed_links >= self._max_failed_links or self.slow_links >= MAX_SLOW_LINKS:
             return []
         first = self._exits[:1] if self._outside.isdisjoint(self.holders) else []
         nodes = list(dict.fromkeys([*first, *self._untried]))

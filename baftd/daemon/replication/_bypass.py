@@ -21,7 +21,7 @@ from baftd.errors import Degraded
 
 MIN_FAILING_SECONDS = 10.0
 """How long links must have failed while new steps were committed. A node that is lost stops the commits."""
-RETRY_SECONDS = 120.0
+RETRY_SECONDS = 150.0
 """Roughly the seconds between tries to replicate again. A try that fails delays its round."""
 DURABLE_SECONDS = 240.0
 """Seconds from the end of one durable write until the next is requested."""
@@ -46,38 +46,47 @@ class Bypass:
         self.token = token
         self.reason = ""
         """Why it is left out or waits to be, or "" if it takes part."""
-        self._first_failure: tuple[CheckpointId, float] | None = None
-        self._tried_step = 0
+        self.failed_retries = 0
+        self._trying_since: tuple[int, float] | None = None
+        """The committed step and the time at the first try since the last success."""
+        self._retry_after = 0
         self._needed_step = 0
         """The step that must be durable first."""
         self._durable: CheckpointId | None = None
         self._durable_at = -inf
 
-    def should_try(self, checkpoint: CheckpointId) -> bool:
+    def begin_try(self, checkpoint: CheckpointId) -> bool:
         """Return True if the node tries to place its replicas in this round.
 
         Tries depend on step numbers, because the members of a parity group can only succeed together.
         """
+        if self._trying_since is None:
+            self._trying_since = (self._job.committed_step, self._job.context.clock())
+        return not self.reason or crosses(self._retry_after, checkpoint.step, self._retry_steps())
+
+    def _retry_steps(self) -> int:
+        """Return a power of two, so that nodes with slightly different step times still meet."""
         step_seconds = self._job.progress.median_step or RETRY_SECONDS
-        steps = 1 << max(0, round(log2(RETRY_SECONDS / step_seconds)))
-        return not self.reason or crosses(self._tried_step, checkpoint.step, steps)
+        return 1 << max(0, round(log2(RETRY_SECONDS / step_seconds)))
 
     def on_placed(self, checkpoint: CheckpointId) -> None:
         """Record that the node's replicas are on other nodes."""
         if self.reason:
             self._job.log.info("rejoined_replication", step=checkpoint.step)
         self.reason = ""
-        self._first_failure = None
+        self.failed_retries = 0
+        self._trying_since = None
 
     async def on_failure(self, checkpoint: CheckpointId, error: LinkFailure) -> bool:
         """Record a failed try. Return True if the node is to be left out, which takes `wait_until_covered`."""
         job, now = self._job, self._job.context.clock()
-        self._tried_step = checkpoint.step
+        self._retry_after = job.committed_step + self._retry_steps() // 4
         if self.reason:
+            self.failed_retries += 1
             return True
-        self._first_failure = self._first_failure or (checkpoint, now)
-        first_checkpoint, first_at = self._first_failure
-        has_lasted = checkpoint != first_checkpoint and now - first_at >= MIN_FAILING_SECONDS
+        assert self._trying_since is not None
+        first_step, first_at = self._trying_since
+        has_lasted = job.committed_step > first_step + 1 and now - first_at >= MIN_FAILING_SECONDS
         if not (error.is_slow or has_lasted) or not await self._can_be_covered(checkpoint):
             return False
         replicated = job.view.peer if job.view is not None else None

@@ -17,7 +17,7 @@ from baftd.checkpoint.health.node_loss import MEMORY_FAILURE
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy._holder_search import Exposure, HolderRequest, HolderSearch, SlowHolder
+from baftd.checkpoint.redundancy._holder_search import MAX_FAILED_LINKS, Exposure, HolderRequest, HolderSearch, SlowHolder
 from baftd.checkpoint.redundancy._job_placement import is_outside, sketch_stride
 from baftd.checkpoint.redundancy._transfer_pace import Transfer, TransferPace
 from baftd.checkpoint.redundancy.placement import HolderChoice, PlacementCandidate
@@ -145,7 +145,7 @@ class Replicator:
             self._bypass = Bypass(self._job, command.token)
         bypass = self._bypass
         self._awaits_slow_holders = False
-        while bypass.should_try(checkpoint):
+        while bypass.begin_try(checkpoint):
             try:
                 placed = await self._place_replicas(command)
             except LinkFailure as error:
@@ -237,15 +237,19 @@ class Replicator:
         choice = HolderChoice(tuple(assignment.distant), tuple(assignment.balanced), tuple(assignment.stand_ins))
         # One node's second replica must not take the memory of another's first.
         copies = 1 if self._job.copy_watch.lacks_memory else wanted
+        # A node that is left out delays the round with one holder only, which alternates in case that one is at fault.
+        is_retry = bool(self._bypass.reason)
+        first = choice.stand_ins[:1] if self._bypass.failed_retries % 2 else self.holders
         search = HolderSearch(
             choice,
             self._exposure,
             copies=copies,
-            previous=self.holders,
+            previous=first,
             present={peer.node for peer in assignment.peers if peer.is_present},
             outside=set(filter(self._is_outside, self._peers if context.settings.domain else ())),
             is_resume=command.shards[0].token != command.token,
             now=context.clock(),
+            max_failed_links=1 if is_retry else MAX_FAILED_LINKS,
         )
         while requests := search.next_requests():
             sends = (self._replicate_to(request, command) for request in requests)

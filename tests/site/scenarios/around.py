@@ -47,7 +47,7 @@ def steps_lost_with(site, node, within):
     return trained - site.wait_for_resume(within=within).step
 
 
-def impaired_member(site, impair):
+def impaired_member(site, impair, newest=None):
     """The others replicate around the member, the durable tier covers it, and everything returns to normal."""
     settle(site)
     victim, began = site.members[1], site.step
@@ -57,14 +57,14 @@ def impaired_member(site, impair):
     lags = []
     for _ in range(40):
         site.sleep(10)
-        lags.append(site.step - site.committed["peer"])
+        lags.append((newest() if newest else site.step) - site.committed["peer"])
     print("lags", lags)
     assert sorted(lags)[len(lags) // 2] <= FEW_STEPS
     assert max(lags) <= 2 * FEW_STEPS
     assert site.committed["durable"] > began + 40, "the member's shards were not written again"
     expect_warning(site, f"node {victim.name} is left out")
     site.impair.end()
-    site.wait_until(lambda: read_status(victim)[0] == "healthy" or site.sleep(10), "a healthy job", within=240)
+    site.wait_until(lambda: read_status(victim)[0] == "healthy" or site.sleep(10), "a healthy job", within=300)
     site.sleep(60)
     assert [holders(node) for node in site.members] == usual
     assert {read_status(node)[0] for node in site.members} == {"healthy"}
@@ -92,14 +92,8 @@ def parity_around_a_blocked_port(site):
 
 @scenario(**THREE | {"full": True})
 def replication_with_a_stalling_daemon(site):
-    settle(site)
-    site.impair.stall(site.members[1])
-    for _ in range(20):
-        site.sleep(20)
-        lag = site.step - site.committed["peer"]
-        health, issues = read_status(site.members[0])
-        print("lag", lag, site.step - site.committed["memory"], health, issues)
-    site.impair.end()
+    """The daemon misses most snapshots, so the replicas are compared with the newest commit."""
+    impaired_member(site, site.impair.stall, lambda: site.committed["memory"])
 
 
 @scenario(**THREE)
