@@ -418,6 +418,8 @@ class CoordinatorPair:
             metadata = self._shard(rank, copying, 0)
             passed, held = self.passed.get(rank, 0), self.held.get(rank, ())
             place = {"nodes": ["x"], "light": c % 3 > 0 or rank < b % 3, "spacing": a % 4 * 5.0, "idle": b % 9}
+            if (a + b + rank) % 5 == 0:
+                place["left_out"] = f"rank {rank} is left out"
             await self._send_reports(
                 ShardReport(self.core.store, *self._node_of(rank), metadata, "peer", passed, held, place)
             )

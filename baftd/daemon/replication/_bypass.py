@@ -17,10 +17,10 @@ from baftd.checkpoint.health.node_loss import shares_one_store
 from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.daemon.job.local_job import LocalJob
-from baftd.errors import Degraded
+from baftd.errors import BaftError, Degraded, NoRoom
 
 MIN_FAILING_SECONDS = 10.0
-"""How long links must have failed while new steps were committed. A node that is lost stops the commits."""
+"""How long links must have failed while training went on. A node that is lost stops that."""
 RETRY_SECONDS = 150.0
 """Roughly the seconds between tries to replicate again. A try that fails delays its round."""
 DURABLE_SECONDS = 240.0
@@ -48,7 +48,7 @@ class Bypass:
         """Why it is left out or waits to be, or "" if it takes part."""
         self.failed_retries = 0
         self._trying_since: tuple[int, float] | None = None
-        """The committed step and the time at the first try since the last success."""
+        """The job's step and the time at the first try since the last success."""
         self._retry_after = 0
         self._needed_step = 0
         """The step that must be durable first."""
@@ -61,8 +61,10 @@ class Bypass:
         Tries depend on step numbers, because the members of a parity group can only succeed together.
         """
         if self._trying_since is None:
-            self._trying_since = (self._job.committed_step, self._job.context.clock())
-        return not self.reason or crosses(self._retry_after, checkpoint.step, self._retry_steps())
+            self._trying_since = (self._job.highest_step, self._job.context.clock())
+        placement = self._job.replicas.placement
+        is_expected, placement.is_expected_in_group = placement.is_expected_in_group, False
+        return not self.reason or is_expected or crosses(self._retry_after, checkpoint.step, self._retry_steps())
 
     def _retry_steps(self) -> int:
         """Return a power of two, so that nodes with slightly different step times still meet."""
@@ -77,16 +79,20 @@ class Bypass:
         self.failed_retries = 0
         self._trying_since = None
 
-    async def on_failure(self, checkpoint: CheckpointId, error: LinkFailure) -> bool:
+    async def on_failure(self, checkpoint: CheckpointId, error: BaftError) -> bool:
         """Record a failed try. Return True if the node is to be left out, which takes `wait_until_covered`."""
         job, now = self._job, self._job.context.clock()
-        self._retry_after = job.committed_step + self._retry_steps() // 4
+        self._retry_after = job.highest_step + self._retry_steps() // 4
+        if isinstance(error, NoRoom):  # All nodes must learn of that. See `_fallback`.
+            return False
         if self.reason:
             self.failed_retries += 1
             return True
+        if not isinstance(error, LinkFailure):
+            return False
         assert self._trying_since is not None
         first_step, first_at = self._trying_since
-        has_lasted = job.committed_step > first_step + 1 and now - first_at >= MIN_FAILING_SECONDS
+        has_lasted = job.highest_step > first_step + 1 and now - first_at >= MIN_FAILING_SECONDS
         if not (error.is_slow or has_lasted) or not await self._can_be_covered(checkpoint):
             return False
         replicated = job.view.peer if job.view is not None else None

@@ -89,6 +89,7 @@ class ParityEncoder:
             raise ProtocolError(
                 f"invalid parity group for {node} and {context.node}: {', '.join(group)}", field="group"
             )
+        job.replicas.placement.is_expected_in_group |= node != context.node
         existing = job.parity.get(checkpoint, message.token.epoch)
         if existing is not None:
             if existing.group != group:

@@ -25,6 +25,10 @@ RETRY_DELAY = 0.5
 """Seconds before members that disagreed on their parity group try again."""
 
 
+class _Disagreement(Degraded):
+    """The members of a group keep proposing different ones."""
+
+
 class ParityReplicator(Replicator):
     """The replicator for `redundancy = "parity"`."""
 
@@ -36,7 +40,9 @@ class ParityReplicator(Replicator):
             self._has_failed = True  # a member may have left
             if isinstance(error, NoRoom) and command.shards[0].token == command.token:
                 self._job.machine.leftovers.budget.on_allocation_failed(self._context.clock())
-            if isinstance(error, Unreachable) and self._has_bystanders():
+            # One failure strikes the whole group. The others then regroup without a node that they find unresponsive.
+            is_odd_one = bool(self.problem) and not self._assignment.unresponsive and self._has_bystanders()
+            if is_odd_one and isinstance(error, Unreachable | _Disagreement):
                 raise LinkFailure(error.message, error.message) from error
             raise
 
@@ -75,7 +81,7 @@ class ParityReplicator(Replicator):
                 return tuple(node for node in group if node != context.node)
             except TryAgain as error:
                 if context.clock() >= until:
-                    raise Degraded(f"nodes do not agree on a parity group: {error.message}") from error
+                    raise _Disagreement(f"nodes do not agree on a parity group: {error.message}") from error
                 self._has_failed = True
             finally:
                 for task in requests:

@@ -17,7 +17,13 @@ from baftd.checkpoint.health.node_loss import MEMORY_FAILURE
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy._holder_search import MAX_FAILED_LINKS, Exposure, HolderRequest, HolderSearch, SlowHolder
+from baftd.checkpoint.redundancy._holder_search import (
+    MAX_FAILED_LINKS,
+    Exposure,
+    HolderRequest,
+    HolderSearch,
+    SlowHolder,
+)
 from baftd.checkpoint.redundancy._job_placement import is_outside, sketch_stride
 from baftd.checkpoint.redundancy._transfer_pace import Transfer, TransferPace
 from baftd.checkpoint.redundancy.placement import HolderChoice, PlacementCandidate
@@ -148,10 +154,10 @@ class Replicator:
         while bypass.begin_try(checkpoint):
             try:
                 placed = await self._place_replicas(command)
-            except LinkFailure as error:
+            except BaftError as error:
                 if await bypass.on_failure(checkpoint, error):
                     break
-                if not error.is_slow:
+                if not (isinstance(error, LinkFailure) and error.is_slow):
                     raise
                 self._awaits_slow_holders = True  # Slow replicas are better than none.
             else:

@@ -25,6 +25,8 @@ class Placement:
     """When this node began to place its shards of the running round, until it has."""
     sent: dict[CheckpointId, Transfer] = field(default_factory=dict)
     """Its first finished transfer in the newest round that had one."""
+    is_expected_in_group: bool = False
+    """Another node has asked it for parity since its last round began, so it must not stay left out."""
     bypasses_twin: bool = False
     """The shards go to another domain, although a node of this one holds all of their tensors."""
     problem: str = ""

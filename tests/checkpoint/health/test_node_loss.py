@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from baftd.checkpoint.health.node_loss import (
+    MAX_AGE_SECONDS,
     MAX_FAILING_SECONDS,
-    MAX_LAG_SECONDS,
     MIN_FAILING_SECONDS,
     NodeLoss,
+    Pace,
     ReplicationMonitor,
     node_loss_cost,
 )
@@ -34,7 +35,18 @@ def view(committed: int | None, peer: int | None = None, durable: int | None = N
 
 
 def cost(job_view: JobView, monitor: ReplicationMonitor, **changes: Any) -> NodeLoss:
-    return node_loss_cost(job_view, monitor, **{"reached": 100, "now": 0.0, "copies": True, "durable": True, **changes})
+    defaults = {"pace": Pace(), "reached": 100, "now": 0.0, "copies": True, "durable": True}
+    return node_loss_cost(job_view, monitor, **defaults | changes)
+
+
+def after_rounds(*durations: float) -> tuple[ReplicationMonitor, JobView, float]:
+    """Return a monitor, the view and the time after consecutive rounds of these seconds. Another has just begun."""
+    monitor, now = ReplicationMonitor(), 0.0
+    for step, seconds in enumerate((0.0, *durations), 1):
+        now += seconds
+        job_view = replace(view(step, step - 1 or None), replicating=CheckpointId(1, step))
+        monitor.observe(job_view, now)
+    return monitor, job_view, now
 
 
 def test_the_cost_is_measured_from_the_newest_step_that_survives_a_node_loss() -> None:
@@ -84,8 +96,8 @@ def test_replication_lag_starts_at_the_first_commit_of_an_attempt() -> None:
         ("no room", MAX_FAILING_SECONDS + 1, 100, True),
         ("no room", MIN_FAILING_SECONDS - 1, 5000, False),
         ("no room", MIN_FAILING_SECONDS + 1, 5000, True),
-        ("", MAX_FAILING_SECONDS + 1, 5000, False),  # the links are slow
-        ("", MAX_LAG_SECONDS + 1, 100, True),
+        ("", MAX_AGE_SECONDS, 5000, False),
+        ("", MAX_AGE_SECONDS + 1, 100, True),
     ],
 )
 def test_replication_is_late_after_failing_or_lagging_for_too_long(
@@ -101,3 +113,50 @@ def test_replication_is_late_after_failing_or_lagging_for_too_long(
     assert cost(job_view, monitor, now=10.0 + seconds, reached=reached, copies=False).late is False
     monitor.observe(view(100, 99), 10.0 + seconds)  # a newer step is replicated
     assert cost(view(100, 99), monitor, now=11.0 + seconds, reached=reached) == NodeLoss(reached - 99, 99, "peer", 1.0)
+
+
+@pytest.mark.parametrize(
+    ("durations", "running", "is_slow", "late"),
+    [
+        ((5, 5, 5), 59, False, False),
+        ((5, 5, 5), 61, True, False),
+        ((5, 5, 5), 270, True, True),
+        ((400, 400, 400), 500, False, False),
+        ((400, 400, 400), 700, False, True),
+        ((5, 5, 400, 400, 400, 400, 400), 1, False, True),  # Slow rounds do not become the usual ones.
+        ((5, 5, 400, 400, 400, 5), 1, False, False),
+    ],
+)
+def test_a_round_is_judged_by_the_earlier_ones(
+    durations: tuple[float, ...], running: float, is_slow: bool, late: bool
+) -> None:
+    monitor, job_view, now = after_rounds(*durations)
+    found = cost(job_view, monitor, now=now + running)
+    assert (bool(found.why), found.late) == (is_slow, late)
+
+
+@pytest.mark.parametrize("pace", [Pace(6, 6, spacing=600), Pace(6, snapshot_seconds=300)])
+def test_planned_pauses_are_not_late(pace: Pace) -> None:
+    monitor, job_view, now = after_rounds(5, 5)
+    job_view = replace(job_view, replicating=None)
+    monitor.observe(job_view, now)
+    assert not cost(job_view, monitor, pace=pace, now=now + 600).late
+    assert cost(job_view, monitor, pace=pace, now=now + 800).late
+
+
+def test_restarts_do_not_hide_that_replicas_are_old() -> None:
+    monitor, job_view = ReplicationMonitor(), view(99, 40, epoch=3)
+    monitor.observe(job_view, 0.0)
+    assert cost(job_view, monitor, pace=Pace(6, 6), now=1.0).late
+
+
+def test_a_round_that_leaves_out_a_node_does_not_reduce_the_cost() -> None:
+    monitor = ReplicationMonitor()
+    monitor.observe(replace(view(95, 94, 40), left_out="node b is left out"), 0.0)
+    job_view = replace(view(99, 98, 40), left_out="node b is left out")
+    monitor.observe(job_view, MAX_FAILING_SECONDS)
+    monitor.observe(replace(job_view, store="new", left_out=""), MAX_FAILING_SECONDS)
+    assert cost(job_view, monitor, now=MAX_FAILING_SECONDS) == NodeLoss(60, 40, "durable")
+    assert cost(job_view, monitor, now=MAX_FAILING_SECONDS + 1).late
+    monitor.observe(view(99, 99, 40), 400.0)
+    assert cost(view(99, 99, 40), monitor, now=400.0) == NodeLoss(1, 99, "peer")

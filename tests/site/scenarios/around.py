@@ -1,11 +1,15 @@
 """One member is unreachable, slow or stalls: what status says, how the others replicate, and what a restore reads."""
 
+import signal
+from functools import partial
+
 from tests.site.registry import scenario
 from tests.site.spec import JOB, REFERENCE_RATES, UNATTENDED
 
 TYPICAL = {"ranks_per_node": 1, "shard_gb": 11, "step_seconds": 6.0, "rates": REFERENCE_RATES}
 THREE = {"nodes": [3], "nnodes": (3, 3), "settings": UNATTENDED, **TYPICAL}
 PARITY = {"settings": UNATTENDED | {"redundancy": "parity"}}
+OFTEN_DURABLE = {"settings": UNATTENDED | {"durable_every": "60s"}}
 FEW_STEPS = 6
 
 
@@ -190,3 +194,36 @@ def restore_waits_for_a_slow_transfer_if_storage_fails(site):
     site.lose(sender)
     assert site.wait_for_resume(within=1500).step >= replicated
     site.impair.end()
+
+
+@scenario(**THREE | {"full": True})
+def restore_waits_for_the_step_that_an_operator_selected(site):
+    _, _, sender = lose_node_behind_a_slow_holder(site, 2)
+    site.sleep(5)
+    selected, survivor = site.committed["peer"], next(node for node in site.members[::2] if node is not sender)
+    site.lose(sender)
+    site.sleep(12)
+    survivor.roll_back(selected)
+    assert site.wait_for_resume(within=1500).step == selected
+    site.impair.end()
+
+
+def broken_storage(site, how):
+    """Status names the node, and restores from memory and from replicas do not wait for its storage."""
+    settle(site, spares=1)
+    victim = site.members[1]
+    site.impair.break_storage(victim, how)
+    site.sleep(200)
+    expect_warning(site, victim.name)
+    site.send(signal.SIGKILL, site.ranks[0])
+    trained = site.step
+    assert trained - site.wait_for_resume(within=90).step <= FEW_STEPS
+    site.wait_for_commit("peer")
+    assert steps_lost_with(site, site.members[0], within=120) <= FEW_STEPS
+    site.impair.end()
+
+
+for how in ("fail", "hang"):
+    scenario(name=f"storage_{how}s_on_one_node", **THREE | OFTEN_DURABLE | {"full": True})(
+        partial(broken_storage, how=how)
+    )
