@@ -47,7 +47,7 @@ def find_limit(spec: RestoreSpec, history: History, survey: JobSurvey, plan: Res
     """Return the limit for the transfers of `plan`, or None if they must be awaited."""
     if spec.step is not None or spec.partially_loaded or len(spec.rank_nodes) != plan.world:
         return None
-    if any(epoch.token.is_manual and epoch.parent == plan.checkpoint for epoch in history.lineage):
+    if any(epoch.token.is_manual and epoch.parent == plan.checkpoint for epoch in history.epochs()):
         return None  # `baftd restore` has selected the step, and has left the transfers to this launch.
     stored = (held for inventory in survey.inventories for held in inventory.shards)
     durable = survey.unread | {held.shard.checkpoint for held in stored if held.source.tier == "durable"}

@@ -226,6 +226,7 @@ class ShardLoader:
                 self._context, self._load(job, plan, progress), plan.sources, done, transfer_limit
             )
         except SlowTransfers as slow:
+            self.prefetcher.cancel(job.name)
             return {}, slow.shards
 
     async def _load(

@@ -57,7 +57,7 @@ def impaired_member(site, impair, newest=None):
     victim, began = site.members[1], site.step
     usual = [holders(node) for node in site.members]
     impair(victim)
-    site.sleep(120)
+    site.sleep(140)
     lags = []
     for _ in range(40):
         site.sleep(10)
@@ -179,7 +179,7 @@ def restore_redoes_steps_instead_of_a_slow_transfer(site):
     site.impair.end()
 
 
-@scenario(**THREE | {"full": True})
+@scenario(**THREE | {"settings": UNATTENDED | {"durable_every": "1h"}, "full": True})
 def restore_waits_for_a_slow_transfer_that_beats_redoing(site):
     _, replicated, sender = lose_node_behind_a_slow_holder(site, 100)
     site.lose(sender)
