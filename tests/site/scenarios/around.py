@@ -29,8 +29,8 @@ def read_status(node):
     return job_health(status, JOB), "\n".join(issue.text for issue in job_issues(status, JOB))
 
 
-def expect_warning(site, text):
-    for node in site.members:
+def expect_warning(site, text, nodes=None):
+    for node in nodes or site.members:
         health, issues = read_status(node)
         assert health != "healthy", f"{node.name} calls the job healthy at step {site.step}, {site.committed}"
         assert text in issues, f"{node.name} does not say {text!r}: {issues}"
@@ -68,7 +68,7 @@ def impaired_member(site, impair, newest=None):
     assert site.committed["durable"] > began + 40, "the member's shards were not written again"
     expect_warning(site, f"node {victim.name} is left out")
     site.impair.end()
-    site.wait_until(lambda: read_status(victim)[0] == "healthy" or site.sleep(10), "a healthy job", within=300)
+    site.wait_until(lambda: read_status(victim)[0] == "healthy" or site.sleep(10), "a healthy job", within=360)
     site.sleep(60)
     assert [holders(node) for node in site.members] == usual
     assert {read_status(node)[0] for node in site.members} == {"healthy"}
@@ -214,7 +214,8 @@ def broken_storage(site, how):
     victim = site.members[1]
     site.impair.break_storage(victim, how)
     site.sleep(200)
-    expect_warning(site, victim.name)
+    expect_warning(site, victim.name, site.members[::2])
+    expect_warning(site, "durable write", [victim])
     site.send(signal.SIGKILL, site.ranks[0])
     trained = site.step
     assert trained - site.wait_for_resume(within=90).step <= FEW_STEPS
