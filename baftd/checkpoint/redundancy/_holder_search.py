@@ -15,7 +15,7 @@ MAX_SUBSTITUTES = 2
 MAX_FULL_NODES = 8
 """Refusals for lack of memory after which no further stand-in is asked. Otherwise every node would ask every other."""
 MAX_FAILED_LINKS = 3
-"""Unreachable holders after which the search ends. Each costs a timeout, and the fault is then probably this node's."""
+"""Unreachable holders after which no further stand-in is asked. Each costs a timeout."""
 MAX_SLOW_LINKS = 2
 """The same for slow holders, which take longer to recognize."""
 
@@ -89,11 +89,10 @@ class HolderSearch:
 
     def next_requests(self) -> list[HolderRequest]:
         """Return the nodes to ask concurrently, or none if the search is over."""
-        if self.failed_links >= self._max_failed_links or self.slow_links >= MAX_SLOW_LINKS:
-            return []
         first = self._exits[:1] if self._outside.isdisjoint(self.holders) else []
         nodes = list(dict.fromkeys([*first, *self._untried]))
-        if len(self.shortages) >= MAX_FULL_NODES:
+        suspects_own_link = self.failed_links >= self._max_failed_links or self.slow_links >= MAX_SLOW_LINKS
+        if suspects_own_link or len(self.shortages) >= MAX_FULL_NODES:
             nodes = [node for node in nodes if node in self._choice.balanced]
         return [self._request(node) for node in nodes[: self._copies - len(self.holders)]]
 

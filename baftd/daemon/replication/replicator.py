@@ -243,7 +243,7 @@ class Replicator:
         choice = HolderChoice(tuple(assignment.distant), tuple(assignment.balanced), tuple(assignment.stand_ins))
         # One node's second replica must not take the memory of another's first.
         copies = 1 if self._job.copy_watch.lacks_memory else wanted
-        # A node that is left out delays the round with one holder only, which alternates in case that one is at fault.
+        # A retry delays the round, so it asks few holders. Every second one includes a stand-in for a faulty holder.
         is_retry = bool(self._bypass.reason)
         first = choice.stand_ins[:1] if self._bypass.failed_retries % 2 else self.holders
         search = HolderSearch(
