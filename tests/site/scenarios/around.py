@@ -171,6 +171,13 @@ def lose_node_behind_a_slow_holder(site, steps_since_durable):
     return durable, site.committed["peer"], sender
 
 
+def step_resumed_after_repair(site):
+    site.sleep(240)
+    assert len(site.oracle.resumes) == 1, "the restore has not waited"
+    site.impair.end()
+    return site.wait_for_resume(within=60).step
+
+
 @scenario(**THREE)
 def restore_redoes_steps_instead_of_a_slow_transfer(site):
     durable, _, sender = lose_node_behind_a_slow_holder(site, 2)
@@ -183,8 +190,7 @@ def restore_redoes_steps_instead_of_a_slow_transfer(site):
 def restore_waits_for_a_slow_transfer_that_beats_redoing(site):
     _, replicated, sender = lose_node_behind_a_slow_holder(site, 100)
     site.lose(sender)
-    assert site.wait_for_resume(within=1500).step >= replicated
-    site.impair.end()
+    assert step_resumed_after_repair(site) >= replicated
 
 
 @scenario(**THREE | {"full": True})
@@ -204,8 +210,7 @@ def restore_waits_for_the_step_that_an_operator_selected(site):
     site.lose(sender)
     site.sleep(12)
     survivor.roll_back(selected)
-    assert site.wait_for_resume(within=1500).step == selected
-    site.impair.end()
+    assert step_resumed_after_repair(site) == selected
 
 
 def broken_storage(site, how):
