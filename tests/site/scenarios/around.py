@@ -68,10 +68,11 @@ def impaired_member(site, impair, newest=None):
     assert site.committed["durable"] > began + 40, "the member's shards were not written again"
     expect_warning(site, f"node {victim.name} is left out")
     site.impair.end()
-    site.wait_until(lambda: read_status(victim)[0] == "healthy" or site.sleep(10), "a healthy job", within=360)
+    site.wait_until(lambda: site.log.find("rejoined_replication"), "replicas of the member", within=360)
     site.sleep(60)
     assert [holders(node) for node in site.members] == usual
-    assert {read_status(node)[0] for node in site.members} == {"healthy"}
+    for health, issues in map(read_status, site.members):
+        assert health == "healthy", issues
 
 
 @scenario(**THREE | {"full": True})
