@@ -70,6 +70,7 @@ def impaired_member(site, impair, newest=None):
     site.impair.end()
     site.wait_until(lambda: site.log.find("rejoined_replication"), "replicas of the member", within=360)
     site.sleep(60)
+    victim.save()  # The estimate of a final save follows the last write, which the fault may have slowed down.
     assert [holders(node) for node in site.members] == usual
     for health, issues in map(read_status, site.members):
         assert health == "healthy", issues
