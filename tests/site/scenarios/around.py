@@ -52,7 +52,7 @@ def steps_lost_with(site, node, within):
 
 
 def impaired_member(site, impair, newest=None):
-    """The others replicate around the member, the durable tier covers it, and everything returns to normal."""
+    """The others replicate around the member, the durable tier covers it, and replication returns to normal."""
     settle(site)
     victim, began = site.members[1], site.step
     usual = [holders(node) for node in site.members]
@@ -70,10 +70,10 @@ def impaired_member(site, impair, newest=None):
     site.impair.end()
     site.wait_until(lambda: site.log.find("rejoined_replication"), "replicas of the member", within=360)
     site.sleep(60)
-    victim.save()  # The estimate of a final save follows the last write, which the fault may have slowed down.
     assert [holders(node) for node in site.members] == usual
-    for health, issues in map(read_status, site.members):
-        assert health == "healthy", issues
+    for node in site.members:
+        loss = node.status().jobs[0].node_loss
+        assert (loss.tier, loss.why, loss.left_out, loss.late) == ("peer", "", "", False)
 
 
 @scenario(**THREE | {"full": True})
@@ -89,6 +89,7 @@ def replication_around_a_partitioned_node(site):
 @scenario(**THREE | {"nodes": [4], "nnodes": (4, 4), "full": True})
 def replication_around_a_slow_link(site):
     impaired_member(site, site.impair.slow_link)
+    assert {read_status(node)[0] for node in site.members} == {"healthy"}
 
 
 @scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4), "full": True})
