@@ -145,13 +145,14 @@ class PeerHandler:
             for client in self._current_trainers(job)
             if client.state in active and self._clients.check_alive(client)
         ]
+        is_for_restore = message.shards and message.hold
         return InventoryReply(
             inventories=found,
             living=living,
             broken=self._has_lost_trainer(job),
             report=report,
-            write_rate=job.durable.meter.rate or 0.0,
-            replication_seconds=job.copy_watch.best_duration or 0.0,
+            write_rate=(job.durable.meter.rate or 0.0) if is_for_restore else 0.0,
+            replication_seconds=(job.copy_watch.best_duration or 0.0) if is_for_restore else 0.0,
             reached=job.highest_step,
             durable_problem=problem,
             relocated=relocated,

@@ -41,7 +41,7 @@ class LiveTrainer(Struct, frozen=True, kw_only=True):
     pid: Count
 
 
-class InventoryReply(Message, tag="holdings"):
+class InventoryReply(Message, tag="holdings", omit_defaults=True):
     """Reply to `InventoryRequest`."""
 
     inventories: list[bytes] = []
