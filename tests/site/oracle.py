@@ -4,7 +4,7 @@
 - No abandoned step is restored, and no epoch is given to two attempts.
 - A restart finds the newest committed step. If one node has lost its memory, it finds the newest replicated step, and
   in any case the newest durable one. A node that a spare has replaced counts as lost while it does not answer.
-  Steps that are not finite do not count.
+  Steps that are not finite do not count, nor do rounds that leave out a node, nor steps whose transfer is too slow.
 - Nothing is quarantined, unless the scenario makes replicas differ. Steps that are then in doubt count as absent.
 - Every complete durable checkpoint holds the right bytes, and the newest one is never deleted.
 - A daemon never calls a job healthy after a quarantined step, or three aborted ones, that no commit has followed.
@@ -44,6 +44,8 @@ class Oracle:
         """The steps whose bytes the scenario has overwritten."""
         self.lineage = [0]
         """For each step, the attempt that computed it."""
+        self._protected = 0
+        """The newest step that survives the loss of any node."""
         self._usual_exposure = None
         """The `_exposure` when the first replicas were complete."""
         self.committed = {"memory": 0, "peer": 0, "durable": 0}
@@ -61,6 +63,8 @@ class Oracle:
         self._silent = {}
         self._failed_steps = defaultdict(set)
         """For each daemon and epoch, the steps that have failed since the last commit."""
+        self._left_out = set()
+        self._too_slow = range(0)
         self._doubted = range(0)
         self._quarantine_reasons = defaultdict(set)
         """By step. Each daemon may name other ranks."""
@@ -103,6 +107,12 @@ class Oracle:
         elif event.name == "steps_in_doubt":
             assert self._has_differed(fields["before"]), f"equal replicas were doubted: {event}"
             self._doubted = range(fields["first"], fields["before"])
+        elif event.name == "left_out_of_replication":
+            self._left_out.add(process.node)
+        elif event.name == "rejoined_replication":
+            self._left_out.discard(process.node)
+        elif event.name == "slow_transfer_avoided":
+            self._too_slow = range(fields["instead"] + 1, fields["step"] + 1)
         elif event.name == "run":
             self._printed[process] += fields["text"]
         elif event.name == "finished" and process.name != "daemon":
@@ -111,16 +121,18 @@ class Oracle:
             tier, step = event.fields.get("tier", "durable"), event.fields["step"]
             if self.lineage[step : step + 1] == [self._attempts[event.fields["epoch"]]]:
                 self.committed[tier] = max(self.committed[tier], step)
+                is_partial = tier == "peer" and self._left_out
                 if tier == "peer" and self._usual_exposure is None:
                     self._usual_exposure = self._exposure
-                if not self._has_diverged(step):
+                if tier != "memory" and not is_partial:
+                    self._protected = max(self._protected, step)
+                if not self._has_diverged(step) and not is_partial:
                     self._finite[tier] = max(self._finite[tier], step)
 
     @property
     def _exposure(self):
         """The seconds of training that the loss of the worst node would cost."""
-        safe = max(self.committed["peer"], self.committed["durable"])
-        return (len(self.lineage) - 1 - safe) * self._spec.step_seconds
+        return (len(self.lineage) - 1 - self._protected) * self._spec.step_seconds
 
     def _is_exposed(self, settings):
         replicates = self._spec.nodes > 1 and settings.redundancy != "none"
@@ -182,7 +194,8 @@ class Oracle:
         assert selected in (None, step), f"resumed from step {step}, although an operator has selected {selected}"
         for tier, tolerated in (("memory", 0), ("peer", 1), ("durable", np.inf)):
             floor = self._floors[attempt][tier]
-            if step < floor and floor not in self._doubted and selected is None:
+            is_too_slow = tier != "durable" and floor in self._too_slow
+            if step < floor and floor not in self._doubted and selected is None and not is_too_slow:
                 losses = self._losses - self._losses_before[self.lineage[floor]] + self._silent[attempt]
                 assert losses > tolerated, f"resumed from step {step}, although the {tier} tier had step {floor}"
             if step < self._finite[tier]:
@@ -190,6 +203,9 @@ class Oracle:
             if step < self.committed[tier]:
                 self.committed[tier] = self._finite[tier]
         del self.lineage[step + 1 :]
+        self._protected = min(self._protected, step)
+        self._left_out.clear()
+        self._too_slow = range(0)
         if not self._spec.defect:  # an injected fault may not recur
             self._quarantine_reasons.clear()
 

@@ -50,6 +50,10 @@ class JobView:
     """The proposal that determines the schedule, with the node and rank that need it. None if there is no proposal."""
     persist_epoch: int = 0
     """The epoch that has saved the step in `persist`. With 0, that is the head epoch or its resume checkpoint."""
+    left_out: str = ""
+    """If set, `replicated` lacks the replicas of some nodes, which only the durable tier protects. It names one of them
+    and the reason. See `baftd.daemon.replication._bypass`.
+    """
 
     @property
     def token(self) -> FencingToken | None:

@@ -11,17 +11,22 @@ from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy._replica_budget import Priority
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
+from baftd.daemon.replication._bypass import LinkFailure
 from baftd.daemon.replication._census import MEMBERSHIP_TTL
 from baftd.daemon.replication.replicator import Replicator, poll_until_done
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.display import format_bytes
-from baftd.errors import BaftError, Degraded, NoRoom, TryAgain
+from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable
 from baftd.wire.messages.nodes.replication import EncodeParityRequest
 
 __all__ = ["ParityReplicator"]
 
 RETRY_DELAY = 0.5
 """Seconds before members that disagreed on their parity group try again."""
+
+
+class _Disagreement(Degraded):
+    """The members of a group keep proposing different ones."""
 
 
 class ParityReplicator(Replicator):
@@ -35,6 +40,10 @@ class ParityReplicator(Replicator):
             self._has_failed = True  # a member may have left
             if isinstance(error, NoRoom) and command.shards[0].token == command.token:
                 self._job.machine.leftovers.budget.on_allocation_failed(self._context.clock())
+            # One failure strikes the whole group. The others then regroup without a node that they find unresponsive.
+            is_odd_one = bool(self.problem) and not self._assignment.unresponsive and self._has_bystanders()
+            if is_odd_one and isinstance(error, Unreachable | _Disagreement):
+                raise LinkFailure(error.message, error.message) from error
             raise
 
     async def _choose_group(self, command: StartReplication) -> tuple[str, ...]:
@@ -72,7 +81,7 @@ class ParityReplicator(Replicator):
                 return tuple(node for node in group if node != context.node)
             except TryAgain as error:
                 if context.clock() >= until:
-                    raise Degraded(f"nodes do not agree on a parity group: {error.message}") from error
+                    raise _Disagreement(f"nodes do not agree on a parity group: {error.message}") from error
                 self._has_failed = True
             finally:
                 for task in requests:
