@@ -423,10 +423,13 @@ class _Turn:
         usable = set(roster.usable())
         surplus = max(0, len(usable) - roster.sizes[0])
         spares = min(len(usable - self._members), surplus)
-        action = respond(incident, evidence, roster.history, spares=spares, surplus=surplus)
+        written_off = {node for node, eviction in roster.evicted.items() if eviction.is_unreachable}
+        idle = {*roster.nodes, *roster.evicted} - self._members - written_off
+        action = respond(incident, evidence, roster.history, spares=spares, surplus=surplus, idle=idle)
         if incident.kind not in ("lost", "hang"):
             failed_nodes = [*incident.suspects, *(failed.node for failed in failures_in_order(evidence))]
-            statuses = [action.status, *(self._seen.reports[node].status for node in failed_nodes), ENDED_STATUS]
+            failed_members = (node for node in failed_nodes if node in evidence)
+            statuses = [action.status, *(self._seen.reports[node].status for node in failed_members), ENDED_STATUS]
             roster.status = next(status for status in statuses if status > 0)
 
         excluded = {*roster.evicted, *roster.set_aside}
@@ -445,7 +448,8 @@ class _Turn:
         for node in action.evict:
             if node not in roster.evicted:
                 self._evict(node, incident)
-        keeps_culprit = bool(incident.repeated) and not (action.evict or incident.is_shared)
+            roster.evicted[node].is_unreachable |= incident.kind == "unreachable"
+        keeps_culprit = not self._members.isdisjoint(incident.repeated) and not (action.evict or incident.is_shared)
         has_no_spare = 1 < len(roster.usable()) <= roster.sizes[0]
         if action.set_aside:
             reason = f"it was set aside as a trial, and may be the cause of: {incident.reason[:200]}"

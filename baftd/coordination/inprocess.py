@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING, cast
 
 from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, WriteManifest
 from baftd.checkpoint.commit.machine import JobCoordinator
+from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model._node_view import NodeView
+from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import FencingToken, check_job_name, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
@@ -124,6 +126,23 @@ class InProcessCoordinator:
     async def lead(self, job: str, *, unreachable: str = "") -> str:
         """Return this node's name."""
         return self._node
+
+    async def pass_lead(self, job: str, leader: str, successor: str) -> None:
+        """Do nothing, since there is no other node."""
+
+    async def add_participants(self, job: str, nodes: Sequence[str]) -> None:
+        """Do nothing, since there is no other node."""
+
+    async def participants(self, job: str) -> Participants:
+        """Return a list that rules out no node."""
+        return Participants()
+
+    async def announce_cutoff(self, job: str, cutoff: Cutoff) -> None:
+        """Do nothing, since this node is the leader."""
+
+    async def cutoff(self, job: str) -> Cutoff | None:
+        """Return None, since there is no other node."""
+        return None
 
     async def jobs(self) -> Sequence[str]:
         """Return the jobs that have a history here."""

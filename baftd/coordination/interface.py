@@ -17,7 +17,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined
+from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model._node_view import NodeView
+from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
@@ -111,6 +113,26 @@ class Coordinator(Protocol):
         One leader handles all attempts, so it can detect ranks that each generated their own attempt ID, and it can
         serialize restores. If the leader is the node `unreachable`, this node replaces it at once.
         """
+        ...
+
+    async def pass_lead(self, job: str, leader: str, successor: str) -> None:
+        """Let `successor` lead the job's attempts, unless another node has already replaced `leader`."""
+        ...
+
+    async def add_participants(self, job: str, nodes: Sequence[str]) -> None:
+        """Record the nodes that have ranks in the fencing epoch that is about to be opened, even if there are none."""
+        ...
+
+    async def participants(self, job: str) -> Participants:
+        """Return the nodes that have had ranks of a job, which must have an epoch."""
+        ...
+
+    async def announce_cutoff(self, job: str, cutoff: Cutoff) -> None:
+        """Leave a finding for a leader that this node cannot reach. It replaces the job's previous one."""
+        ...
+
+    async def cutoff(self, job: str) -> Cutoff | None:
+        """Return the finding that was announced last."""
         ...
 
     async def close(self) -> None:

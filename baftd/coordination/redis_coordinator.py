@@ -22,6 +22,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from msgspec import json
+
 from baftd.checkpoint.commit.events import (
     CommitPolicy,
     NodeJoined,
@@ -30,7 +32,9 @@ from baftd.checkpoint.commit.events import (
     WriteManifest,
     plan_digest,
 )
+from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model._node_view import NodeView
+from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint, is_job_name
 from baftd.checkpoint.model.membership import NodeInfo, describe_settings_mismatch
@@ -210,6 +214,29 @@ class RedisCoordinator:
             if lease is not None and lease.alive:
                 return str(leader)
         return str((await self._call(job, "lead", node=name, instead=leader)).decode())
+
+    async def pass_lead(self, job: str, leader: str, successor: str) -> None:
+        """See `Coordinator.pass_lead`."""
+        await self._call(job, "lead", node=successor, instead=leader)
+
+    async def add_participants(self, job: str, nodes: Sequence[str]) -> None:
+        """See `Coordinator.add_participants`."""
+        await self._call(job, "add_participants", nodes=list(nodes))
+
+    async def participants(self, job: str) -> Participants:
+        """See `Coordinator.participants`."""
+        complete_from, fields = await self._call(job, "participants")
+        last_epochs = {node.decode(): int(epoch) for node, epoch in zip(fields[::2], fields[1::2], strict=True)}
+        return Participants(last_epochs, complete_from or None)
+
+    async def announce_cutoff(self, job: str, cutoff: Cutoff) -> None:
+        """See `Coordinator.announce_cutoff`."""
+        await self._call(job, "cutoff", record=json.encode(cutoff).decode())
+
+    async def cutoff(self, job: str) -> Cutoff | None:
+        """See `Coordinator.cutoff`."""
+        record = await self._call(job, "cutoff")
+        return json.decode(record, type=Cutoff) if record else None
 
     async def jobs(self) -> Sequence[str]:
         """See `Coordinator.jobs`."""

@@ -27,7 +27,7 @@ _MOVED = b"moved "
 @cache
 def _script() -> Script:
     """Return the Lua script that makes a job's decisions."""
-    parts = ("clock", "state", "cadence", "store", "memory", "copies", "durable", "commands")
+    parts = ("clock", "state", "cadence", "store", "memory", "copies", "durable", "participants", "commands")
     return Script("\n".join((files("baftd.coordination") / "lua" / f"{name}.lua").read_text() for name in parts))
 
 

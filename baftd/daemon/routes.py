@@ -182,6 +182,7 @@ def node_routes(handlers: Handlers) -> list[NodeRoute]:
     routes = [
         # Rendezvous
         _node(rendezvous.RendezvousRequest, peers.on_rendezvous),
+        _node(rendezvous.ReachProbe, handlers.trainers.rendezvous.on_probe, needs_jobs=False),
         _node(rendezvous.RankDied, peers.on_rank_died),
         # What a node has
         _node(inventory.InventoryRequest, peers.inventory),

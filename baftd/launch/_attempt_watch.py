@@ -9,7 +9,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import BadState, Evidence, Incident, Refusal
+from baftd.checkpoint.model._incident import BadState, Cutoff, Evidence, Incident, Refusal
 from baftd.errors import Degraded, UsageError
 from baftd.launch import jobs
 from baftd.launch._evidence import EvidenceCollector
@@ -89,7 +89,14 @@ class AttemptWatch:
             request=self._link.request,
             not_resumed=self._not_resumed,
             refusal=self.refusal,
+            cutoff=self._cutoff,
         )
+
+    @property
+    def _cutoff(self) -> Cutoff | None:
+        """The daemon's finding, unless it is about an attempt before that of the current ranks."""
+        cutoff = self._link.cutoff
+        return cutoff if cutoff is not None and cutoff.attempt_id == self.collector.attempt_id else None
 
     @property
     def _bad_state(self) -> BadState | None:
@@ -103,6 +110,8 @@ class AttemptWatch:
         self.collector.observe(now := time.monotonic(), monitor.read_ranks(), is_overdue=self._liveness.is_overdue)
         self.collector.on_end(is_overdue=self._liveness.is_overdue)
         if monitor.has_verdict:
+            if self.collector.has_failed_to_resume:
+                self._link.sync(self._membership)
             return outcome
         if outcome.status:
             has_waited = self._liveness.is_slow or now - self._began >= RENDEZVOUS_TIME

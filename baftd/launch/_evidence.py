@@ -69,6 +69,16 @@ class EvidenceCollector:
         return any(watch.failure for watch in self._current)
 
     @property
+    def has_failed_to_resume(self) -> bool:
+        """Whether baftd has raised an error in a rank before its first step."""
+        return any(watch.error is not None and _is_resume_error(watch.rank, watch.error) for watch in self._current)
+
+    @property
+    def attempt_id(self) -> str:
+        """That of the newest ranks, or "" if none has attached."""
+        return self._current[0].rank.attempt_id if self._current else ""
+
+    @property
     def errors(self) -> list[RankError]:
         """The ranks' failures, with those that another rank has caused last."""
         failed = [(one.failure.source == "peer", one.error) for one in self._current if one.failure and one.error]
@@ -125,7 +135,9 @@ class EvidenceCollector:
         is_broken = abort is not None and abort.source == "hardware"  # the termination is not the cause of that
         if error is not None:
             source, number = classify(error.summary, error.traceback), 0
-            if source == "peer":
+            if _is_resume_error(rank, error):  # It has waited for its daemon, and not in a collective.
+                has_waited = False
+            elif source == "peer":
                 has_waited |= is_overdue or watch.is_silent(last_alive)
             elif error.traceback:
                 has_waited &= _was_raised_at(watch.probe, error.traceback)
@@ -215,6 +227,12 @@ class EvidenceCollector:
             lines=tuple(probe.lines), lines_at_boundary=tuple(probe.lines_at_boundary), place=watch.place,
             may_launch=probe.may_launch, queue=probe.queue, completed=probe.completed,
         )  # fmt: skip
+
+
+def _is_resume_error(rank: RankState, error: RankError) -> bool:
+    """Return whether baftd has refused to resume. If other ranks have never asked to, they may have hung."""
+    is_of_baftd = re.search(r"^rank \d+ .{0,20}raised baftd\.errors\.", error.summary) is not None
+    return is_of_baftd and rank.step <= rank.resumed_step and "ranks called resume() within" not in error.summary
 
 
 def _was_raised_at(probe: Probe | None, traceback: str) -> bool:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from baftd.checkpoint.model._incident import BadState, Evidence, Finding, Inquiry, Request
+from baftd.checkpoint.model._incident import BadState, Cutoff, Evidence, Finding, Inquiry, Request
 from baftd.launch import jobs
 from baftd.launch._membership import Membership
 from baftd.launch._run_record import RunRecord
@@ -29,6 +29,7 @@ class IncidentLink:
         node: The name of this node.
         evidence: What other nodes get if they ask.
         bad_state: The daemon's finding about the current attempt.
+        cutoff: Its last finding that nodes are unreachable, which may be about an earlier attempt.
         request: An operator's command that the daemon has passed on, until it is taken.
     """
 
@@ -36,6 +37,7 @@ class IncidentLink:
         self.node = settings.node
         self.evidence: Evidence | None = None
         self.bad_state: BadState | None = None
+        self.cutoff: Cutoff | None = None
         self._settings, self._record = settings, record
         self.request: Request | None = None
         self._handled: Request | None = None
@@ -98,6 +100,7 @@ class IncidentLink:
             last = reply
             self.node = reply.node
             self.bad_state = self.bad_state or reply.bad_state
+            self.cutoff = reply.cutoff or self.cutoff
             self.request = reply.request or self.request
         self._due_at = time.monotonic() + interval
         return last

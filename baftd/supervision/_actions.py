@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -45,6 +45,7 @@ RULES = {
     "lost": Rule(is_excused=True),
     "hardware": Rule(evicts_after=1),
     "unhealthy": Rule(is_excused=True),
+    "unreachable": Rule(evicts_after=2, if_recurring="try spares"),
     "error": Rule(evicts_after=2),
     "hang": Rule(evicts_after=2, if_recurring="try spares", unattended="restarts a job that hangs"),
     "shared_error": Rule(if_recurring="try spares"),
@@ -60,7 +61,13 @@ RULES = {
 
 
 def respond(
-    incident: Incident, evidence: Mapping[str, Evidence], history: History, *, spares: int = 0, surplus: int = 0
+    incident: Incident,
+    evidence: Mapping[str, Evidence],
+    history: History,
+    *,
+    spares: int = 0,
+    surplus: int = 0,
+    idle: Collection[str] = (),
 ) -> Action:
     """Return the action for an incident that has ended an attempt, and add both to `history`.
 
@@ -70,6 +77,7 @@ def respond(
         history: The history from which the incident was diagnosed.
         spares: How many usable nodes have no node rank.
         surplus: How many nodes the job can do without, if necessary by shrinking.
+        idle: The job's nodes without a node rank for which a restore may wait.
     """
     rule = RULES[incident.kind]
     learn(evidence, history)
@@ -78,6 +86,8 @@ def respond(
     if not _is_scripts_own_status(incident, evidence):
         action = replace(action, keeps_trying=is_unattended(evidence) and history.has_trained)
         action = _replace_nodes(action, incident, evidence, history, spares=spares, surplus=surplus)
+    if incident.kind == "unreachable":  # These need no replacement.
+        action = replace(action, evict=(*action.evict, *(node for node in incident.repeated if node in idle)))
     action = _stop_or_advise(action, incident, evidence, history)
     if action.evict or (rule.is_excused and not incident.is_recurring):
         action = replace(action, is_excused=True)
@@ -107,6 +117,9 @@ def _replace_nodes(
     if rule.evicts_after == 1:
         limit = surplus if incident.repeated else spares  # the job shrinks only after a second failure
         return replace(action, evict=tuple(incident.suspects)[:limit])
+
+    if incident.kind == "unreachable" and not incident.is_shared:
+        return replace(action, evict=tuple(node for node in incident.repeated if node in evidence)[:surplus])
 
     is_singled_out = len(incident.suspects) == 1 and not incident.is_shared
     if rule.evicts_after and is_singled_out:

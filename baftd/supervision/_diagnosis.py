@@ -6,6 +6,7 @@ only if its own evidence points to it. Suspecting no node is better than suspect
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
@@ -37,6 +38,8 @@ MAX_REASON_LENGTH = 2000
 NO_NODE_RANK = -1
 WORK = "work"
 """The signature of the incident for a job that works, but makes no steps."""
+ISOLATED = "isolated"
+"""That for a node that reaches no other. If the next node finds the same, the whole network is probably down."""
 _NOT_REPEATED = ". If that has interrupted work between two steps, such as an export, the restart may not repeat it"
 
 
@@ -128,6 +131,7 @@ class _Case:
             or self._lost(lost)
             or self._hardware()
             or self._unhealthy()
+            or self._unreachable()
             or self._diverged()
             or self._expired_limit()
             or self._error()
@@ -207,6 +211,15 @@ class _Case:
             return None
         reason = f"{name_nodes(nodes)} failed the health check: {self._evidence[nodes[0]].health}"
         return self._incident("unhealthy", reason, nodes)
+
+    def _unreachable(self) -> Incident | None:
+        """Most nodes have the leader's finding. Those that could not reach it have their own."""
+        findings = Counter(report.cutoff for report in self._evidence.values() if report.cutoff is not None)
+        if not findings:
+            return None
+        cutoff = max(findings, key=lambda finding: (findings[finding], not finding.is_isolated))
+        reason = f"the job could not resume: {cutoff.reason}"
+        return self._incident("unreachable", reason, cutoff.nodes, signature=ISOLATED if cutoff.is_isolated else "")
 
     def _diverged(self) -> Incident | None:
         """Only an unattended run ends an attempt for a divergence."""

@@ -104,7 +104,7 @@ def _compare_symptoms(new: Incident, earlier: list[Incident]) -> Incident:
     reason = new.reason
     symptom = "stall" if is_hang else "error"
     has_moved = any(old.suspects != new.suspects for old in at_same_rank)
-    if len(new.suspects) == 1 and has_moved:
+    if len(new.suspects) == 1 and has_moved and new.kind != "unreachable":
         (node_rank,) = new.suspects.values()
         reason += f". The {symptom} has followed node rank {node_rank} to {name_nodes(new.suspects)}"
         reason += ", so the script or its data is the cause"

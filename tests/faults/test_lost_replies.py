@@ -17,8 +17,8 @@ from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 READ_ONLY = {
-    "CapacityRequest", "DigestRequest", "IdleProbe", "IdleQuery", "LeaseExpired", "ParticipationRequest", "RunProbe",
-    "ShardSizeRequest", "ShardSourcesRequest",
+    "CapacityRequest", "DigestRequest", "IdleProbe", "IdleQuery", "LeaseExpired", "ParticipationRequest", "ReachProbe",
+    "RunProbe", "ShardSizeRequest", "ShardSourcesRequest",
 }  # fmt: skip
 UNUSED = {"peer": {"EncodeParityRequest", "Relay"}, "parity": {"Relay"}}
 """All other request types must occur here or in the simulated site, so a new one has to be added to a scenario.

@@ -234,7 +234,10 @@ class Site:
     def replaced_and_silent(self):
         """The members of earlier attempts that still have their memory, but whose daemons do not answer."""
         replaced = {one.node for group in self.groups[:-2] for one in group.launchers}.difference(self.members)
-        return [node for node in self.nodes if node in replaced and (node.daemon.stopped or not node.daemon.alive)]
+        evicted = self.roster.evicted if self.spec.nnodes else {}
+        cut_off = {name for name, eviction in evicted.items() if eviction.is_unreachable}
+        silent = [node for node in self.nodes if node.daemon.stopped or not node.daemon.alive or node.name in cut_off]
+        return [node for node in silent if node in replaced]
 
     @property
     def step(self):

@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 KINDS = (
     "hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "not_resumed", "not_resumable",
-    "refused", "unknown",
+    "refused", "unreachable", "unknown",
 )  # fmt: skip
 MAX_SUSPECTS = 128
 ALL_RANKS = -1
@@ -59,6 +59,17 @@ class Refusal(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether another node might not have it."""
     is_of_new_job: bool = False
     """Whether the job is known to be in its first steps."""
+
+
+class Cutoff(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A daemon's finding that an attempt cannot resume because running daemons do not reach each other."""
+
+    attempt_id: str
+    reason: str
+    nodes: tuple[str, ...] = ()
+    """The nodes without which the others would reach each other. They need not be members."""
+    is_isolated: bool = False
+    """Whether the finding is a node's own that it reaches no other, as all nodes would find in a general outage."""
 
 
 class RankEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -150,6 +161,7 @@ class Evidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_sweep: bool = False
     """Whether the command has finished another job than that of `bad_state`."""
     refusal: Refusal | None = None
+    cutoff: Cutoff | None = None
 
 
 class Incident(Struct, frozen=True, kw_only=True, omit_defaults=True):

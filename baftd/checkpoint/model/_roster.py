@@ -103,6 +103,8 @@ class Eviction(Struct, kw_only=True):
     is_drain: bool = False
     has_moved: bool = False
     """Whether the job no longer needs the shards in its memory."""
+    is_unreachable: bool = False
+    """Whether a restore treats the node as lost if it does not answer, although its lease is alive."""
 
 
 class Unavailability(Struct, frozen=True):

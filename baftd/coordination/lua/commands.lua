@@ -323,6 +323,22 @@ function command.rank_zero()
   return part and node_of(part)
 end
 
+function command.add_participants()
+  list_participants(args.nodes)
+end
+
+function command.participants()
+  return { listed_from() or 0, call('HGETALL', key('participants')) }
+end
+
+-- Return the job's record of unreachable nodes, after replacing it if `record` is given.
+function command.cutoff()
+  if args.record then
+    call('SET', key('cutoff'), args.record, 'EX', 3600)
+  end
+  return call('GET', key('cutoff'))
+end
+
 -- The first node to ask leads the job's attempts. `instead` names a lost leader to replace.
 function command.lead()
   local name = key('lead')
@@ -354,7 +370,7 @@ if ARGV[1] == 'forget' then
   drop_open_steps()
   for _, name in ipairs({
     'state', 'history', 'nodes', 'seats', 'ranks', 'standings', 'steps', 'committed', 'loaded', 'brought', 'copied',
-    'written:' .. (state.pending or ''), 'finishing', 'proposals', 'news', 'lead',
+    'written:' .. (state.pending or ''), 'finishing', 'proposals', 'news', 'lead', 'participants', 'cutoff',
   }) do
     call('UNLINK', key(name))
   end

@@ -33,6 +33,7 @@ local function track_ranks(ranks)
   end
   if more ~= known then
     call('HSET', key('seats'), args.node, more)
+    call('HSET', key('participants'), args.node, state.epoch)
   end
 end
 

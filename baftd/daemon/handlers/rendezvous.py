@@ -7,16 +7,20 @@ The daemon represents the ranks of its node. It reports their state to the rende
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
+from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.handlers.resume_shards import ResumeShards, waiting_ranks
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.rendezvous import NODE_TIMEOUT, cutoff_error
 from baftd.daemon.recovery._rollback import find_undone_rollback, record_own_checkpoints
+from baftd.daemon.recovery._witnesses import FaultFinder, testify
 from baftd.daemon.runtime._fanout import ask_node
+from baftd.daemon.runtime._loop_stalls import StallMeter
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
@@ -29,7 +33,13 @@ from baftd.wire.messages import (
     Resume,
     ResumeProgress,
 )
-from baftd.wire.messages.nodes.rendezvous import RankPresence, RendezvousReply, RendezvousRequest
+from baftd.wire.messages.nodes.rendezvous import (
+    RankPresence,
+    ReachProbe,
+    ReachReply,
+    RendezvousReply,
+    RendezvousRequest,
+)
 
 __all__ = ["RendezvousClient"]
 
@@ -52,6 +62,11 @@ class _LocalAttempt:
     """Whether a leader has reported that all ranks have arrived."""
     error: BaftError | None = None
     """The error that stops this node's ranks, if any."""
+    unanswered_since: tuple[str, float] | None = None
+    """The leader that has not answered the latest reports, and when the first of them failed."""
+    passed_lead: bool = False
+    """Whether this node has had a third member replace such a leader."""
+    stalls: StallMeter = field(default_factory=StallMeter)
 
 
 class RendezvousClient:
@@ -103,6 +118,9 @@ class RendezvousClient:
                 try:
                     phase = await self._report_to_leader(job, attempt, members)
                 except (Unreachable, TryAgain) as error:
+                    if (cutoff := await self._find_cutoff(job, attempt)) is not None:
+                        self._fail(job, attempt, cutoff_error(job.name, cutoff), cutoff)
+                        return
                     now = self._context.clock()
                     if unreachable_since is None:
                         unreachable_since = now
@@ -123,6 +141,7 @@ class RendezvousClient:
                 if phase is not None and self._handle_phase(job, attempt, phase):
                     return
         finally:
+            attempt.stalls.close()
             self._attempts.pop((job.name, attempt.attempt_id), None)
 
     async def _wait_for_final_writes(self, job: LocalJob, attempt: _LocalAttempt) -> None:
@@ -146,6 +165,7 @@ class RendezvousClient:
     ) -> RendezvousReply | None:
         """Send one report and return the leader's reply, or None if the report must be repeated."""
         context = self._context
+        unanswered, attempt.unanswered_since = attempt.unanswered_since, None
         leader = await context.coordinator.lead(job.name)
         roster = context.roster(job.name)
         if roster is not None and context.node in roster.members and leader not in roster.members:
@@ -167,8 +187,13 @@ class RendezvousClient:
         changed = asyncio.ensure_future(attempt.changed.wait())
         try:
             await asyncio.wait({request, changed}, return_when=asyncio.FIRST_COMPLETED)
-            return request.result() if request.done() else None
+            if request.done():
+                return request.result()
+            attempt.unanswered_since = unanswered
+            return None
         except Unreachable:
+            is_same_leader = unanswered is not None and unanswered[0] == leader
+            attempt.unanswered_since = unanswered if is_same_leader else (leader, context.clock())
             # The leader of an earlier attempt may be gone. Replace it at most once, and only before it has any state to
             # lose, so that two nodes that cannot reach each other do not take turns.
             if attempt.last_phase or attempt.replaced_leader or any(client.resume.has_plan for client in members):
@@ -180,12 +205,45 @@ class RendezvousClient:
             changed.cancel()
             request.cancel()
 
+    async def _find_cutoff(self, job: LocalJob, attempt: _LocalAttempt) -> Cutoff | None:
+        """Return why the attempt must fail, if a leader that is running has not answered for too long."""
+        context = self._context
+        if attempt.unanswered_since is None:
+            return None
+        leader, since = attempt.unanswered_since
+        roster = context.roster(job.name)
+        members = {leader, *(roster.members if roster is not None else ())}
+        world = max((client.world for client in job.clients.of_attempt(job.name, attempt.attempt_id)), default=1)
+        if leader == context.node or context.clock() - since < NODE_TIMEOUT + admission_seconds(world):
+            return None
+
+        finder = FaultFinder(context, job.name, attempt.attempt_id)
+        if (fault := await finder.locate([leader], members)) is None:
+            return None
+        if not attempt.passed_lead and await finder.pass_lead(leader, fault):
+            attempt.passed_lead = True
+            return None
+        cutoff = finder.record(fault)
+        try:
+            await context.coordinator.announce_cutoff(job.name, cutoff)
+        except Unreachable as error:  # The leader then fails the attempt when its own time is up.
+            job.log.warning("coordinator_away", why=str(error))
+        return cutoff
+
+    async def on_probe(self, probe: ReachProbe) -> ReachReply:
+        """Answer a node that is looking for the cause of a failed connection."""
+        reached = await testify(self._context, probe)
+        attempt = self._attempts.get((probe.job, probe.incarnation))
+        if attempt is None:
+            return ReachReply(reached=reached)
+        return ReachReply(has_ranks=True, stalled=attempt.stalls.longest, reached=reached)
+
     def _handle_phase(self, job: LocalJob, attempt: _LocalAttempt, phase: RendezvousReply) -> bool:
         """Act on the leader's reply. Return True if the rendezvous is over."""
         attempt.last_phase = phase.phase
         attempt.all_arrived = attempt.all_arrived or not phase.missing
         if phase.error is not None:
-            self._fail(job, attempt, reply_error(phase.error))
+            self._fail(job, attempt, reply_error(phase.error), phase.cutoff)
             return True
         if phase.phase == "trains":
             self._release_ranks(job, attempt)
@@ -219,8 +277,10 @@ class RendezvousClient:
                 )
                 self._context.server.send(client.peer, progress)
 
-    def _fail(self, job: LocalJob, attempt: _LocalAttempt, error: BaftError) -> None:
-        """Report the failure of an attempt to all its ranks on this node."""
+    def _fail(self, job: LocalJob, attempt: _LocalAttempt, error: BaftError, cutoff: Cutoff | None = None) -> None:
+        """Report the failure of an attempt to all its ranks on this node, and its `cutoff` to `baftd run`."""
+        if cutoff is not None:
+            self._context.incidents.post_cutoff(job.name, cutoff)
         job.log.warning("start_failed", why=str(error), code=error.code)
         job.stats.failed_attempt = (job.token, error)
         if job.token is not None and job.token.incarnation == attempt.attempt_id:

@@ -107,6 +107,7 @@ class SupervisorHandler:
         context.incidents.post(message)
         bad_state = await self._bad_state(name, message.epoch, may_wait=message.has_exited)
         reply = IncidentSyncReply(node=context.node, bad_state=bad_state, request=self._request(message))
+        reply.cutoff = context.incidents.cutoff(name)
         if context.coordinator.is_multi_node and message.inquiry is not None and message.evidence is not None:
             query = EvidenceQuery(message.epoch, message.evidence, message.inquiry)
             with contextlib.suppress(Unreachable):  # `baftd run` then has only its own evidence.

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.display import join_limited
@@ -25,7 +26,7 @@ from baftd.errors import BaftError, RankError, TryAgain
 from baftd.wire._cluster_timing import admission_seconds
 from baftd.wire.messages.nodes.rendezvous import RankPresence
 
-__all__ = ["Phase", "Predecessor", "Rendezvous", "validate_new_rank"]
+__all__ = ["Phase", "Predecessor", "Rendezvous", "cutoff_error", "validate_new_rank"]
 
 NODE_TIMEOUT = 15.0
 """Seconds without a report after which a node's ranks are considered lost. Nodes report every few seconds.
@@ -67,7 +68,7 @@ class Phase:
       seconds have passed.
     - ready: the checkpoint to resume from is in the slots of the ranks' nodes.
     - trains: all ranks have loaded it.
-    - failed: see `error`.
+    - failed: see `error`, and `cutoff` if unreachable nodes are the cause.
     """
 
     kind: Literal["waiting", "ready", "trains", "failed"]
@@ -76,6 +77,7 @@ class Phase:
     waited: float = 0.0
     deadline: float = 0.0
     error: BaftError | None = None
+    cutoff: Cutoff | None = None
 
 
 def validate_new_rank(
@@ -94,6 +96,14 @@ def validate_new_rank(
             )
         if other == rank and other_pid != pid:
             raise _duplicate_rank_error(job, rank, f"pid {other_pid}", f"pid {pid}", f"both on node {node}")
+
+
+def cutoff_error(job: str, cutoff: Cutoff) -> TryAgain:
+    """Return the error for the ranks of an attempt whose nodes could not all report to one leader."""
+    return TryAgain(
+        f"job {job} cannot resume: {cutoff.reason}.",
+        hint="Run `baftd doctor` on these nodes, and check their firewalls. Or restart the job without them.",
+    )
 
 
 def _world_size_error(job: str, one: str, world: int, other: str, other_world: int) -> RankError:
@@ -132,6 +142,7 @@ class _Attempt:
     gone_since: float | None = None
     """When some of those ranks were first found to be reported by no node."""
     error: BaftError | None = None
+    cutoff: Cutoff | None = None
 
     def __post_init__(self) -> None:
         self.missing = list(range(self.world))
@@ -143,6 +154,11 @@ class _Attempt:
     @property
     def node_timeout(self) -> float:
         return NODE_TIMEOUT + admission_seconds(len(self.last_report_at))
+
+    def silent_nodes(self, now: float) -> list[str]:
+        """Return the nodes with ranks whose reports are overdue."""
+        oldest_report = now - self.node_timeout
+        return [node for node, at in self.last_report_at.items() if at < oldest_report and self.node_ranks[node]]
 
     def set_ranks(self, node: str, members: Iterable[RankPresence]) -> None:
         """Replace the ranks of one node."""
@@ -316,11 +332,15 @@ class Rendezvous:
         if attempt is not None and attempt.stage == "restoring":
             attempt.stage = "gathering"
 
-    def fail(self, attempt_id: str, error: BaftError) -> None:
+    def fail(self, attempt_id: str, error: BaftError, cutoff: Cutoff | None = None) -> None:
         """Fail an attempt. All its ranks receive `error`, including those that arrive later."""
         attempt = self._attempts.setdefault(attempt_id, _Attempt(attempt_id, 1))
         if attempt.stage != "failed":
-            attempt.stage, attempt.error = "failed", error
+            attempt.stage, attempt.error, attempt.cutoff = "failed", error, cutoff
+
+    def forget(self, attempt_id: str) -> None:
+        """Drop an attempt that another node leads from now on."""
+        self._attempts.pop(attempt_id, None)
 
     def _forget_old(self) -> None:
         ended = [attempt_id for attempt_id, attempt in self._attempts.items() if attempt.has_ended]
@@ -344,6 +364,16 @@ class Rendezvous:
         attempt = self._attempts.get(attempt_id)
         return 0 if attempt is None else len(attempt.last_report_at)
 
+    def nodes_of(self, attempt_id: str) -> set[str]:
+        """Return the nodes that have reported for an attempt."""
+        attempt = self._attempts.get(attempt_id)
+        return set() if attempt is None else set(attempt.last_report_at)
+
+    def silent_nodes(self, attempt_id: str, now: float) -> list[str]:
+        """Return the nodes for whose silence `check` would fail an attempt."""
+        attempt = self._attempts.get(attempt_id)
+        return [] if attempt is None or attempt.first_resume is None else attempt.silent_nodes(now)
+
     def milestone(self, attempt_id: str) -> tuple[str, bool] | None:
         """Return a value that changes when the attempt begins, enters another stage, or gets its last rank."""
         attempt = self._attempts.get(attempt_id)
@@ -355,7 +385,7 @@ class Rendezvous:
         if attempt is None:
             return Phase("waiting", "gathering")
         if attempt.stage == "failed":
-            return Phase("failed", error=attempt.error)
+            return Phase("failed", error=attempt.error, cutoff=attempt.cutoff)
         if attempt.stage == "training":
             return Phase("trains")
         if attempt.stage == "loading":
@@ -373,23 +403,25 @@ class Rendezvous:
 
     # ------------------------------------------------------------------ decisions
 
-    def check(self, now: float, predecessor: Predecessor | None) -> tuple[RestoreSpec, ...]:
+    def check(
+        self, now: float, predecessor: Predecessor | None, cutoffs: Mapping[str, Cutoff] | None = None
+    ) -> tuple[RestoreSpec, ...]:
         """Apply timeouts and return the attempts that can be restored now.
 
-        Each is returned once, unless `retry` is called. Restore it, then call `mark_ready` or `fail`.
+        Each is returned once, unless `retry` is called. Restore it, then call `mark_ready` or `fail`. `cutoffs`
+        explains the `silent_nodes`, by attempt ID.
         """
         found: list[RestoreSpec] = []
         for attempt in self._attempts.values():
             if attempt.has_ended or attempt.first_resume is None:
                 continue
-            oldest_report = now - attempt.node_timeout
-            silent = [node for node, reported_at in attempt.last_report_at.items() if reported_at < oldest_report]
-            unresponsive = [rank for node in silent for rank in attempt.node_ranks[node]]
+            unresponsive = [rank for node in attempt.silent_nodes(now) for rank in attempt.node_ranks[node]]
             if unresponsive:
                 nodes = join_limited(sorted({attempt.members[rank][0] for rank in unresponsive}), MAX_LISTED_NODES)
                 text = f"{format_ranks(unresponsive)} on node {nodes}: the node's daemon stopped responding"
                 hint = "Check that the node is up and its daemon is running, then restart the job."
-                self.fail(attempt.attempt_id, TryAgain(f"job {self.job}: {text}.", hint=hint))
+                cutoff = cutoffs.get(attempt.attempt_id) if cutoffs else None
+                self.fail(attempt.attempt_id, TryAgain(f"job {self.job}: {text}.", hint=hint), cutoff)
             elif self._has_lost_ranks(attempt, now):
                 text = f"{format_ranks(attempt.unreported())} had asked to resume, but no node reports them any more"
                 hint = "Check `baftd status` for a lost node, then restart the job."

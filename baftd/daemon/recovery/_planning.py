@@ -18,6 +18,7 @@ from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, re
 from baftd.daemon.job._bad_state import find_bad_state
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._bystanders import find_bystanders
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
 from baftd.display import join_limited
 from baftd.errors import (
@@ -112,7 +113,8 @@ class Restorer(Surveyor):
         history = await self._context.coordinator.history(job.name)
         await self.check_same_store(job.name, survey)
         is_automatic = spec.step is None and spec.at_most is None
-        if is_automatic and (warning := _reason_to_start_over(job, history, survey, bool(missing))):
+        nodes_missing = bool(missing) and await self._misses_participant(job.name, survey)
+        if is_automatic and (warning := _reason_to_start_over(job, history, survey, nodes_missing)):
             return RestorePlan(None, None, 0, spec.world or 0, {}, (warning,), history.highest_step)
 
         message = error.message
@@ -133,9 +135,17 @@ class Restorer(Surveyor):
             hint = _nothing_missing_hint(job.name, survey)
         raise NothingRestorable(message, hint=hint) from error
 
+    async def _misses_participant(self, name: str, survey: JobSurvey) -> bool:
+        """Return whether a node that is unresponsive or lost may have had a part in the job."""
+        leases = tuple(await self._context.coordinator.nodes())
+        lost = {lease.info.name for lease in leases if not lease.alive}
+        return bool(survey.unreachable or lost - await find_bystanders(self._context, name, leases, reporters=lost))
+
     async def _describe_unqueried_nodes(self, survey: JobSurvey, plan: RestorePlan) -> list[str]:
         """Return notes on the nodes whose shards `plan` could not consider."""
         notes = [f"node {node} could not be queried for its shards: {why}" for node, why in survey.unreachable.items()]
+        if survey.replaced:
+            notes.append(f"the shards on evicted nodes were unreachable: {join_limited(sorted(survey.replaced))}")
         skips_wanted_step = not plan.abandoned.issuperset(plan.passed_over)
         if skips_wanted_step and (lost := await self.unreachable_nodes(replace(survey, unreachable={}))):
             notes.append(

@@ -1,7 +1,8 @@
 """The rendezvous leader: the daemon that collects all ranks of an attempt, runs the restore and releases the ranks.
 
 The coordinator elects it (`lead`): the first daemon to ask leads for as long as it lives and can be reached. All of its
-state is reported to it repeatedly, so another daemon can take over at any time.
+state is reported to it repeatedly, so another daemon can take over at any time. A leader that has no contact
+with a node finds out which of them is at fault (`_witnesses`). If neither is, it passes the lead to a third member.
 """
 
 from __future__ import annotations
@@ -10,18 +11,22 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from math import inf
 
+from baftd.checkpoint.model._incident import Cutoff
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.rendezvous import LOAD_TIMEOUT, NODE_TIMEOUT, Phase, Predecessor
+from baftd.daemon.job.rendezvous import LOAD_TIMEOUT, NODE_TIMEOUT, Phase, Predecessor, cutoff_error
 from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery._witnesses import FaultFinder
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime._fanout import idle_seconds
 from baftd.daemon.runtime._loop_stalls import StallMeter
 from baftd.daemon.runtime._progress import ALL_WORK
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError, RankError, TryAgain, Unreachable
+from baftd.errors import BaftError, NothingRestorable, RankError, TryAgain, Unreachable
+from baftd.supervision._cutoff import Fault
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages.nodes.rendezvous import RendezvousReply, RendezvousRequest
 
@@ -42,6 +47,18 @@ LONG_POLL_TIMEOUT = 2.0
 MAX_REPORT_RATE = 100.0
 """Unchanged reports per second, above which the delay grows. Each costs about a millisecond, which a restore needs."""
 
+CUTOFF_CHECK_INTERVAL = 2.0
+"""Seconds between two looks for the finding of a node that cannot report, once ranks are missing for `NODE_TIMEOUT`."""
+
+
+class _NoContact(Exception):
+    """A restore has failed with `error`, and some of its nodes could not be reached."""
+
+    def __init__(self, error: BaftError, restore: Restore) -> None:
+        super().__init__(str(error))
+        self.error = error
+        self.restore = restore
+
 
 class RendezvousLeader:
     """Answers `RendezvousRequest` for all jobs whose rendezvous this daemon leads."""
@@ -57,6 +74,9 @@ class RendezvousLeader:
         self._changed: dict[str, asyncio.Event] = {}
         """Job -> event that is set, and then replaced, when one of its attempts has passed a milestone."""
         self._predecessor_cache: dict[str, tuple[float, Predecessor | None]] = {}
+        self._cutoff_checked_at: dict[str, float] = {}
+        self._passed_on: dict[str, str] = {}
+        """Job -> the attempt whose lead this node has passed on. It does so once, so that nodes do not take turns."""
 
     async def handle_report(self, node: str, message: RendezvousRequest) -> RendezvousReply:
         """Record one node's ranks, and return the attempt's phase when it changes or the long poll times out."""
@@ -120,10 +140,12 @@ class RendezvousLeader:
             idle = await idle_seconds(self._context, job.name, ("transfer",), LOAD_TIMEOUT / 2)
             rendezvous.record_load_progress(asked_at - idle)
         predecessor = await self._find_predecessor(job) if rendezvous.has_gathered else None
-        now = self._context.clock()
-        rendezvous.record_stall(stalls.take(), now)
         active = rendezvous.active_attempts
-        for completed in rendezvous.check(now, predecessor):
+        await self._follow_announced_cutoff(job)
+        rendezvous.record_stall(stalls.take(), self._context.clock())
+        now = self._context.clock()
+        cutoffs = await self._explain_silence(job, now)
+        for completed in rendezvous.check(now, predecessor, cutoffs):
             self._context.tasks.start(self._restore(job, completed), f"restore of {job.name}")
         if rendezvous.active_attempts != active:  # One has failed.
             self._wake(job)
@@ -147,6 +169,58 @@ class RendezvousLeader:
         self._predecessor_cache[job.name] = (now, predecessor)
         return predecessor
 
+    # ------------------------------------------------------------------ unreachable nodes
+
+    async def _follow_announced_cutoff(self, job: LocalJob) -> None:
+        """Fail an attempt whose missing ranks are on a node that has given up reaching this one."""
+        coordinator, now = self._context.coordinator, self._context.clock()
+        phases = {attempt_id: job.rendezvous.phase(attempt_id, now) for attempt_id in job.rendezvous.active_attempts}
+        late = [attempt_id for attempt_id, phase in phases.items() if phase.missing and phase.waited >= NODE_TIMEOUT]
+        is_due = now >= self._cutoff_checked_at.get(job.name, -inf) + CUTOFF_CHECK_INTERVAL
+        if not (late and is_due and coordinator.health().reachable):
+            return
+        self._cutoff_checked_at[job.name] = now
+        try:
+            cutoff = await coordinator.cutoff(job.name)
+        except Unreachable as error:
+            job.log.warning("coordinator_away", why=str(error))
+            return
+        if cutoff is not None and cutoff.attempt_id in late:
+            job.rendezvous.fail(cutoff.attempt_id, cutoff_error(job.name, cutoff), cutoff)
+
+    async def _explain_silence(self, job: LocalJob, now: float) -> dict[str, Cutoff]:
+        """Return the cause for each attempt in which running nodes have stopped reporting."""
+        cutoffs: dict[str, Cutoff] = {}
+        if self._context.leaders.get(job.name) != self._context.node:  # They report to another leader.
+            return cutoffs
+        for attempt_id in job.rendezvous.active_attempts:
+            if silent := job.rendezvous.silent_nodes(attempt_id, now):
+                finder = FaultFinder(self._context, job.name, attempt_id)
+                fault = await finder.locate(silent, job.rendezvous.nodes_of(attempt_id))
+                if fault is not None and not await self._pass_lead(job, attempt_id, finder, fault):
+                    cutoffs[attempt_id] = finder.record(fault)
+        return cutoffs
+
+    async def _on_no_contact(self, job: LocalJob, spec: RestoreSpec, failure: _NoContact) -> None:
+        """Pass the lead on if that may help. Otherwise fail the attempt, and name the nodes that are at fault."""
+        finder = FaultFinder(self._context, job.name, spec.attempt_id)
+        restore, members = failure.restore, set(spec.rank_nodes.values())
+        if restore.failed_fetches and restore.unreached.isdisjoint(members):
+            fault = await finder.locate_fetch(*min(restore.failed_fetches))
+        else:
+            fault = await finder.locate(restore.unreached, members)
+        if fault is None:
+            self._fail_restore(job, spec, failure.error)
+        elif not await self._pass_lead(job, spec.attempt_id, finder, fault):
+            self._fail_restore(job, spec, failure.error, finder.record(fault))
+
+    async def _pass_lead(self, job: LocalJob, attempt_id: str, finder: FaultFinder, fault: Fault) -> bool:
+        if self._passed_on.get(job.name) == attempt_id or not await finder.pass_lead(self._context.node, fault):
+            return False
+        self._passed_on[job.name] = attempt_id
+        job.rendezvous.forget(attempt_id)
+        return True
+
     # ------------------------------------------------------------------ restore
 
     async def _restore(self, job: LocalJob, spec: RestoreSpec) -> None:
@@ -155,16 +229,22 @@ class RendezvousLeader:
             return
         self._restoring.add(job.name)
         try:
-            await self._restore_with_retries(job, spec)
+            try:
+                await self._restore_with_retries(job, spec)
+            except _NoContact as failure:
+                await self._on_no_contact(job, spec, failure)
         except BaftError as error:
-            job.log.error("restore_failed", why=str(error), code=error.code)
-            job.rendezvous.fail(spec.attempt_id, error)
+            self._fail_restore(job, spec, error)
         except Exception as error:
             job.rendezvous.fail(spec.attempt_id, BaftError(f"the daemon failed to restore: {error!r}"))
             raise
         finally:
             self._restoring.discard(job.name)
             self._wake(job)
+
+    def _fail_restore(self, job: LocalJob, spec: RestoreSpec, error: BaftError, cutoff: Cutoff | None = None) -> None:
+        job.log.error("restore_failed", why=str(error), code=error.code)
+        job.rendezvous.fail(spec.attempt_id, error, cutoff)
 
     async def _restore_with_retries(self, job: LocalJob, spec: RestoreSpec) -> None:
         """Restore under the job's lease, retrying while it is taken or the coordinator is unreachable."""
@@ -193,7 +273,12 @@ class RendezvousLeader:
     async def _restore_once(self, job: LocalJob, spec: RestoreSpec) -> None:
         started, started_ns = self._context.clock(), time.monotonic_ns()
         restore = Restore(job, spec)
-        token, plan = await restore.run(), restore.plan
+        try:
+            token, plan = await restore.run(), restore.plan
+        except (TryAgain, NothingRestorable) as error:
+            if restore.unreached or restore.failed_fetches:
+                raise _NoContact(error, restore) from error
+            raise
         self._predecessor_cache.pop(job.name, None)
         seconds = self._context.clock() - started
         job.spans.add("restore", started_ns, step=plan.step, bytes=plan.nbytes)
@@ -210,6 +295,8 @@ class RendezvousLeader:
         """Wake pending long polls and drop the job's cached state."""
         self._wake(job)
         self._predecessor_cache.pop(job.name, None)
+        self._cutoff_checked_at.pop(job.name, None)
+        self._passed_on.pop(job.name, None)
 
 
 def _poll_timeout(nodes: int) -> float:
@@ -230,4 +317,5 @@ def _to_wire(phase: Phase) -> RendezvousReply:
         waited=phase.waited,
         deadline=phase.deadline,
         error=error_reply(phase.error) if phase.error is not None else None,
+        cutoff=phase.cutoff,
     )

@@ -47,6 +47,7 @@ from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, ne
 from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._bystanders import find_replaced
 from baftd.daemon.recovery._launch import LaunchDecision, decide_launch
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery._preserve import find_abandoned, preserve
@@ -110,6 +111,12 @@ class Restore:
         """The nodes that do not need the whole plan."""
         self._unavailable: dict[tuple[int, str, str], str] = {}
         """(rank, tier, node) -> why that source of the planned checkpoint could not be read."""
+        self.unreached: frozenset[str] = frozenset()
+        """The nodes that this one has failed to reach in the latest survey, or since."""
+        self.failed_fetches: set[tuple[str, str]] = set()
+        """(node, source) for each node that has failed to reach a source of the planned checkpoint."""
+        self._written_off: set[str] = set()
+        """The replaced nodes that have answered a survey, but have then failed to send a shard."""
 
     @property
     def lost_steps(self) -> int:
@@ -125,7 +132,7 @@ class Restore:
             EpochConflict: Another attempt opened an epoch meanwhile.
             Fenced: The durable tier has a newer token.
             NoRoom: The shards do not fit in a node's memory.
-            TryAgain: A node with ranks is lost or not registered.
+            TryAgain: A node with ranks is lost, unreachable or not registered.
             UsageError: The attempt has already trained, or has another world size and may not reshard.
         """
         # Hold local slots until the epoch retains the chosen checkpoint. Other nodes hold theirs for a few seconds.
@@ -155,6 +162,10 @@ class Restore:
                 if await retry.wait():
                     continue
                 raise _no_lease_error(name, self._context.node, unasked)
+            if silent := self.survey.silent.intersection(spec.rank_nodes.values()):
+                if await retry.wait(silent):
+                    continue
+                raise _silent_member_error(name, silent, self.survey)
             self.highest_step = max(self.highest_step, self.survey.highest_step)
             history = await self._context.coordinator.history(name)
             self._branch_step = self._find_branch_step(history)
@@ -185,11 +196,12 @@ class Restore:
                 return False
             return has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories)
 
-        survey = await self._planner.survey(name, is_sufficient=is_sufficient, newest_only=True)
+        members = set(self._spec.rank_nodes.values())
+        ask = partial(self._planner.survey, name, is_sufficient=is_sufficient, required=members, newest_only=True)
+        survey = await ask()
         if survey.durable_problems and self._context.settings.durable_url and await self._needs_store(survey):
-            survey = await self._planner.survey(
-                name, is_sufficient=is_sufficient, waits_for_store=True, newest_only=True
-            )
+            survey = await ask(waits_for_store=True)
+        self.unreached = survey.silent
         return survey
 
     async def _needs_store(self, survey: JobSurvey) -> bool:
@@ -247,6 +259,7 @@ class Restore:
         if spec.fresh or spec.is_manual:
             await self._planner.check_same_store(job.name, self.survey)
         self.plan = await with_rollback(job, spec, self.plan, self.highest_step)
+        await self._context.coordinator.add_participants(job.name, sorted(set(spec.rank_nodes.values())))
         view = await self._context.coordinator.open_epoch(
             job.name, spec.attempt_id, self.plan, world=spec.world or self.plan.world, expected=expected
         )
@@ -306,6 +319,7 @@ class Restore:
             if self.plan.checkpoint != before:
                 notes += causes
                 self._unavailable.clear()
+                self.failed_fetches.clear()
                 retry = None
             notes += self.plan.passed_over
             await self._reparent(token, before)
@@ -407,12 +421,14 @@ class Restore:
         requests = {node: self._load_on_node(node, messages[node]) for node in sorted(messages)}
         bad: list[tuple[str, BadShard]] = []
         no_room: NoRoom | None = None
-        for node, result in (await gather_from_live_nodes(self._context, requests)).items():
+        results = await gather_from_live_nodes(self._context, requests)
+        for node, result in results.items():
             if isinstance(result, LoadShardsReply):
                 bad += [(node, shard) for shard in result.bad]
             elif isinstance(result, NoRoom):
                 no_room = no_room or result
             elif isinstance(result, Unreachable) and node != self._context.node:
+                self.unreached = frozenset(other for other in results if isinstance(results[other], Unreachable))
                 raise TryAgain(
                     f"job {self._job.name}: node {node} was lost while its ranks were being restored: {result.message}",
                     hint="Restart the job without that node, or once its daemon is running again.",
@@ -436,6 +452,7 @@ class Restore:
         """Quarantine the damaged sources, and remember the unavailable ones."""
         job, plan, unavailable = self._job, self.plan, self._unavailable
         assert plan.checkpoint is not None
+        replaced = find_replaced(self._context, job.name)
         for node, shard in bad:
             fields = {"rank": shard.rank, "step": plan.step, "tier": shard.tier, "node": node, "why": shard.reason}
             if not shard.absent:
@@ -448,6 +465,10 @@ class Restore:
             origin = f"node {shard.node}" if shard.node else "the durable tier"
             cause = f"node {node} could not load rank {shard.rank} from {origin}: {shard.reason}"
             unavailable[shard.rank, shard.tier, shard.node] = cause
+            if shard.unreachable in replaced:
+                self._written_off.add(shard.unreachable)
+            elif shard.unreachable not in ("", node):
+                self.failed_fetches.add((node, shard.unreachable))
 
     def _is_unavailable(self, held: StoredShard) -> bool:
         source = (held.shard.rank, held.source.tier, held.source.node)
@@ -455,7 +476,8 @@ class Restore:
 
     async def _plan_again(self, parent: CheckpointId) -> None:
         """Replace the plan with one that avoids the failed sources."""
-        self._latest = await self._planner.read_up_to(self._job.name, self._latest, parent.step)
+        latest = self._latest.without_memory_of(self._written_off)
+        self._latest = await self._planner.read_up_to(self._job.name, latest, parent.step)
         usable = self._usable = self._latest.filter_sources(lambda held: not self._is_unavailable(held))
         history = await self._context.coordinator.history(self._job.name)
         left = restorable(history, usable.inventories)
@@ -548,6 +570,14 @@ class Restore:
 def _pack_plan(plan: RestorePlan) -> bytes:
     packed: bytes = msgpack.packb(plan_record(plan))
     return packed
+
+
+def _silent_member_error(job: str, nodes: Iterable[str], survey: JobSurvey) -> TryAgain:
+    causes = [f"node {node} cannot be asked: {survey.unreachable[node]}" for node in sorted(nodes)]
+    return TryAgain(
+        f"job {job} has ranks on nodes that do not answer: {join_limited(causes, 3, ' ')}",
+        hint="Restart the job without those nodes, or once their daemons can be reached again.",
+    )
 
 
 def _no_lease_error(job: str, leader: str, nodes: Iterable[str]) -> TryAgain:

@@ -33,7 +33,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import run_until_stopped
 from baftd.daemon.slots.verify import verify_slot
 from baftd.damage import is_damage, using_destination
-from baftd.errors import BaftError, NoRoom, UsageError, VerificationFailed
+from baftd.errors import BaftError, NoRoom, Unreachable, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.peers.file_range import FileRange
 from baftd.wire.messages import RankShard, SlotShard
@@ -142,10 +142,18 @@ def _recycle_slot(job: LocalJob, rank: int, index: int, held: StoredShard) -> bo
     return False
 
 
-def describe_bad_shard(rank: int, source: ShardAddress, error: BaftError | OSError) -> BadShard:
-    """Describe a failed source. It is `absent` unless its bytes were read and are wrong."""
+def describe_bad_shard(rank: int, source: ShardAddress, error: BaftError | OSError, sender: str = "") -> BadShard:
+    """Describe a failed source. It is `absent` unless its bytes were read and are wrong.
+
+    `sender` is the node that has failed, if that is not the source's own.
+    """
     return BadShard(
-        rank=rank, tier=source.tier, node=source.node, reason=str(error)[:4000], absent=not is_damage(error)
+        rank=rank,
+        tier=source.tier,
+        node=source.node,
+        reason=str(error)[:4000],
+        absent=not is_damage(error),
+        unreachable=(sender or source.node) if isinstance(error, Unreachable) else "",
     )
 
 
@@ -251,7 +259,7 @@ class ShardLoader:
             if isinstance(result, SlotShard):
                 images[rank] = result
             elif isinstance(result, PartUnavailable):
-                bad.append(describe_bad_shard(rank, plan.sources[rank].source, result.error))
+                bad.append(describe_bad_shard(rank, plan.sources[rank].source, result.error, result.node))
             elif isinstance(result, NoRoom) or not isinstance(result, BaftError | OSError):
                 raise result
             else:

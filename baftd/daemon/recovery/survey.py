@@ -17,6 +17,7 @@ from baftd.checkpoint.recovery._unread import find_unread, next_to_read
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job._liveness import judge_attempt
+from baftd.daemon.recovery._bystanders import find_bystanders, find_replaced
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
 from baftd.daemon.runtime._progress import DIGESTS, LOADS
 from baftd.daemon.runtime.context import DaemonContext
@@ -45,13 +46,17 @@ class JobSurvey:
     holdings: Mapping[str, InventoryReply]
     """Node -> its reply."""
     unreachable: Mapping[str, str]
-    """Live node that did not answer -> reason."""
+    """Live node that did not answer, and may have a part in the job -> reason."""
     stores: tuple[str, ...] = ()
     """The nodes that reported a durable directory or object store, one for each."""
     coordinator_store: str = ""
     """The coordinator's store ID when it received the inventories' history."""
     leases: tuple[NodeLease, ...] = ()
     """All nodes of the cluster, including those that were not asked."""
+    silent: frozenset[str] = frozenset()
+    """The `unreachable` nodes that have not even answered with an error."""
+    replaced: frozenset[str] = frozenset()
+    """The nodes that did not answer, and count as lost because `baftd run` has replaced them."""
 
     @property
     def durable_problems(self) -> list[str]:
@@ -107,6 +112,18 @@ class JobSurvey:
         kept = (replace(one, shards=tuple(filter(keep, one.shards))) for one in resolve_parity(self.inventories))
         return replace(self, inventories=tuple(kept))
 
+    def without(self, nodes: Collection[str]) -> JobSurvey:
+        """Return a copy in which those of `nodes` that did not answer are not missed."""
+        unreachable = {node: why for node, why in self.unreachable.items() if node not in nodes}
+        return replace(self, unreachable=unreachable, silent=self.silent.intersection(unreachable))
+
+    def without_memory_of(self, nodes: Collection[str]) -> JobSurvey:
+        """Return a copy without the slots, replicas and parity of `nodes`."""
+        if not nodes:
+            return self
+        kept = (one for one in self.inventories if one.node not in nodes or one.incarnation == NO_INSTANCE_ID)
+        return replace(self, inventories=tuple(kept))
+
     def of_epoch(self, epoch: int) -> JobSurvey:
         """Return only what one epoch has saved."""
         kept = tuple(
@@ -147,12 +164,14 @@ class Surveyor:
         quick: bool = False,
         is_sufficient: SurveyCheck | None = None,
         suspects: Collection[str] = (),
+        required: Collection[str] = (),
         waits_for_store: bool = False,
         newest_only: bool = False,
     ) -> JobSurvey:
         """Ask every live node for its trainers of a job and, with `shards`, for its shards.
 
-        The history that the replies prove is forwarded to the coordinator.
+        The history that the replies prove is forwarded to the coordinator. A node that does not answer is left out if
+        it has no part in the job, or has been replaced for that. See `_bystanders`.
 
         Args:
             name: Name of the job.
@@ -162,6 +181,7 @@ class Surveyor:
             is_sufficient: Decides whether to stop waiting once only silent nodes are left. By default they are awaited
                 until their leases expire.
             suspects: The nodes that count as silent from the start.
+            required: The nodes that are never left out.
             waits_for_store: Wait for a throttled object store, instead of reporting it as unreadable.
             newest_only: Leave the durable checkpoints `unread` that cannot affect a plan for the newest step. Call
                 `read_up_to` or `read_stored` before any other use.
@@ -196,13 +216,27 @@ class Surveyor:
             for node in sorted(names)
         }
 
+        replaced = find_replaced(self._context, name).difference(required)
+        bystanders: set[str] | None = None
+
+        async def get_bystanders() -> set[str]:
+            nonlocal bystanders
+            if bystanders is None:
+                bystanders = (await find_bystanders(self._context, name, known, reporters)).difference(required)
+            return bystanders
+
         async def can_stop(results: Mapping[str, _Holdings | BaseException], pending: Collection[NodeLease]) -> bool:
             # A node that accepts the request and sends heartbeats is only slow, for example because it is salvaging.
             overdue = self._context.settings.node_lease / 2
-            absent = {*failed, *suspects}
-            if is_sufficient is None or not all(one.info.name in absent or one.silent > overdue for one in pending):
+            absent = {*failed, *suspects, *(lease.info.name for lease in pending if lease.silent > overdue)}
+            awaited = {lease.info.name for lease in pending} - (absent & replaced)
+            if awaited.isdisjoint(required):
+                awaited -= await get_bystanders()
+            if not awaited:
+                return True
+            if is_sufficient is None or not awaited <= absent:
                 return False
-            silent = {lease.info.name: Unreachable("it is not responding.") for lease in pending}
+            silent = {node: Unreachable("it is not responding.") for node in awaited}
             try:
                 return await is_sufficient(self._combine({**silent, **results}, reporters))
             except Unreachable:  # the coordinator is down, so keep waiting
@@ -210,8 +244,11 @@ class Surveyor:
 
         results = await gather_from_live_nodes(self._context, requests, can_stop if is_sufficient else None)
         survey = replace(self._combine(results, reporters), leases=known)
+        if survey.unreachable:
+            survey = survey.without(await get_bystanders())
         for node, why in survey.unreachable.items():
             self._context.log.warning("node_does_not_answer", job=name, node=node, why=why)
+        survey = replace(survey.without(replaced), replaced=frozenset(replaced.intersection(survey.unreachable)))
         if survey.inventories:
             joined = await self._context.coordinator.join(name, self._merged_history(survey.inventories, epochs))
             survey = replace(survey, coordinator_store=joined.view.store)
@@ -279,7 +316,9 @@ class Surveyor:
                 unreachable[node] = result.message
             else:
                 raise result
-        return JobSurvey(tuple(inventories), holdings, unreachable, tuple(sorted(reporters & holdings.keys())))
+        stores = tuple(sorted(reporters & holdings.keys()))
+        silent = frozenset(node for node in unreachable if isinstance(results[node], Unreachable))
+        return JobSurvey(tuple(inventories), holdings, unreachable, stores, silent=silent)
 
     def _merged_history(
         self, inventories: Collection[ShardInventory], known: Iterable[EpochMetadata]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from baftd.checkpoint.model._account import END, Account
-from baftd.checkpoint.model._incident import BadState, Evidence, Incident, Request
+from baftd.checkpoint.model._incident import BadState, Cutoff, Evidence, Incident, Request
 from baftd.wire.messages._incidents import IncidentSync
 
 RUN_TIMEOUT = 30.0
@@ -23,6 +23,7 @@ class IncidentBoard:
         self._reports: dict[str, tuple[float, IncidentSync]] = {}
         self._evidence: dict[tuple[str, int], tuple[float, Evidence]] = {}
         self._requests: dict[str, tuple[str, Request]] = {}
+        self._cutoffs: dict[str, Cutoff] = {}
         self.finished: dict[str, tuple[int, BadState]] = {}
         """The epoch and the bad state of each job that has finished with one, and has left this node's memory."""
 
@@ -36,6 +37,16 @@ class IncidentBoard:
             self._evidence[attempt] = now + (EVIDENCE_LIFETIME if message.epoch else RUN_TIMEOUT), message.evidence
         self._reports = dict(list(self._reports.items())[-MAX_ENTRIES:])
         self._evidence = dict(list(self._evidence.items())[-MAX_ENTRIES:])
+
+    def post_cutoff(self, job: str, cutoff: Cutoff) -> None:
+        """Keep the cause of a failed rendezvous for the job's `baftd run`."""
+        self._cutoffs.pop(job, None)
+        self._cutoffs[job] = cutoff
+        self._cutoffs = dict(list(self._cutoffs.items())[-MAX_ENTRIES:])
+
+    def cutoff(self, job: str) -> Cutoff | None:
+        """Return the last such cause. It may be that of an earlier attempt."""
+        return self._cutoffs.get(job)
 
     def forget(self, job: str) -> None:
         """Drop the report of a job that was removed."""

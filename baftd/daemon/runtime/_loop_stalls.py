@@ -14,7 +14,13 @@ class StallMeter:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._stalled = 0.0
+        self._longest = 0.0
         self._timer = self._loop.call_later(TICK, self._tick)
+
+    @property
+    def longest(self) -> float:
+        """The seconds of the longest single stall so far."""
+        return max(self._longest, self._loop.time() - self._timer.when())
 
     def take(self) -> float:
         """Return the seconds of stalls since the last call."""
@@ -29,5 +35,6 @@ class StallMeter:
         self._timer.cancel()
 
     def _tick(self) -> None:
+        self._longest = self.longest
         self._stalled += max(0.0, self._loop.time() - self._timer.when())
         self._timer = self._loop.call_later(TICK, self._tick)

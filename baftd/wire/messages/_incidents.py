@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from baftd.checkpoint.model._account import Account
-from baftd.checkpoint.model._incident import BadState, Evidence, Finding, Incident, Inquiry, Request
+from baftd.checkpoint.model._incident import BadState, Cutoff, Evidence, Finding, Incident, Inquiry, Request
 from baftd.wire.messages.common import Count, Job, Message, Name
 
 
@@ -42,3 +42,5 @@ class IncidentSyncReply(Message, tag="incident_sync_reply"):
     """What an operator has asked for, once the attempt may end for it."""
     finding: Finding | None = None
     """The answer to `IncidentSync.inquiry`, unless there are no other nodes or they cannot be asked."""
+    cutoff: Cutoff | None = None
+    """The cause of the job's last rendezvous that has failed for unreachable nodes."""

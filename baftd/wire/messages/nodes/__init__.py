@@ -51,7 +51,7 @@ from baftd.wire.messages.nodes.management import (
     ShardCopied,
     UpdateTags,
 )
-from baftd.wire.messages.nodes.rendezvous import RankDied, RendezvousReply, RendezvousRequest
+from baftd.wire.messages.nodes.rendezvous import RankDied, ReachProbe, ReachReply, RendezvousReply, RendezvousRequest
 from baftd.wire.messages.nodes.replication import (
     EncodeParityRequest,
     ParticipationReply,
@@ -95,7 +95,7 @@ from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest, Rebuild
 from baftd.wire.messages.saving import SaveReply
 
 NodeRequest: TypeAlias = (
-    RendezvousRequest | RankDied
+    RendezvousRequest | ReachProbe | RankDied
     | InventoryRequest | SlotNeedsRequest | DigestRequest
     | LoadShardsRequest | ShardSourcesRequest | OperationRequest | ShardWorkRequest
     | FetchRequest
@@ -112,7 +112,7 @@ NodeRequest: TypeAlias = (
 """Requests that a daemon accepts from other daemons."""
 
 NodeReply: TypeAlias = (
-    Ack | ErrorReply | RendezvousReply
+    Ack | ErrorReply | RendezvousReply | ReachReply
     | InventoryReply | SlotNeedsReply | DigestReply
     | LoadShardsReply | ShardSourcesReply | OperationReply | ShardWorkReply
     | FetchOffer | RebuildOffer

@@ -6,11 +6,12 @@ from typing import Literal
 
 from msgspec import Struct
 
+from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.model.launch import Launch
 from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.answers import ErrorReply
-from baftd.wire.messages.common import Count, Incarnation, Job, Message, Rank, Text, WireToken, World
+from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage
 
 
@@ -61,6 +62,28 @@ class RendezvousReply(Message, tag="start_phase"):
     waited: float = 0.0
     deadline: float = 0.0
     error: ErrorReply | None = None
+    cutoff: Cutoff | None = None
+    """The unreachable nodes that have caused `error`, if any."""
+
+
+class ReachProbe(NodeMessage, tag="reach_probe"):
+    """Ask which of `nodes` the receiver reaches within `timeout` seconds. Reply: `ReachReply`."""
+
+    job: Job
+    incarnation: Incarnation
+    nodes: list[Name] = []
+    timeout: float = 0.0
+
+
+class ReachReply(Message, tag="reach_reply"):
+    """Reply to `ReachProbe`."""
+
+    has_ranks: bool = False
+    """Whether the node takes part in that attempt's rendezvous."""
+    stalled: float = 0.0
+    """The most seconds for which its daemon has been stopped or blocked at a time in it."""
+    reached: dict[str, float] = {}
+    """The `stalled` of each node that has answered."""
 
 
 class RankDied(NodeMessage, tag="rank_died"):

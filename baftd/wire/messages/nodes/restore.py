@@ -46,6 +46,8 @@ class BadShard(Struct, frozen=True, kw_only=True):
     reason: Text
     absent: bool = False
     """The shard is unavailable, and not known to be corrupt."""
+    unreachable: str = ""
+    """The node that could not be reached, if that is the cause. With parity, it can be any node of the group."""
 
 
 class LoadShardsReply(Message, tag="bring_reply"):
