@@ -19,7 +19,8 @@ SUBNET = "10.77.0"
 _FAULTS = """
 table inet faults {
   set cut { type ipv4_addr; }
-  chain input { type filter hook input priority 0; ip saddr @cut drop; }
+  set ports { type inet_service; }
+  chain input { type filter hook input priority 0; ip saddr @cut drop; iifname eth0 tcp dport @ports drop; }
   chain output { type filter hook output priority 0; ip daddr @cut drop; }
 }
 """
@@ -80,6 +81,10 @@ class Network:
         for other in self._hosts:
             if other != host:
                 self.cut(host, other)
+
+    def block_ports(self, host: str, *ports: int) -> None:
+        """Silently drop what other hosts send to these TCP ports of a host. `heal` does not undo this."""
+        self._nft(host, f"add element inet faults ports {{ {', '.join(map(str, ports))} }}")
 
     def heal(self) -> None:
         """Restore all cut links."""

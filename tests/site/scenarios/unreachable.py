@@ -61,6 +61,12 @@ def kinds(site):
     return {kind for node in site.nodes for kind, *_ in diagnoses(node)}
 
 
+def blamed(site):
+    """Return the nodes that have been called unreachable."""
+    incidents = (incident for node in site.nodes for incident in node.incidents if incident.kind == "unreachable")
+    return {name for incident in incidents for name in incident.suspects}
+
+
 def resume_within(site, attempts, within=240):
     last = site.attempt + attempts
     site.wait_for_resume(within=within)
@@ -105,7 +111,7 @@ def bystander_blocks_no_launch(site, _):
 def participants_are_known_again_after_redis_is_emptied(site, _):
     start(site)
     site.impair.block_port(add_bystander(site))
-    site.redis.stop()
+    site.redis.kill()
     site.redis.start(empty=True)
     for _ in range(2):
         site.wait_for_commit("peer")
@@ -120,7 +126,7 @@ def unknown_node_is_awaited_after_redis_is_emptied(site, _):
     start(site)
     stranger = add_bystander(site)
     site.impair.block_port(stranger)
-    site.redis.stop()
+    site.redis.kill()
     lose_with_newest_commit(site, site.members[-1])
     site.redis.start(empty=True)
     resumes, witness = len(site.oracle.resumes), site.members[0]
@@ -147,11 +153,7 @@ def unreachable_spare_is_not_tried_for_ever(site, how):
 
 # ---------------------------------------------------------------------- members
 
-SIZES = {
-    "2": {"nodes": [2], "nnodes": (2, 2)},
-    "3": {"nodes": [3], "nnodes": (3, 3)},
-    "6": {"nodes": [6], "nnodes": (6, 6)},
-}
+SIZES = {str(size): {"nodes": [size], "nnodes": (size, size)} for size in (2, 3, 6)}
 MEMBERS = {
     f"{how} {role} {size}": fields
     for how in IMPAIRMENTS
@@ -175,9 +177,7 @@ def unreachable_member_is_replaced(site, how, role, _):
     resume_within(site, 3)
     is_tolerated = how == "stalling" and victim in site.members  # A restore may fit between two stalls.
     expect_out(site, *[] if is_tolerated else [victim.name])
-    assert {node for kind, *nodes in diagnoses(site.members[0]) for node in nodes if kind == "unreachable"} <= {
-        victim.name
-    }
+    assert blamed(site) <= {victim.name}
     site.impair.end()
 
 

@@ -1,7 +1,7 @@
 """Small jobs for `baftd run --nnodes`. Arguments: framework and job.
 
-Files in the working directory inject faults: `hold` pauses the node at HOLD_STEP, and `broken` makes it fail from
-BROKEN_STEP on. Each rank appends its events to `JOB.jsonl` there.
+Files in the working directory inject faults: `hold` pauses the node at HOLD_STEP, `crash` makes it fail there once, and
+`broken` makes it fail from BROKEN_STEP on. Each rank appends its events to `JOB.jsonl` there.
 """
 
 from __future__ import annotations
@@ -37,6 +37,9 @@ def batches(first: int, rank: int) -> Iterator[np.ndarray]:
         deadline = time.monotonic() + 300
         while step == HOLD_STEP and Path("hold").exists():
             assert time.monotonic() < deadline
+            if Path("crash").exists():
+                Path("crash").unlink()
+                raise RuntimeError("a crash")
             time.sleep(0.05)
         if step >= BROKEN_STEP and Path("broken").exists():
             raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
@@ -141,6 +144,20 @@ def train_numpy(job: str) -> None:
             weights += 1
             ckpt.step()
     record_result(int(os.environ["RANK"]), [weights])
+
+
+def train_arrays(job: str) -> None:
+    """Give each rank weights of its own, without a process group."""
+    from baft_client import attach_arrays
+
+    rank, weights = int(os.environ["RANK"]), np.zeros(WIDTH)
+    with attach_arrays(job, {"w": weights}) as ckpt:
+        for batch in batches(ckpt.resume(), rank):
+            weights += batch.sum(axis=0)
+            ckpt.step()
+            if ckpt.steps == HOLD_STEP // 2:
+                ckpt.save(durable=False)
+    record_result(rank, [weights])
 
 
 if __name__ == "__main__":

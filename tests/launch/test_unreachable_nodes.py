@@ -1,0 +1,127 @@
+"""Which end of a failed connection is named, and what the roster does about it."""
+
+import pytest
+
+from baftd.checkpoint.model._incident import Cutoff
+from baftd.checkpoint.model._participants import Participants
+from baftd.coordination._roster import drain
+from baftd.launch._evidence import EvidenceCollector
+from baftd.supervision import _cutoff
+from baftd.supervision._cutoff import locate_fault, locate_fetch_fault
+from baftd.supervision.rank_state import RankError, RankState
+from tests.launch.roster_run import Run, failed
+
+REFUSED = failed("rank 0 raised baftd.errors.TryAgain: job gpt has ranks on nodes that do not answer", "peer")
+
+
+def reaches(nodes, has_ranks=True, **stalls):
+    return _cutoff.Testimony(dict.fromkeys(nodes, 0.0) | stalls, has_ranks)
+
+
+@pytest.mark.parametrize(
+    ("targets", "witnesses", "nodes", "successor"),
+    [
+        ("a", {"w": reaches("m"), "x": None}, "a", ""),
+        ("ab", {"w": reaches("m")}, "ab", ""),
+        ("ab", {"w": reaches("ma")}, "b", ""),
+        ("a", {"w": None, "x": None}, "m", ""),
+        ("ab", {}, "m", ""),
+        ("a", {"w": reaches("a")}, "m", ""),
+        ("a", {"w": reaches("m", a=7.0)}, "a", ""),
+        ("z", {"w": reaches("z", m=7.0)}, "m", ""),
+        ("z", {"w": reaches(""), "x": reaches("mz")}, "z", "x"),
+        ("z", {"w": reaches("mz", has_ranks=False)}, "z", ""),
+    ],
+)
+def test_witnesses_show_which_end_is_broken(targets, witnesses, nodes, successor):
+    fault = locate_fault("m", targets, witnesses, are_members=True)
+    assert ("".join(fault.nodes), fault.successor) == (nodes, successor)
+
+
+@pytest.mark.parametrize("witnesses", [{}, {"w": reaches("ab")}])
+def test_both_ends_of_a_broken_link_name_the_same_member(witnesses):
+    by_a = locate_fault("a", "b", witnesses, are_members=True)
+    assert by_a.nodes == locate_fault("b", "a", witnesses, are_members=True).nodes
+
+
+def test_a_member_is_not_named_for_its_link_to_a_node_without_ranks():
+    assert locate_fault("z", "a", {"w": reaches("az")}, are_members=False).nodes == ("a",)
+
+
+@pytest.mark.parametrize(
+    ("by_fetcher", "by_leader", "node"),
+    [
+        (reaches("f"), reaches("f"), "s"),
+        (reaches("f"), reaches("fs"), "f"),
+        (reaches("f"), reaches("f", s=7.0), "s"),
+        (reaches("fs"), reaches("s", f=7.0), "f"),
+        (reaches("fs"), reaches("fs"), "s"),
+    ],
+)
+def test_a_source_keeps_its_place_if_only_one_node_cannot_reach_it(by_fetcher, by_leader, node):
+    assert locate_fetch_fault("f", "s", by_fetcher, by_leader).nodes == (node,)
+
+
+def test_a_node_is_ruled_out_only_for_epochs_whose_list_is_complete():
+    participants = Participants({"old": 3, "member": 5}, complete_from=3)
+    assert [participants.may_include(node, 4) for node in ("old", "member", "stranger")] == [False, True, False]
+    assert participants.may_include("stranger", 2)
+    assert Participants({"member": 5}).may_include("stranger", 5)
+
+
+def cut_off(run, nodes, **fields):
+    return run.fail("", others=REFUSED, cutoff=Cutoff(attempt_id="", reason="no contact", nodes=tuple(nodes), **fields))
+
+
+def written_off(run):
+    return "".join(node for node, eviction in run.roster.evicted.items() if eviction.is_unreachable)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "suspects", "members", "evicted"),
+    [
+        ("abcs", "b", "asc", "b"),
+        ("abcst", "bc", "ast", "bc"),
+        ("abc", "b", "abc", ""),
+        ("abcs", "s", "abc", "s"),
+        ("abcs", "x", "abc", ""),
+    ],
+    ids=["member", "two members", "no spare", "spare", "node of another job"],
+)
+def test_a_node_is_evicted_when_it_is_unreachable_for_the_second_time(nodes, suspects, members, evicted):
+    run = Run(nodes, 3, unattended=True)
+    assert cut_off(run, suspects) == "abc"
+    assert cut_off(run, suspects) == members
+    assert written_off(run) == "".join(run.roster.evicted) == evicted
+    assert run.roster.history.action.is_excused == bool(evicted)
+    assert not run.roster.set_aside
+
+
+def test_a_restore_stops_waiting_for_a_drained_node_that_is_unreachable():
+    run = Run("abs", 2)
+    drain(run.roster, "s", run.now, force=False)
+    for expected, is_excused in [("", False), ("s", True), ("s", False)]:
+        cut_off(run, "s")
+        assert (written_off(run), run.roster.history.action.is_excused) == (expected, is_excused)
+    assert run.roster.evicted["s"].is_drain
+
+
+def test_an_isolated_node_is_readmitted_if_the_others_are_isolated_too():
+    run = Run("abs", 2)
+    assert [cut_off(run, node, is_isolated=True) for node in "bbaa"] == ["ab", "as", "as", "as"]
+    assert not run.roster.evicted
+
+
+@pytest.mark.parametrize(
+    ("text", "step", "has_waited"),
+    [
+        ("TryAgain: job gpt: step 5 is unavailable", 0, False),
+        ("RankError: job gpt: 1 of 2 ranks called resume() within 300 s", 0, True),
+        ("TryAgain: job gpt: step 5 was not saved: it was not committed within 60 s", 5, True),
+    ],
+)
+def test_a_refusal_to_resume_is_no_timeout_of_a_collective(text, step, has_waited):
+    collector = EvidenceCollector(lambda at: at)
+    error = RankError(1.0, f"rank 0 raised baftd.errors.{text}")
+    collector.observe(1.0, [RankState("gpt", "a", 0, 2, pid=7, step=step, error=error)], is_overdue=True)
+    assert collector.evidence().ranks[0].failure.has_waited == has_waited
