@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, cast
 
 from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, WriteManifest
 from baftd.checkpoint.commit.machine import JobCoordinator
-from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, History
@@ -137,12 +136,12 @@ class InProcessCoordinator:
         """Return a list that rules out no node."""
         return Participants()
 
-    async def announce_cutoff(self, job: str, cutoff: Cutoff) -> None:
-        """Do nothing, since this node is the leader."""
+    async def leave_notice(self, job: str, kind: str, text: str) -> None:
+        """Do nothing, since there is no other node."""
 
-    async def cutoff(self, job: str) -> Cutoff | None:
-        """Return None, since there is no other node."""
-        return None
+    async def read_notice(self, job: str, kind: str) -> str:
+        """Return "", since there is no other node."""
+        return ""
 
     async def jobs(self) -> Sequence[str]:
         """Return the jobs that have a history here."""

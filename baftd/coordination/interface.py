@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined
-from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, History
@@ -127,12 +126,12 @@ class Coordinator(Protocol):
         """Return the nodes that have had ranks of a job, which must have an epoch."""
         ...
 
-    async def announce_cutoff(self, job: str, cutoff: Cutoff) -> None:
-        """Leave a finding for a leader that this node cannot reach. It replaces the job's previous one."""
+    async def leave_notice(self, job: str, kind: str, text: str) -> None:
+        """Keep a message for nodes that this one cannot reach. It replaces the job's previous one of that kind."""
         ...
 
-    async def cutoff(self, job: str) -> Cutoff | None:
-        """Return the finding that was announced last."""
+    async def read_notice(self, job: str, kind: str) -> str:
+        """Return the last such message, or ""."""
         ...
 
     async def close(self) -> None:

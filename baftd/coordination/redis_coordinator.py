@@ -22,8 +22,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from msgspec import json
-
 from baftd.checkpoint.commit.events import (
     CommitPolicy,
     NodeJoined,
@@ -32,7 +30,6 @@ from baftd.checkpoint.commit.events import (
     WriteManifest,
     plan_digest,
 )
-from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
@@ -210,9 +207,10 @@ class RedisCoordinator:
         if leader == name:
             return str(leader)
         if leader != unreachable:
-            lease = (await self.nodes(sure=True)).get(leader)
-            if lease is not None and lease.alive:
-                return str(leader)
+            for sure in (False, True):  # Certainty can take seconds, and only a replacement needs it.
+                lease = (await self.nodes(sure=sure)).get(leader)
+                if lease is not None and lease.alive:
+                    return str(leader)
         return str((await self._call(job, "lead", node=name, instead=leader)).decode())
 
     async def pass_lead(self, job: str, leader: str, successor: str) -> None:
@@ -229,14 +227,14 @@ class RedisCoordinator:
         last_epochs = {node.decode(): int(epoch) for node, epoch in zip(fields[::2], fields[1::2], strict=True)}
         return Participants(last_epochs, complete_from or None)
 
-    async def announce_cutoff(self, job: str, cutoff: Cutoff) -> None:
-        """See `Coordinator.announce_cutoff`."""
-        await self._call(job, "cutoff", record=json.encode(cutoff).decode())
+    async def leave_notice(self, job: str, kind: str, text: str) -> None:
+        """See `Coordinator.leave_notice`."""
+        await self._call(job, "leave_notice", kind=kind, text=text)
 
-    async def cutoff(self, job: str) -> Cutoff | None:
-        """See `Coordinator.cutoff`."""
-        record = await self._call(job, "cutoff")
-        return json.decode(record, type=Cutoff) if record else None
+    async def read_notice(self, job: str, kind: str) -> str:
+        """See `Coordinator.read_notice`."""
+        text = await self._call(job, "read_notice", kind=kind)
+        return str(text.decode()) if text else ""
 
     async def jobs(self) -> Sequence[str]:
         """See `Coordinator.jobs`."""

@@ -331,12 +331,13 @@ function command.participants()
   return { listed_from() or 0, call('HGETALL', key('participants')) }
 end
 
--- Return the job's record of unreachable nodes, after replacing it if `record` is given.
-function command.cutoff()
-  if args.record then
-    call('SET', key('cutoff'), args.record, 'EX', 3600)
-  end
-  return call('GET', key('cutoff'))
+function command.leave_notice()
+  call('HSET', key('notices'), args.kind, args.text)
+  call('EXPIRE', key('notices'), 3600)
+end
+
+function command.read_notice()
+  return call('HGET', key('notices'), args.kind)
 end
 
 -- The first node to ask leads the job's attempts. `instead` names a lost leader to replace.
@@ -370,7 +371,7 @@ if ARGV[1] == 'forget' then
   drop_open_steps()
   for _, name in ipairs({
     'state', 'history', 'nodes', 'seats', 'ranks', 'standings', 'steps', 'committed', 'loaded', 'brought', 'copied',
-    'written:' .. (state.pending or ''), 'finishing', 'proposals', 'news', 'lead', 'participants', 'cutoff',
+    'written:' .. (state.pending or ''), 'finishing', 'proposals', 'news', 'lead', 'participants', 'notices',
   }) do
     call('UNLINK', key(name))
   end

@@ -6,7 +6,7 @@
 --   nodes            node -> the instance ID that it joined with
 --   seats            node -> the ranks whose shards it may hold: ",0,1,"
 --   participants     node -> the newest epoch in which it has had ranks
---   cutoff           the record of the last rendezvous that has failed because nodes were unreachable
+--   notices          kind -> the last message that a node could not deliver to another
 --   ranks            rank -> its progress: the latest step it has reached, and the steps it holds: "7:,6,7,";
 --                    'skip <rank>' -> the step that it skipped last, and the reason
 --   standings        progress -> the number of ranks with that progress, and one of them: "32 5"

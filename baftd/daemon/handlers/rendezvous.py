@@ -21,6 +21,7 @@ from baftd.daemon.recovery._rollback import find_undone_rollback, record_own_che
 from baftd.daemon.recovery._witnesses import FaultFinder, testify
 from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime._loop_stalls import StallMeter
+from baftd.daemon.runtime._notices import leave_notice
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
@@ -224,10 +225,7 @@ class RendezvousClient:
             attempt.passed_lead = True
             return None
         cutoff = finder.record(fault)
-        try:
-            await context.coordinator.announce_cutoff(job.name, cutoff)
-        except Unreachable as error:  # The leader then fails the attempt when its own time is up.
-            job.log.warning("coordinator_away", why=str(error))
+        await leave_notice(context, job.name, cutoff)  # Otherwise the leader waits until its own time is up.
         return cutoff
 
     async def on_probe(self, probe: ReachProbe) -> ReachReply:

@@ -91,6 +91,8 @@ class SupervisorHandler:
         """Report the failures of an attempt on other nodes."""
         if (attempt := self._current_attempt(message.job, message.epoch)) is None:
             return _superseded(self._jobs.get(message.job), message.epoch)
+        if self._context.coordinator.is_multi_node and self._context.roster(message.job) is None:
+            self._context.tasks.start(self._notifier.look_for_end(attempt[0]), f"end of {message.job}")
         return await self._failures(*attempt, message.max_downtime)
 
     def _current_attempt(self, name: str, epoch: int) -> tuple[LocalJob, FencingToken] | None:

@@ -57,6 +57,8 @@ class AttemptEnd:
     """A rank that is gone, on any node. All nodes have been notified."""
     failure: RankFailure | None = None
     """The strongest evidence, from any node, that the attempt cannot continue."""
+    looked_for_at: float = -inf
+    """When the coordinator was last asked for such evidence."""
     has_lost_node: bool = False
     """Whether nothing was committed since the loss of a node that the last committed step needs."""
     is_signaled: bool = False

@@ -23,6 +23,7 @@ from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime._fanout import idle_seconds
 from baftd.daemon.runtime._loop_stalls import StallMeter
+from baftd.daemon.runtime._notices import read_notice
 from baftd.daemon.runtime._progress import ALL_WORK
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, NothingRestorable, RankError, TryAgain, Unreachable
@@ -173,18 +174,14 @@ class RendezvousLeader:
 
     async def _follow_announced_cutoff(self, job: LocalJob) -> None:
         """Fail an attempt whose missing ranks are on a node that has given up reaching this one."""
-        coordinator, now = self._context.coordinator, self._context.clock()
+        now = self._context.clock()
         phases = {attempt_id: job.rendezvous.phase(attempt_id, now) for attempt_id in job.rendezvous.active_attempts}
         late = [attempt_id for attempt_id, phase in phases.items() if phase.missing and phase.waited >= NODE_TIMEOUT]
         is_due = now >= self._cutoff_checked_at.get(job.name, -inf) + CUTOFF_CHECK_INTERVAL
-        if not (late and is_due and coordinator.health().reachable):
+        if not (late and is_due):
             return
         self._cutoff_checked_at[job.name] = now
-        try:
-            cutoff = await coordinator.cutoff(job.name)
-        except Unreachable as error:
-            job.log.warning("coordinator_away", why=str(error))
-            return
+        cutoff = await read_notice(self._context, job.name, Cutoff)
         if cutoff is not None and cutoff.attempt_id in late:
             job.rendezvous.fail(cutoff.attempt_id, cutoff_error(job.name, cutoff), cutoff)
 

@@ -12,6 +12,7 @@ from baftd.daemon.job._attempt_end import RankFailure
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._death_notices import DeathNotices
 from baftd.daemon.runtime._fanout import ask_any_delegate
+from baftd.daemon.runtime._notices import leave_notice, read_notice
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
@@ -30,7 +31,7 @@ BROADCAST_TIMEOUT = 60.0
 FINAL_TIMEOUT = 3600.0
 """Seconds for which a lost node is still told that the attempt has ended. Its collectives usually time out sooner."""
 RETURN_CHECK_INTERVAL = 5.0
-"""Seconds between checks for the return of such a node."""
+"""Seconds between checks for the return of such a node, and between its own looks for the notice."""
 
 
 class RankFailureNotifier:
@@ -96,6 +97,18 @@ class RankFailureNotifier:
             self._notify_trainers(job, token, message.rank)
         return Ack()
 
+    async def look_for_end(self, job: LocalJob) -> None:
+        """Fetch the notice that `baftd run` has ended the attempt elsewhere, in case this node could not be reached."""
+        context, now = self._context, self._context.clock()
+        if now < job.end.looked_for_at + RETURN_CHECK_INTERVAL:
+            return
+        job.end.looked_for_at = now
+        notice = await read_notice(context, job.name, SpreadDeath)
+        if notice is not None and read_token(notice.token) == job.token and notice.node != context.node:
+            death = RankDied(node=notice.node, job=job.name, token=notice.token, rank=notice.rank)
+            death.failed = death.final = True
+            await self.on_remote_death(job, death)
+
     def request_flush(self, job: LocalJob) -> None:
         """Make the local trainers finish their copies, because a rank on some node received a termination notice.
 
@@ -132,11 +145,13 @@ class RankFailureNotifier:
         """Repeat a notice until all other nodes have it.
 
         A node's daemon may be restarting while its ranks hang in a collective with a half-finished copy. A final notice
-        is also kept for the nodes that are lost, because the restart may need one that returns.
+        is also kept for the nodes that are lost, because the restart may need one that returns. If a running node
+        does not get it, it is also left with the coordinator. See `look_for_end`.
         """
         context = self._context
         began = context.clock()
         logged = False
+        is_left = False
         while _is_current(job, request):
             try:
                 left = await ask_any_delegate(context, request, SpreadReply)
@@ -145,6 +160,8 @@ class RankFailureNotifier:
                     job.log.warning("death_not_said_on", rank=request.rank, why=error.message)
                     logged = True
                 left = SpreadReply(unresponsive=True)
+            if left.unresponsive and request.final and not is_left:
+                is_left = await leave_notice(context, job.name, request)
             elapsed = context.clock() - began
             if left.unresponsive and elapsed < BROADCAST_TIMEOUT:
                 await asyncio.sleep(RETRY_DELAY)

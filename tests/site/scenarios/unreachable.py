@@ -118,6 +118,8 @@ def participants_are_known_again_after_redis_is_emptied(site, _):
     lose_with_newest_commit(site, site.members[-1])
     resume_within(site, 1)
     site.impair.end()
+    for node in site.nodes:  # The site reads every node's disk back.
+        (node.settings.durable_dir / JOB).mkdir(parents=True, exist_ok=True)
 
 
 @each({"blocked": {}}, nodes=[3], nnodes=(3, 3), **LAGGING)
@@ -283,7 +285,7 @@ def outage_between_all_daemons_leaves_no_node_evicted(site, _):
     attempt = site.attempt
     site.wait_until(lambda: site.attempt >= attempt + 6, "five failed attempts")
     site.impair.end()
-    recover(site, within=180)
+    site.wait_for_resume(within=180)
     assert not site.roster.evicted, site.roster.evicted
 
 
