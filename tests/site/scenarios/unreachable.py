@@ -298,3 +298,17 @@ def short_outage_evicts_no_member(site, _):
     site.impair.end()
     recover(site, within=60)
     expect_out(site)
+
+
+@each({f"{how} {role}": {} for how in IMPAIRMENTS for role in ("leader", "follower")}, **SIZES["3"], **LAGGING)
+def unreachable_replica_holder_does_not_block_a_restore(site, how, role):
+    """Its neighbor is lost, so the spare needs the replicas that it holds, or else the durable step."""
+    start(site, spares=2)
+    site.members[0].save()
+    site.wait_for_commit("peer")
+    victim = leader(site) if role == "leader" else followers(site)[-1]
+    IMPAIRMENTS[how](site, victim)
+    site.lose(site.members[site.members.index(victim) - 1])
+    resume_within(site, 3, within=400)
+    assert blamed(site) | {*site.roster.evicted, *site.roster.set_aside} <= {victim.name}
+    site.impair.end()

@@ -152,10 +152,11 @@ def train_arrays(job: str) -> None:
 
     rank, weights = int(os.environ["RANK"]), np.zeros(WIDTH)
     with attach_arrays(job, {"w": weights}) as ckpt:
-        for batch in batches(ckpt.resume(), rank):
+        first = ckpt.resume()
+        for step, batch in enumerate(batches(first, rank), first + 1):
             weights += batch.sum(axis=0)
             ckpt.step()
-            if ckpt.steps == HOLD_STEP // 2:
+            if step == HOLD_STEP // 2:
                 ckpt.save(durable=False)
     record_result(rank, [weights])
 
