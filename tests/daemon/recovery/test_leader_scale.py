@@ -66,9 +66,9 @@ class Gathering:
                 await asyncio.sleep(restore_seconds)
                 rendezvous.mark_ready(ATTEMPT, self._context.clock())
 
-        coordinator = SimpleNamespace(is_multi_node=True)
+        coordinator = SimpleNamespace(is_multi_node=True, health=lambda: SimpleNamespace(reachable=False))
         context: Any = SimpleNamespace(
-            clock=self.loop.time, coordinator=coordinator, tasks=SimpleNamespace(start=start)
+            clock=self.loop.time, coordinator=coordinator, tasks=SimpleNamespace(start=start), node="n0", leaders={}
         )
         self._leader = Leader(context, None, open_job)  # type: ignore[arg-type]
 

@@ -98,8 +98,11 @@ def test_a_node_whose_lease_ends_is_not_waited_for() -> None:
     async def history(job: str) -> History:
         return History()
 
-    coordinator, log = SimpleNamespace(nodes=nodes, history=history), get_logger("daemon")
-    parts = {"node": "node-a", "ask": ask, "coordinator": coordinator, "log": log}
+    async def view(job: str) -> SimpleNamespace:
+        return SimpleNamespace(token=None)
+
+    coordinator, log = SimpleNamespace(nodes=nodes, history=history, view=view), get_logger("daemon")
+    parts = {"node": "node-a", "ask": ask, "coordinator": coordinator, "log": log, "roster": lambda job: None}
     clock, settings = time.monotonic, SimpleNamespace(node_lease=10.0)
     context = cast(DaemonContext, SimpleNamespace(**parts, clock=clock, settings=settings))
     found = asyncio.run(asyncio.wait_for(Restorer(context).survey(JOB), 20))
