@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from baftd.checkpoint.model._account import END, Exit
-from baftd.checkpoint.model._incident import CANCELED_STATUS, Action, Evidence, Incident, Request
+from baftd.checkpoint.model._incident import CANCELED_STATUS, STALLING, Action, Evidence, Incident, Request
 from baftd.checkpoint.model._roster import SAVING, Eviction, Roster, RunReport
 from baftd.coordination._roster_cache import identify_launch, plan_cache
 from baftd.coordination._roster_notifiers import name_notifiers
@@ -448,7 +448,9 @@ class _Turn:
         for node in action.evict:
             if node not in roster.evicted:
                 self._evict(node, incident)
-            roster.evicted[node].is_unreachable |= incident.kind == "unreachable"
+            if incident.kind == "unreachable":
+                roster.evicted[node].is_unreachable = True
+                roster.evicted[node].is_stalling = incident.signature == STALLING
         keeps_culprit = not self._members.isdisjoint(incident.repeated) and not (action.evict or incident.is_shared)
         has_no_spare = 1 < len(roster.usable()) <= roster.sizes[0]
         if action.set_aside:

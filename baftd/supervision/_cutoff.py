@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from baftd.checkpoint.model._incident import ISOLATED, STALLING
 from baftd.supervision._text import name_nodes
 
 MIN_STALL = 3.0
@@ -33,13 +34,13 @@ class Fault:
     """The nodes without which the others would reach each other.
 
     Attributes:
-        is_isolated: See `Cutoff.is_isolated`.
+        symptom: See `Cutoff.symptom`.
         successor: A member that reaches both ends. If it leads, the attempt may succeed with all its nodes.
     """
 
     nodes: tuple[str, ...]
     reason: str
-    is_isolated: bool = False
+    symptom: str = ""
     successor: str = ""
 
 
@@ -56,7 +57,7 @@ def locate_fault(
     no_contact = f"node {observer} cannot reach {name_nodes(targets)}"
     answers = {node: testimony for node, testimony in witnesses.items() if testimony is not None}
     if not answers and (witnesses or len(targets) > 1):
-        return Fault((observer,), f"node {observer} cannot reach any other node", is_isolated=True)
+        return Fault((observer,), f"node {observer} cannot reach any other node", ISOLATED)
 
     stalls = {node: seconds for testimony in answers.values() for node, seconds in testimony.stalls.items()}
     if answers and (unreached := tuple(node for node in targets if node not in stalls)):
@@ -64,7 +65,7 @@ def locate_fault(
     if answers and observer not in stalls:
         return Fault((observer,), f"the other nodes cannot reach node {observer}")
     if stalls and max(stalls.values()) >= MIN_STALL:
-        return _stalling(max(stalls, key=stalls.__getitem__))
+        return stalling_fault(max(stalls, key=stalls.__getitem__))
 
     # Only these links are broken. Whichever end observes that must name the same node, so that the finding recurs.
     if len(targets) > 1:
@@ -85,13 +86,14 @@ def locate_fetch_fault(fetcher: str, source: str, by_fetcher: Testimony | None, 
     if by_leader is None or source not in by_leader.stalls:
         return Fault((source,), reason)
     if by_leader.stalls[source] >= MIN_STALL:
-        return _stalling(source)
+        return stalling_fault(source)
     if by_fetcher is None or source not in by_fetcher.stalls:
         return Fault((fetcher,), reason)
     if by_leader.stalls.get(fetcher, 0.0) >= MIN_STALL:
-        return _stalling(fetcher)
+        return stalling_fault(fetcher)
     return Fault((source,), reason)  # Only the port for shards is blocked.
 
 
-def _stalling(node: str) -> Fault:
-    return Fault((node,), f"the daemon of node {node} keeps stalling")
+def stalling_fault(node: str) -> Fault:
+    """Return the fault of a daemon that is stopped again and again."""
+    return Fault((node,), f"the daemon of node {node} keeps stalling", STALLING)

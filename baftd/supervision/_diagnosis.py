@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._incident import (
     ALL_RANKS,
+    ISOLATED,
     MAX_SUSPECTS,
     BadState,
     Evidence,
@@ -38,8 +39,6 @@ MAX_REASON_LENGTH = 2000
 NO_NODE_RANK = -1
 WORK = "work"
 """The signature of the incident for a job that works, but makes no steps."""
-ISOLATED = "isolated"
-"""That for a node that reaches no other. If the next node finds the same, the whole network is probably down."""
 _NOT_REPEATED = ". If that has interrupted work between two steps, such as an export, the restart may not repeat it"
 
 
@@ -217,9 +216,9 @@ class _Case:
         findings = Counter(report.cutoff for report in self._evidence.values() if report.cutoff is not None)
         if not findings:
             return None
-        cutoff = max(findings, key=lambda finding: (findings[finding], not finding.is_isolated))
+        cutoff = max(findings, key=lambda finding: (findings[finding], finding.symptom != ISOLATED))
         reason = f"the job could not resume: {cutoff.reason}"
-        return self._incident("unreachable", reason, cutoff.nodes, signature=ISOLATED if cutoff.is_isolated else "")
+        return self._incident("unreachable", reason, cutoff.nodes, signature=cutoff.symptom)
 
     def _diverged(self) -> Incident | None:
         """Only an unattended run ends an attempt for a divergence."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from baftd.checkpoint.model._incident import Cutoff
+from baftd.checkpoint.model._incident import ISOLATED, Cutoff
 from baftd.checkpoint.model._participants import Participants
 from baftd.coordination._roster import drain
 from baftd.launch._evidence import EvidenceCollector
@@ -108,7 +108,7 @@ def test_a_restore_stops_waiting_for_a_drained_node_that_is_unreachable():
 
 def test_an_isolated_node_is_readmitted_if_the_others_are_isolated_too():
     run = Run("abs", 2)
-    assert [cut_off(run, node, is_isolated=True) for node in "bbaa"] == ["ab", "as", "as", "as"]
+    assert [cut_off(run, node, symptom=ISOLATED) for node in "bbaa"] == ["ab", "as", "as", "as"]
     assert not run.roster.evicted
 
 

@@ -14,6 +14,10 @@ KINDS = (
 MAX_SUSPECTS = 128
 ALL_RANKS = -1
 """Stands for the rank in an `Incident.place` if none is singled out."""
+ISOLATED = "isolated"
+"""The `Cutoff.symptom` of a node that reaches no other, as all nodes would find in an outage of the network."""
+STALLING = "stalling"
+"""That of a daemon that is stopped again and again."""
 CANCELED_STATUS = 125
 """The exit status of `baftd run` after `baftd cancel`. It is the number of ECANCELED."""
 
@@ -68,8 +72,8 @@ class Cutoff(Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str
     nodes: tuple[str, ...] = ()
     """The nodes without which the others would reach each other. They need not be members."""
-    is_isolated: bool = False
-    """Whether the finding is a node's own that it reaches no other, as all nodes would find in a general outage."""
+    symptom: str = ""
+    """`ISOLATED`, `STALLING` or "". If it appears on different nodes in turn, they are probably not the cause."""
 
 
 class RankEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):

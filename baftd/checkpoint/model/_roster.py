@@ -105,6 +105,8 @@ class Eviction(Struct, kw_only=True):
     """Whether the job no longer needs the shards in its memory."""
     is_unreachable: bool = False
     """Whether a restore treats the node as lost if it does not answer, although its lease is alive."""
+    is_stalling: bool = False
+    """Whether a restore also prefers an older step to its shards, which would take many times as long to fetch."""
 
 
 class Unavailability(Struct, frozen=True):

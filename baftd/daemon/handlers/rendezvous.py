@@ -26,6 +26,7 @@ from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, Fenced, TryAgain, Unreachable, UsageError
+from baftd.supervision._cutoff import stalling_fault
 from baftd.wire._cluster_timing import admission_seconds
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages import (
@@ -63,6 +64,8 @@ class _LocalAttempt:
     """Whether a leader has reported that all ranks have arrived."""
     error: BaftError | None = None
     """The error that stops this node's ranks, if any."""
+    cutoff: Cutoff | None = None
+    """Its cause, if that is this daemon's own stalling."""
     unanswered_since: tuple[str, float] | None = None
     """The leader that has not answered the latest reports, and when the first of them failed."""
     passed_lead: bool = False
@@ -116,6 +119,7 @@ class RendezvousClient:
                 members = job.clients.of_attempt(job.name, attempt.attempt_id)
                 if attempt.error is None and not any(client.alive for client in members):
                     return  # all ranks exited before asking to resume
+                self._yield_to_spare(job, attempt)
                 try:
                     phase = await self._report_to_leader(job, attempt, members)
                 except (Unreachable, TryAgain) as error:
@@ -179,6 +183,7 @@ class RendezvousClient:
             world=members[0].world if members else 1,
             ranks=[_rank_state(client) for client in members if client.alive],
             failed=error_reply(attempt.error) if attempt.error is not None else None,
+            cutoff=attempt.cutoff,
             lost=attempt.lost,
             known=attempt.last_phase,
             complete=attempt.all_arrived,
@@ -205,6 +210,16 @@ class RendezvousClient:
         finally:
             changed.cancel()
             request.cancel()
+
+    def _yield_to_spare(self, job: LocalJob, attempt: _LocalAttempt) -> None:
+        """Fail the attempt if this daemon keeps stalling and a spare is waiting. A restore would crawl."""
+        if attempt.error is not None or not attempt.stalls.is_chronic:
+            return
+        roster = self._context.roster(job.name)
+        if roster is not None and len(roster.usable()) > len(roster.members):
+            finder = FaultFinder(self._context, job.name, attempt.attempt_id)
+            attempt.cutoff = finder.record(stalling_fault(self._context.node))
+            attempt.error = cutoff_error(job.name, attempt.cutoff)
 
     async def _find_cutoff(self, job: LocalJob, attempt: _LocalAttempt) -> Cutoff | None:
         """Return why the attempt must fail, if a leader that is running has not answered for too long."""

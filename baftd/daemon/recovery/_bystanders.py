@@ -46,3 +46,11 @@ def find_replaced(context: DaemonContext, job: str) -> set[str]:
     if roster is None:
         return set()
     return {node for node, eviction in roster.evicted.items() if eviction.is_unreachable}
+
+
+def find_stalling(context: DaemonContext, job: str) -> set[str]:
+    """Return those of `find_replaced` that may answer, but send their shards only between two stalls."""
+    roster = context.roster(job)
+    if roster is None:
+        return set()
+    return {node for node, eviction in roster.evicted.items() if eviction.is_stalling}

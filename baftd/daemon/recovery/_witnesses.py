@@ -51,9 +51,7 @@ class FaultFinder:
     def record(self, fault: Fault) -> Cutoff:
         """Return the finding that `baftd run` gets."""
         self._context.log.warning("nodes_cut_off", job=self._job, nodes=list(fault.nodes), why=fault.reason)
-        return Cutoff(
-            attempt_id=self._attempt_id, reason=fault.reason, nodes=fault.nodes, is_isolated=fault.is_isolated
-        )
+        return Cutoff(attempt_id=self._attempt_id, reason=fault.reason, nodes=fault.nodes, symptom=fault.symptom)
 
     async def pass_lead(self, leader: str, fault: Fault) -> bool:
         """Let a member lead that reaches both ends. Return False if there is none."""

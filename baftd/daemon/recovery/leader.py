@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from math import inf
+from typing import Any
 
 from baftd.checkpoint.model._incident import Cutoff
 from baftd.daemon.job._restore_spec import RestoreSpec
@@ -71,7 +72,8 @@ class RendezvousLeader:
         self._restorer = restorer
         self._open_job = open_job
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._restoring: set[str] = set()
+        self._restoring: dict[str, tuple[str, asyncio.Task[Any] | None]] = {}
+        """Job -> the attempt that is being restored, and the task that does so."""
         self._changed: dict[str, asyncio.Event] = {}
         """Job -> event that is set, and then replaced, when one of its attempts has passed a milestone."""
         self._predecessor_cache: dict[str, tuple[float, Predecessor | None]] = {}
@@ -85,7 +87,9 @@ class RendezvousLeader:
         rendezvous, clock = job.rendezvous, self._context.clock
         before = rendezvous.milestone(message.incarnation)
         if message.failed is not None:
-            rendezvous.fail(message.incarnation, reply_error(message.failed))
+            rendezvous.fail(message.incarnation, reply_error(message.failed), message.cutoff)
+            if message.cutoff is not None:
+                self._cancel_restore(job, message.incarnation)
         else:
             try:
                 rendezvous.report_ranks(
@@ -224,7 +228,7 @@ class RendezvousLeader:
         if job.name in self._restoring:  # another attempt is being restored; this one is next
             job.rendezvous.retry(spec.attempt_id)
             return
-        self._restoring.add(job.name)
+        self._restoring[job.name] = spec.attempt_id, asyncio.current_task()
         try:
             try:
                 await self._restore_with_retries(job, spec)
@@ -236,8 +240,14 @@ class RendezvousLeader:
             job.rendezvous.fail(spec.attempt_id, BaftError(f"the daemon failed to restore: {error!r}"))
             raise
         finally:
-            self._restoring.discard(job.name)
+            del self._restoring[job.name]
             self._wake(job)
+
+    def _cancel_restore(self, job: LocalJob, attempt_id: str) -> None:
+        """Stop waiting for a node that keeps stalling, so that the next attempt gets the restore lease."""
+        restored_id, task = self._restoring.get(job.name, ("", None))
+        if restored_id == attempt_id and task is not None:
+            task.cancel()
 
     def _fail_restore(self, job: LocalJob, spec: RestoreSpec, error: BaftError, cutoff: Cutoff | None = None) -> None:
         job.log.error("restore_failed", why=str(error), code=error.code)

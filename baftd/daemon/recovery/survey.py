@@ -15,9 +15,9 @@ from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, StoredShard, TierName
 from baftd.checkpoint.recovery._unread import find_unread, next_to_read
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
-from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.checkpoint.recovery.planner import format_ranks, newest_restorable
 from baftd.daemon.job._liveness import judge_attempt
-from baftd.daemon.recovery._bystanders import find_bystanders, find_replaced
+from baftd.daemon.recovery._bystanders import find_bystanders, find_replaced, find_stalling
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
 from baftd.daemon.runtime._progress import DIGESTS, LOADS
 from baftd.daemon.runtime.context import DaemonContext
@@ -56,7 +56,7 @@ class JobSurvey:
     silent: frozenset[str] = frozenset()
     """The `unreachable` nodes that have not even answered with an error."""
     replaced: frozenset[str] = frozenset()
-    """The nodes that did not answer, and count as lost because `baftd run` has replaced them."""
+    """The nodes that did not answer or keep stalling, and count as lost because `baftd run` has replaced them."""
 
     @property
     def durable_problems(self) -> list[str]:
@@ -252,6 +252,12 @@ class Surveyor:
         if survey.inventories:
             joined = await self._context.coordinator.join(name, self._merged_history(survey.inventories, epochs))
             survey = replace(survey, coordinator_store=joined.view.store)
+        if stalling := find_stalling(self._context, name).intersection(replaced, survey.holdings):
+            rest = await self.read_up_to(
+                name, survey.without_memory_of(stalling), None, waits_for_store=waits_for_store
+            )
+            if newest_restorable(await self._context.coordinator.history(name), rest.inventories) is not None:
+                return replace(rest, replaced=rest.replaced | stalling)
         return await self.read_up_to(name, survey, None, waits_for_store=waits_for_store)
 
     async def _expected_step(self, name: str) -> int:

@@ -309,6 +309,6 @@ def unreachable_replica_holder_does_not_block_a_restore(site, how, role):
     victim = leader(site) if role == "leader" else followers(site)[-1]
     IMPAIRMENTS[how](site, victim)
     site.lose(site.members[site.members.index(victim) - 1])
-    resume_within(site, 3, within=400)
+    resume_within(site, 3)
     assert blamed(site) | {*site.roster.evicted, *site.roster.set_aside} <= {victim.name}
     site.impair.end()

@@ -45,6 +45,8 @@ class RendezvousRequest(NodeMessage, tag="start_news"):
     ranks: list[RankPresence] = []
     failed: ErrorReply | None = None
     """The error that stops this node's ranks, which fails the attempt."""
+    cutoff: Cutoff | None = None
+    """Set with `failed` if this node's daemon keeps stalling."""
     lost: bool = False
     """The ranks received "ready", but the shards to resume from are not on this node."""
     known: Literal["", "waiting", "ready", "trains", "failed"] = ""
