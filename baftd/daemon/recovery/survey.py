@@ -253,9 +253,8 @@ class Surveyor:
             joined = await self._context.coordinator.join(name, self._merged_history(survey.inventories, epochs))
             survey = replace(survey, coordinator_store=joined.view.store)
         if stalling := find_stalling(self._context, name).intersection(replaced, survey.holdings):
-            rest = await self.read_up_to(
-                name, survey.without_memory_of(stalling), None, waits_for_store=waits_for_store
-            )
+            rest = survey.without_memory_of(stalling)
+            rest = await self.read_up_to(name, rest, None, waits_for_store=waits_for_store)
             if newest_restorable(await self._context.coordinator.history(name), rest.inventories) is not None:
                 return replace(rest, replaced=rest.replaced | stalling)
         return await self.read_up_to(name, survey, None, waits_for_store=waits_for_store)
