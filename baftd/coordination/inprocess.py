@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, cast
 from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, WriteManifest
 from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model._node_view import NodeView
+from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import FencingToken, check_job_name, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
@@ -128,6 +129,23 @@ class InProcessCoordinator:
     async def lead(self, job: str, *, unreachable: str = "") -> str:
         """Return this node's name."""
         return self._node
+
+    async def pass_lead(self, job: str, leader: str, successor: str) -> None:
+        """Do nothing, since there is no other node."""
+
+    async def add_participants(self, job: str, nodes: Sequence[str]) -> None:
+        """Do nothing, since there is no other node."""
+
+    async def participants(self, job: str) -> Participants:
+        """Return a list that rules out no node."""
+        return Participants()
+
+    async def leave_notice(self, job: str, kind: str, text: str) -> None:
+        """Do nothing, since there is no other node."""
+
+    async def read_notice(self, job: str, kind: str) -> str:
+        """Return "", since there is no other node."""
+        return ""
 
     async def jobs(self) -> Sequence[str]:
         """Return the jobs that have a history here."""

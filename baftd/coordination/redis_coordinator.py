@@ -31,6 +31,7 @@ from baftd.checkpoint.commit.events import (
     plan_digest,
 )
 from baftd.checkpoint.model._node_view import NodeView
+from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint, is_job_name
 from baftd.checkpoint.model.membership import NodeInfo, describe_settings_mismatch
@@ -216,10 +217,34 @@ class RedisCoordinator:
         if leader == name:
             return str(leader)
         if leader != unreachable:
-            lease = (await self.nodes(sure=True)).get(leader)
-            if lease is not None and lease.alive:
-                return str(leader)
+            for sure in (False, True):  # Certainty can take seconds, and only a replacement needs it.
+                lease = (await self.nodes(sure=sure)).get(leader)
+                if lease is not None and lease.alive:
+                    return str(leader)
         return str((await self._call(job, "lead", node=name, instead=leader)).decode())
+
+    async def pass_lead(self, job: str, leader: str, successor: str) -> None:
+        """See `Coordinator.pass_lead`."""
+        await self._call(job, "lead", node=successor, instead=leader)
+
+    async def add_participants(self, job: str, nodes: Sequence[str]) -> None:
+        """See `Coordinator.add_participants`."""
+        await self._call(job, "add_participants", nodes=list(nodes))
+
+    async def participants(self, job: str) -> Participants:
+        """See `Coordinator.participants`."""
+        complete_from, fields = await self._call(job, "participants")
+        last_epochs = {node.decode(): int(epoch) for node, epoch in zip(fields[::2], fields[1::2], strict=True)}
+        return Participants(last_epochs, complete_from or None)
+
+    async def leave_notice(self, job: str, kind: str, text: str) -> None:
+        """See `Coordinator.leave_notice`."""
+        await self._call(job, "leave_notice", kind=kind, text=text)
+
+    async def read_notice(self, job: str, kind: str) -> str:
+        """See `Coordinator.read_notice`."""
+        text = await self._call(job, "read_notice", kind=kind)
+        return str(text.decode()) if text else ""
 
     async def jobs(self) -> Sequence[str]:
         """See `Coordinator.jobs`."""

@@ -27,7 +27,7 @@ _MOVED = b"moved "
 @cache
 def _script() -> Script:
     """Return the Lua script that makes a job's decisions."""
-    return Script.read("clock", "state", "cadence", "store", "memory", "copies", "durable", "commands")
+    return Script.read("clock", "state", "cadence", "store", "memory", "copies", "durable", "participants", "commands")
 
 
 @dataclass(frozen=True)

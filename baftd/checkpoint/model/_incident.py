@@ -9,11 +9,15 @@ from msgspec import Struct, field
 
 KINDS = (
     "hang", "hardware", "unhealthy", "error", "shared_error", "lost", "diverged", "not_resumed", "not_resumable",
-    "refused", "unknown",
+    "refused", "unreachable", "unknown",
 )  # fmt: skip
 MAX_SUSPECTS = 128
 ALL_RANKS = -1
 """Stands for the rank in an `Incident.place` if none is singled out."""
+ISOLATED = "isolated"
+"""The `Cutoff.symptom` of a node that reaches no other, as all nodes would find in an outage of the network."""
+STALLING = "stalling"
+"""That of a daemon that is stopped again and again."""
 CANCELED_STATUS = 125
 """The exit status of `baftd run` after `baftd cancel`. It is the number of ECANCELED."""
 
@@ -59,6 +63,17 @@ class Refusal(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether another node might not have it."""
     is_of_new_job: bool = False
     """Whether the job is known to be in its first steps."""
+
+
+class Cutoff(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A daemon's finding that an attempt cannot resume because running daemons do not reach each other."""
+
+    attempt_id: str
+    reason: str
+    nodes: tuple[str, ...] = ()
+    """The nodes without which the others would reach each other. They need not be members."""
+    symptom: str = ""
+    """`ISOLATED`, `STALLING` or "". If it appears on different nodes in turn, they are probably not the cause."""
 
 
 class RankEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -150,6 +165,7 @@ class Evidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_sweep: bool = False
     """Whether the command has finished another job than that of `bad_state`."""
     refusal: Refusal | None = None
+    cutoff: Cutoff | None = None
 
 
 class Incident(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -335,6 +335,23 @@ function command.rank_zero()
   return part and node_of(part)
 end
 
+function command.add_participants()
+  list_participants(args.nodes)
+end
+
+function command.participants()
+  return { listed_from() or 0, call('HGETALL', key('participants')) }
+end
+
+function command.leave_notice()
+  call('HSET', key('notices'), args.kind, args.text)
+  call('EXPIRE', key('notices'), 3600)
+end
+
+function command.read_notice()
+  return call('HGET', key('notices'), args.kind)
+end
+
 -- The first node to ask leads the job's attempts. `instead` names a lost leader to replace.
 function command.lead()
   local name = key('lead')
@@ -366,7 +383,7 @@ if ARGV[1] == 'forget' then
   drop_open_steps()
   for _, name in ipairs({
     'state', 'history', 'nodes', 'seats', 'ranks', 'standings', 'steps', 'committed', 'loaded', 'brought', 'copied',
-    'written:' .. (state.pending or ''), 'finishing', 'proposals', 'news', 'lead',
+    'written:' .. (state.pending or ''), 'finishing', 'proposals', 'news', 'lead', 'participants', 'notices',
   }) do
     call('UNLINK', key(name))
   end

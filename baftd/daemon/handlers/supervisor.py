@@ -91,6 +91,8 @@ class SupervisorHandler:
         """Report the failures of an attempt on other nodes."""
         if (attempt := self._current_attempt(message.job, message.epoch)) is None:
             return _superseded(self._jobs.get(message.job), message.epoch)
+        if self._context.coordinator.is_multi_node and self._context.roster(message.job) is None:
+            self._context.tasks.start(self._notifier.look_for_end(attempt[0]), f"end of {message.job}")
         return await self._failures(*attempt, message.max_downtime)
 
     def _current_attempt(self, name: str, epoch: int) -> tuple[LocalJob, FencingToken] | None:
@@ -107,6 +109,7 @@ class SupervisorHandler:
         context.incidents.post(message)
         bad_state = await self._bad_state(name, message.epoch, may_wait=message.has_exited)
         reply = IncidentSyncReply(node=context.node, bad_state=bad_state, request=self._request(message))
+        reply.cutoff = context.incidents.cutoff(name)
         if context.coordinator.is_multi_node and message.inquiry is not None and message.evidence is not None:
             query = EvidenceQuery(message.epoch, message.evidence, message.inquiry)
             with contextlib.suppress(Unreachable):  # `baftd run` then has only its own evidence.

@@ -50,6 +50,8 @@ class BadShard(Struct, frozen=True, kw_only=True):
     """The shard is unavailable, and not known to be corrupt."""
     remaining_seconds: float = 0.0
     """If set, its transfer was stopped only because it would have taken this much longer."""
+    unreachable: str = ""
+    """The node that could not be reached, if that is the cause. With parity, it can be any node of the group."""
 
 
 class LoadShardsReply(Message, tag="bring_reply"):
