@@ -8,7 +8,7 @@ from msgspec import to_builtins
 
 from baftd.checkpoint.model._account import END, Account, Entry
 from baftd.display import format_age, pluralize
-from baftd.supervision._account import public_entry
+from baftd.supervision._account import public_entry, sum_entries
 
 
 class Row(NamedTuple):
@@ -38,7 +38,16 @@ def public_account(account: Account | None) -> dict[str, Any] | None:
     """Return an account as JSON output has it."""
     if account is None:
         return None
-    return {"entries": [public_entry(one) for one in account.entries], "totals": to_builtins(account.totals)}
+    return {
+        "entries": [public_entry(entry) for entry in account.entries],
+        "totals": to_builtins(account.totals),
+        "earlier": [public_entry(entry) for entry in account.earlier],
+    }
+
+
+def all_entries(account: Account | None) -> list[Entry]:
+    """Return the entries of the newest run and of the earlier ones, oldest first."""
+    return [*account.earlier, *account.entries] if account is not None else []
 
 
 def describe_entry(entry: Entry) -> Row:
@@ -53,7 +62,7 @@ def describe_entry(entry: Entry) -> Row:
 
 def format_totals(account: Account) -> str:
     """Format the count and the cost of each cause, the most expensive first."""
-    totals = sorted(account.totals.items(), key=lambda item: -item[1].seconds_lost)
+    totals = sorted(sum_entries(account.earlier, account.totals).items(), key=lambda item: -item[1].seconds_lost)
     costs = {kind: _format_cost(one.steps_lost or None, one.seconds_lost or None) for kind, one in totals}
     return ", ".join(f"{kind} {one.count}" + (costs[kind] and f" (cost {costs[kind]})") for kind, one in totals)
 

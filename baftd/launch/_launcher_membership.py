@@ -49,7 +49,7 @@ class LauncherMembership(Membership):
     ) -> None:
         self._settings, self._record, self._link, self._signals, self._report = settings, record, link, signals, report
         self._is_warm, self._notify = is_warm, notify
-        self._history, self._account = History(), Account()
+        self._history, self._account = History(), Account(started_at=time.time())
         self._launch_id = self._run_id = secrets.token_hex(16)
         self._cancellation: Request | None = None
         self._incident: Incident | None = None

@@ -122,6 +122,41 @@ def on_progress(account: Account, progress: Progress | None) -> None:
         _close(account, progress.first_at - (progress.first_step - progress.resumed) * account.step_seconds)
 
 
+def carry_over(previous: Account | None, account: Account, resumed: Progress | None) -> Account:
+    """Return the account of a run without a roster, with the entries of the job's earlier runs.
+
+    Args:
+        previous: The account that it replaces, which can be of the same run, and of any of its nodes.
+        account: What the run has reported.
+        resumed: From where its first attempt has resumed, if it has. That tells what the last incident has cost.
+    """
+    if previous is None:
+        return account
+    earlier, step_seconds = previous.earlier, previous.earlier_step_seconds
+    is_earlier_run = all(entry.at < account.started_at for entry in previous.entries)
+    has_trouble = any(entry.kind != END or entry.outcome == "failed" for entry in previous.entries)
+    if is_earlier_run and has_trouble:
+        earlier, step_seconds = [*earlier, *previous.entries], previous.step_seconds
+    own_times = {entry.at for entry in account.entries}
+    entries = [*{entry.at: replace(entry) for entry in earlier if entry.at not in own_times}.values()][-MAX_ENTRIES:]
+    on_progress(
+        Account(entries=entries, totals=sum_entries(entries), progress=resumed, step_seconds=step_seconds), resumed
+    )
+    return replace(account, earlier=entries, earlier_step_seconds=step_seconds)
+
+
+def sum_entries(entries: Iterable[Entry], totals: Mapping[str, Total] | None = None) -> dict[str, Total]:
+    """Return the totals of the entries by kind, added to `totals`."""
+    sums = {kind: replace(total) for kind, total in (totals or {}).items()}
+    for entry in entries:
+        if entry.kind != END:
+            total = sums.setdefault(entry.kind, Total())
+            total.count += 1
+            total.steps_lost += entry.steps_lost or 0
+            total.seconds_lost += entry.seconds_lost or 0.0
+    return sums
+
+
 def _close(account: Account, until: float) -> None:
     for entry in account.entries:
         if entry.kind != END and entry.seconds_lost is None:

@@ -8,7 +8,7 @@ from baftd import __version__
 from baftd.checkpoint.sharding.layout import LayoutBuilder, RankPosition
 from baftd.checkpoint.sharding.ranges import full_box
 from baftd.wire.messages import ClientStatus, JobStatus, LayoutReply, PacingStatus, RankLayout, RankPacing, StatusReply
-from baftd.wire.messages.progress import JobProgress
+from baftd.wire.messages.progress import JobProgress, JobSummary, TierCheckpoint
 
 MIB = 1 << 20
 
@@ -19,6 +19,13 @@ FOUR_STAGES = {
     "tensors": [{"name": "w.{i}", "each": {"i": 4}, "along": {"i": "pp"}, "shape": [1 << 20], "dtype": "F32"}],
 }
 """4 MiB on each of four stages."""
+
+
+def summary_of(committed: dict[Any, int]) -> JobSummary:
+    """Return the summary of a job that has these steps in its tiers."""
+    checkpoints = {tier: TierCheckpoint(step) for tier, step in committed.items()}
+    return JobSummary(resume_step=max(committed.values(), default=None), checkpoints=checkpoints)
+
 
 STATUS = StatusReply(
     node="node-a",
@@ -47,7 +54,7 @@ STATUS = StatusReply(
             slot_bytes=12 << 20,
         )
     ],
-    progress={"gpt": JobProgress(state="training", step=12, step_age=0.0)},
+    progress={"gpt": JobProgress(state="training", step=12, step_age=0.0, summary=summary_of({"memory": 12, "durable": 10}))},
 )
 
 

@@ -61,6 +61,11 @@ class Account(Struct, kw_only=True):
     progress: Progress | None = None
     step_seconds: float = 0.0
     """How far the job had come at the newest entry, and the mean duration of its steps."""
+    started_at: float = 0.0
+    """When the run began. Only the account of a run without a roster has this and the following fields."""
+    earlier: list[Entry] = []
+    """The latest entries of the job's earlier runs, which the daemon adds. `totals` leaves them out."""
+    earlier_step_seconds: float = 0.0
 
 
 class Exit(Struct, frozen=True, kw_only=True, omit_defaults=True):

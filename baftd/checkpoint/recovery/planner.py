@@ -29,6 +29,7 @@ __all__ = [
     "RestorePlan",
     "format_ranks",
     "has_newest_commit",
+    "is_skipped_as_diverged",
     "newest_restorable",
     "plan_restore",
     "recovery_points",
@@ -358,6 +359,11 @@ def _collect(history: History, inventories: Sequence[ShardInventory]) -> dict[Ch
     return candidates
 
 
+def is_skipped_as_diverged(history: History, checkpoint: CheckpointId) -> bool:
+    """Return True if a restore takes the checkpoint only on request, because it has diverged."""
+    return history.divergence(checkpoint) is not None and not _was_chosen(history, checkpoint)
+
+
 def _was_chosen(history: History, diverged: CheckpointId) -> bool:
     """Return True if an operator has made an epoch resume from a diverged checkpoint.
 
@@ -383,9 +389,8 @@ def _select_sources(
         return f"quarantined: {reason}"
     if history.is_abandoned(checkpoint) and not explicit:
         return "abandoned: training resumed from an earlier step"
-    divergence = history.divergence(checkpoint)
-    if divergence and not explicit and not _was_chosen(history, checkpoint):
-        return f"diverged: {divergence}"
+    if not explicit and is_skipped_as_diverged(history, checkpoint):
+        return f"diverged: {history.divergence(checkpoint)}"
     epoch = history.find(checkpoint.epoch)
     if epoch is None:
         return (

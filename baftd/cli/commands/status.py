@@ -1,8 +1,8 @@
 """Show the state of each job on this node, and of the daemon.
 
 For each job, the output lists its state on all nodes, its health, the time since its last step,
-the newest committed step in each tier, the snapshot interval and overhead, any problems, and its
-latest incidents. --job lists more of them, with their evidence, also after the run has ended.
+the step in each tier that a restart could use, the snapshot interval and overhead, any problems,
+and its latest incidents. --job lists more of them, with their evidence, also after the run has ended.
 Use --verbose to add counters, the planner's reasoning and a table of ranks.
 
 Exits with 5 if a job is degraded, a directory or Redis does not work on any node, or a peer is
@@ -40,10 +40,10 @@ from baftd.text import shorten
 
 if TYPE_CHECKING:
     from baftd.checkpoint.model._account import Account
-    from baftd.wire.messages import JobStatus, NodeStatus, StatusReply
+    from baftd.wire.messages import JobStatus, NodeStatus, StatusReply, Tier
     from baftd.wire.messages.progress import JobProgress, NodeRole
 
-_TIERS = ("memory", "peer", "durable")
+_TIERS: tuple[Tier, ...] = ("memory", "peer", "durable")
 _RECENT = 3600.0
 """Seconds for which a retired node is still listed."""
 _BRIEF_ENTRIES = 4
@@ -215,8 +215,9 @@ def _needs_section(reply: StatusReply, name: str, *, is_brief: bool) -> bool:
 
 def _print_other_job(reply: StatusReply, name: str, where: str, *, is_brief: bool) -> None:
     progress = reply.progress[name]
-    print_wrapped(_headline(reply, name, progress.state, progress.step, progress.world))
-    for line in (*_progress_lines(reply, name, where), *map(str, health.job_issues(reply, name))):
+    print_wrapped(_headline(reply, name, progress.state, progress.newest_step, progress.world))
+    issues = map(str, health.job_issues(reply, name))
+    for line in (*_progress_lines(reply, name, where), *_summary_lines(progress), *issues):
         print_wrapped(line, indent=2)
     _print_account(name, progress.account, is_brief=is_brief)
     print()
@@ -241,11 +242,12 @@ def _ended_notes(ended: dict[str, tuple[str, int]], others: Mapping[str, JobProg
 
 
 def _print_account(job: str, account: Account | None, *, is_brief: bool) -> None:
-    from baftd.inspection._account import describe_entry, format_totals
+    from baftd.inspection._account import all_entries, describe_entry, format_totals
 
-    if account is None or not account.entries:
+    known = all_entries(account)
+    if account is None or not known:
         return
-    entries = account.entries[-_BRIEF_ENTRIES:] if is_brief else account.entries
+    entries = known[-_BRIEF_ENTRIES:] if is_brief else known
     print_wrapped(f"incidents: {format_totals(account) or 'none'}", indent=2)
     for row in map(describe_entry, entries):
         title = f"{time.strftime('%b %d %H:%M:%S', time.localtime(row.at))}  {row.cause}"
@@ -255,7 +257,7 @@ def _print_account(job: str, account: Account | None, *, is_brief: bool) -> None
         for label, text in (*(("evidence", one) for one in row.evidence if not is_brief), ("action", row.action)):
             if text:
                 print_wrapped(f"{label}: {' '.join(text.splitlines())}", indent=6)
-    if is_brief and (entries != account.entries or any(describe_entry(one).evidence for one in entries)):
+    if is_brief and (entries != known or any(describe_entry(one).evidence for one in entries)):
         print_wrapped(f"`baftd status --job {job}` shows the evidence and any earlier incidents", indent=4)
 
 
@@ -299,10 +301,13 @@ def _print_job(job: JobStatus, reply: StatusReply, where: str, *, verbose: bool)
     has_coordinator = reply.coordinator_away is None
     progress = reply.progress.get(job.job)  # A daemon keeps the records of only so many jobs.
     state = progress.state if progress is not None else "unknown"
-    step = job.highest_step if progress is None else max([progress.step, *job.committed.values()])
+    step = job.highest_step if progress is None else progress.newest_step
     print_wrapped(_headline(reply, job.job, state, step, job.world))
-    lines = [*_progress_lines(reply, job.job, where)] if progress is not None else []
-    lines += [*_checkpoint_lines(job, step, has_coordinator=has_coordinator), _snapshot_summary(job)]
+    lines: list[str] = []
+    if progress is not None:
+        lines += [*_progress_lines(reply, job.job, where), *_summary_lines(progress)]
+        lines += _resume_lines(job, progress, has_coordinator=has_coordinator)
+    lines.append(_snapshot_summary(job))
     if job.pacing is not None:
         lines += device_lines(job.pacing)
     if versions := sorted({one.version for one in job.clients if one.state not in _EXITED} - {"", reply.version}):
@@ -374,17 +379,35 @@ def _runs_on(name: str, nodes: Sequence[str]) -> str:
     return f"job {name} runs on {join_limited(nodes, 16)}: run `baftd status` there for details"
 
 
-def _checkpoint_lines(job: JobStatus, reached: int, *, has_coordinator: bool) -> Iterator[str]:
+def _summary_lines(progress: JobProgress) -> Iterator[str]:
+    """Yield the checkpoints that a restart could use, and what restarts and diverged steps have cost."""
+    summary, reached = progress.summary, progress.newest_step
     for tier in _TIERS:
-        if tier in job.committed:
-            step = job.committed[tier]
-            behind = reached - step
-            lag = f"   {pluralize(behind, 'step')} behind" if behind > 0 else ""
-            lag += "   diverged: a restart skips it" * (tier in job.diverged)
-            yield f"{tier:<8} step {step:<{len(str(reached))}}{lag}".rstrip()
-    if job.restored is not None:
+        saved, notes = summary.checkpoints.get(tier), []
+        if saved is not None and saved.step < reached:
+            notes.append(f"{pluralize(reached - saved.step, 'step')} behind")
+        if tier in summary.diverged:
+            notes.append(f"step {summary.diverged[tier]} has diverged, so a restart skips it")
+        if saved is not None or notes:
+            step = "none" if saved is None else f"step {saved.step}"
+            yield f"{tier:<8} {step:<{len(f'step {reached}')}}   {'; '.join(notes)}".rstrip()
+    if summary.goodput is not None and (summary.restarts or summary.diverged_seconds):
+        yield f"{pluralize(summary.restarts, 'restart')}, goodput {summary.goodput:.1%}"
+
+
+def _resume_lines(job: JobStatus, progress: JobProgress, *, has_coordinator: bool) -> Iterator[str]:
+    """Yield where the job would resume, unless it trains and that is simply its newest step."""
+    summary = progress.summary
+    has_ended = progress.state not in (*health.RUNNING_STATES, "finished")
+    is_in_node_loss_line = job.node_loss is not None and job.node_loss.gone
+    if job.restored is not None and job.restored == summary.resume_step:
         yield f"resumes from step {job.restored}, which is kept until fencing epoch {job.epoch} commits a step"
-    elif not job.committed:
+    elif summary.resume_step is not None:
+        if (has_ended or summary.diverged) and not is_in_node_loss_line:
+            yield f"a restart resumes from step {summary.resume_step}"
+    elif job.restored is not None:
+        yield f"fencing epoch {job.epoch} starts from step {job.restored}, which is not known to be in any tier"
+    elif not summary.diverged:
         yield (
             "no step committed yet" if has_coordinator else "committed steps are unknown until the coordinator is back"
         )

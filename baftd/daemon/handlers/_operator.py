@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+import asyncio
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from baftd.checkpoint.model._account import Account, Entry
+from baftd.checkpoint.model._incident import Progress
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.daemon.handlers._local_runs import LocalRuns
 from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
@@ -12,6 +14,7 @@ from baftd.daemon.runtime._fanout import ask_nodes, live_peers
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.status.queries import QueryHandler
 from baftd.errors import ProtocolError, TryAgain, Unreachable
+from baftd.supervision._account import carry_over
 from baftd.wire import codec
 from baftd.wire.messages import ListRequest, Message, Ping, Pong, RestoreRequest, StatusRequest
 from baftd.wire.messages._operating import RunsReply, RunsRequest
@@ -22,6 +25,14 @@ if TYPE_CHECKING:
     from baftd.coordination.redis_coordinator import RedisCoordinator
 
 
+class _AccountVersion(NamedTuple):
+    """An account is stored again when any of this has changed."""
+
+    started_at: float
+    entries: list[Entry]
+    has_resumed: bool
+
+
 class OperatorHandler:
     """Handles `Relay`, `RunsRequest` and `NodeRunRequest`."""
 
@@ -30,7 +41,8 @@ class OperatorHandler:
     ) -> None:
         self._context, self._queries, self._restores = context, queries, restores
         self._runs = runs
-        self._stored: dict[str, list[Entry]] = {}
+        self._stored: dict[str, _AccountVersion] = {}
+        self._storing = asyncio.Lock()
 
     async def on_relay(self, relay: Relay) -> RelayReply:
         """Answer a command on another host. Requests that concern only this node or its trainers are refused."""
@@ -74,14 +86,26 @@ class OperatorHandler:
         reply.errors = {node: error.message[:4000] for node, error in answers.errors.items()}
         return reply
 
-    def keep_account(self, job: str, account: Account | None) -> None:
-        """Copy the account of a run without a roster to Redis in the background, so that it outlasts the nodes."""
-        if account is not None and self._context.coordinator.is_multi_node and self._stored.get(job) != account.entries:
-            self._stored[job] = account.entries
-            self._context.tasks.start(self._store(job, account), f"account of {job}")
+    def keep_account(self, job: str, account: Account) -> Account:
+        """Return the account of a run without a roster, with the incidents of the job's earlier runs.
 
-    async def _store(self, job: str, account: Account) -> None:
+        It is also copied to Redis in the background, so that it outlasts the nodes.
+        """
+        context = self._context
+        record = context.activity.records.get(job)
+        resumes = [resume for resume in record.resumes if resume.at >= account.started_at] if record else []
+        resumed = Progress(job=job, resumed=resumes[0].step, step=resumes[0].step) if resumes else None
+        version = _AccountVersion(account.started_at, account.entries, resumed is not None)
+        if context.coordinator.is_multi_node and self._stored.get(job) != version:
+            self._stored[job] = version
+            context.tasks.start(self._store(job, account, resumed), f"account of {job}")
+        previous = context.incidents.account(job) or (record.account if record else None)
+        return carry_over(previous, account, resumed)
+
+    async def _store(self, job: str, account: Account, resumed: Progress | None) -> None:
+        rosters = cast("RedisCoordinator", self._context.coordinator).rosters
         try:
-            await cast("RedisCoordinator", self._context.coordinator).rosters.write_account(job, account)
+            async with self._storing:
+                await rosters.write_account(job, carry_over(await rosters.read_account(job), account, resumed))
         except Unreachable:  # The outage is reported elsewhere, and the run's next message tries again.
             self._stored.pop(job, None)

@@ -51,7 +51,7 @@ class SupervisorHandler:
         notifier: RankFailureNotifier,
         requester: SnapshotRequester,
         delays_end: Callable[[LocalJob], bool],
-        keep_account: Callable[[str, Account | None], None],
+        keep_account: Callable[[str, Account], Account],
     ) -> None:
         self._keep_account = keep_account
         self._delays_end = delays_end
@@ -102,8 +102,9 @@ class SupervisorHandler:
 
     async def sync(self, message: IncidentSync) -> IncidentSyncReply:
         """Take a run's evidence and account, and tell it what ends or has ended its attempt."""
-        self._keep_account(message.job, message.account)
         context, name = self._context, check_job_name(message.job)
+        if message.account is not None:
+            message.account = self._keep_account(name, message.account)
         context.incidents.post(message)
         bad_state = await self._bad_state(name, message.epoch, may_wait=message.has_exited)
         reply = IncidentSyncReply(node=context.node, bad_state=bad_state, request=self._request(message))

@@ -24,8 +24,8 @@ from baftd.daemon.job._attempt_end import ACTIONS
 from baftd.daemon.job._bad_state import find_bad_state
 from baftd.daemon.job._durable_requests import Outcome, Reason, Request
 from baftd.daemon.job._liveness import is_alive_here
-from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step, finished_step
+from baftd.daemon.job.local_job import LocalJob, finished_step
+from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime._fanout import expedite_all_writes
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable

@@ -27,6 +27,7 @@ from baftd.daemon.http.readiness import ReadinessProbe
 from baftd.daemon.http.status import StatusSource
 from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKETS, TIERS, JobActivity
 from baftd.daemon.runtime.faults import DEPENDENCIES, FAULT_KINDS
+from baftd.daemon.status._job_summary import summarize_record
 from baftd.daemon.status.summary import private_rss_bytes
 from baftd.daemon.status.tracker import MAX_JOBS, PROBLEM_KINDS
 from baftd.inspection._incidents import incident_status, select_incident
@@ -87,8 +88,10 @@ METRICS = (
     MetricSpec("baftd_job_stride_steps", "gauge", "Steps per call of step(); more than 1 with data sinking"),
     MetricSpec("baftd_job_step_wait_seconds", "gauge", "Training time since the last step"),
     MetricSpec("baftd_job_commit_wait_seconds", "gauge", "Time without a commit, except while paused or stopped"),
-    MetricSpec("baftd_job_checkpoint_step", "gauge", "Newest step in the tier", ("tier",)),
+    MetricSpec("baftd_job_checkpoint_step", "gauge", "Newest step in the tier that a restart would accept", ("tier",)),
     MetricSpec("baftd_job_checkpoint_age_seconds", "gauge", "Time since the snapshot of that step", ("tier",)),
+    MetricSpec("baftd_job_diverged_step", "gauge", "Newest step in the tier, if that has diverged", ("tier",)),
+    MetricSpec("baftd_job_resume_step", "gauge", "Step that a restart would resume from"),
     MetricSpec("baftd_job_work_at_risk_steps", "gauge", "Steps in neither this tier nor a more durable one", ("tier",)),
     MetricSpec("baftd_job_work_at_risk_seconds", "gauge", "Time that it takes to repeat those steps", ("tier",)),
     MetricSpec("baftd_job_interval_steps", "gauge", "Steps between snapshots"),
@@ -104,7 +107,7 @@ METRICS = (
     MetricSpec("baftd_job_restore_duration_seconds", "gauge", "Duration of the last resume, with the rendezvous"),
     MetricSpec("baftd_job_failures_total", "counter", "Attempts that failed, however many ranks were affected"),
     MetricSpec("baftd_job_rank_deaths_total", "counter", "Ranks that crashed or were killed, other than by baftd"),
-    MetricSpec("baftd_job_goodput_ratio", "gauge", "Share of the job's time that was not lost to restarts"),
+    MetricSpec("baftd_job_goodput_ratio", "gauge", "Share of the job's time not lost to restarts or divergence"),
     MetricSpec("baftd_job_lost_seconds_total", "counter", "Time lost to restarts", ("phase",)),
     MetricSpec("baftd_job_redo_part_seconds_total", "counter", "Parts of the redo phase of restarts", ("part",)),
     MetricSpec("baftd_job_redone_steps_total", "counter", "Steps that ran again after restarts"),
@@ -284,7 +287,7 @@ class MetricsExporter(Collector):
         samples.add("baftd_job_shared_memory_bytes", self._activity.memory.newest.job(record.name).total_bytes)
 
     def _collect_progress(self, samples: _Samples, record: JobActivity) -> None:
-        settings = self._context.settings
+        settings, summary = self._context.settings, summarize_record(record)
         for kind in PROBLEM_KINDS:
             samples.add("baftd_job_problem", kind in record.problems, kind)
         if (progress := self._activity.progress.get(record.name)) is not None:
@@ -302,7 +305,7 @@ class MetricsExporter(Collector):
         samples.add("baftd_job_overhead_ratio", record.overhead)
         samples.add("baftd_job_overhead_measured", record.overhead_measured)
         samples.add("baftd_job_restore_duration_seconds", record.resumes[-1].seconds if record.resumes else None)
-        samples.add("baftd_job_goodput_ratio", record.ledger.goodput)
+        samples.add("baftd_job_goodput_ratio", summary.goodput)
         for cost in record.ledger.restarts[-1:]:
             samples.add("baftd_job_last_restart_redone_steps", cost.steps_redone)
             for phase, seconds in cost.seconds.items():
@@ -320,9 +323,11 @@ class MetricsExporter(Collector):
             durable = every.seconds or every.steps * record.step_seconds
             samples.add("baftd_job_interval_seconds", max(interval, durable), "durable")
 
+        samples.add("baftd_job_resume_step", summary.resume_step)
         safe_step = 0
         for tier in reversed(self._tiers):
-            if (newest := record.checkpoints.get(tier)) is not None:
+            samples.add("baftd_job_diverged_step", summary.diverged.get(tier), tier)
+            if (newest := summary.checkpoints.get(tier)) is not None:
                 safe_step = max(safe_step, newest.step)
                 age = None if newest.saved_at is None else max(0.0, record.updated_at - newest.saved_at)
                 samples.add("baftd_job_checkpoint_step", newest.step, tier)

@@ -9,9 +9,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from importlib import resources
+from typing import NamedTuple
 
 import msgspec
 
+from baftd.checkpoint.model.view import JobView
 from baftd.daemon.http.cache import CachedQuery
 from baftd.daemon.http.history import SAMPLE_INTERVAL, OverheadHistory, OverheadSample
 from baftd.daemon.http.redaction import Redactor, known_secrets
@@ -21,7 +23,10 @@ from baftd.daemon.http.timeline import Timeline, select_timeline
 from baftd.daemon.http.views import Json, checkpoints_view, daemon_view, jobs_view, nodes_view
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.status.bubbles import pacing_status
-from baftd.wire.messages import ListRequest
+from baftd.daemon.status.summary import STATUS_TIMEOUT
+from baftd.inspection.health import RUNNING_STATES
+from baftd.wire._cluster_timing import round_seconds
+from baftd.wire.messages import ListRequest, NodeLossStatus
 
 __all__ = ["PageApi", "static_routes"]
 
@@ -42,6 +47,8 @@ REMOTE_LIST_MAX_AGE = 20.0
 LIST_TIMEOUT = 0.3
 SLOW_LIST = 5.0
 """Seconds after which the page says that a listing is still running."""
+SURVEY_OVERVIEWS = 10
+"""The number of overviews for which the survey of a job without ranks is reused."""
 KEPT_TIMELINES = 4
 """Jobs whose last timeline is kept after their timings are discarded."""
 
@@ -68,6 +75,13 @@ def static_routes() -> dict[str, Route]:
 
 async def _constant(response: Response, request: Request) -> Response:
     return response
+
+
+class _Survey(NamedTuple):
+    """What all nodes had left of a job, while the coordinator's state was `view`."""
+
+    view: JobView | None
+    found: NodeLossStatus | None
 
 
 @dataclass
@@ -98,6 +112,7 @@ class PageApi:
         self._listing = asyncio.Lock()
         """Held during a listing, so that a hung durable tier occupies only one worker thread."""
         self._overview = self._document("overview", self._build_overview)
+        self._surveys = CachedQuery(context, "survey of jobs", self._survey, max_age=MAX_AGE, timeout=PEER_WAIT)
         self._builders = {
             "timeline": self._build_timeline,
             "history": self._build_history,
@@ -131,12 +146,14 @@ class PageApi:
         queries, context = self._source.queries, self._context
         await self._activity.watch_cluster(CLUSTER_WAIT)
         self._overview.max_age = max(MAX_AGE, AGE_PER_NODE * len(self._activity.nodes))
+        self._surveys.max_age = SURVEY_OVERVIEWS * self._overview.max_age
         refreshes = (
+            self._surveys.get(),
             self._activity.peers.refresh(wait=PEER_WAIT, max_age=PEER_MAX_AGE),
             self._activity.memory.refresh(PEER_WAIT),
         )
         await asyncio.gather(*refreshes)
-        status, records = queries.reporter.local_status(), self._activity.refresh()
+        status, records = queries.reporter.local_status(self._current_surveys()), self._activity.refresh()
         self._remote_jobs = [name for name in status.progress if name not in context.activity.records]
         self._track([record.name for record in records])
         daemon = daemon_view(status, self._redact, stopping=self._source.is_stopping())
@@ -153,6 +170,23 @@ class PageApi:
             "omitted_jobs": self._activity.omitted,
             **nodes_view(status),
         }
+
+    def _ended_jobs(self) -> list[LocalJob]:
+        return [job for job in self._source.jobs.values() if job.recorder.record.state not in RUNNING_STATES]
+
+    async def _survey(self) -> dict[str, _Survey]:
+        """Ask all nodes what remains of the jobs that have no ranks here, as `baftd status` does."""
+        jobs, nodes = self._ended_jobs(), self._activity.nodes
+        views = {job.name: job.view for job in jobs}
+        deadline = self._context.loop.time() + STATUS_TIMEOUT + round_seconds(len(nodes))
+        found = await self._source.queries.reporter.survey(jobs, nodes, deadline)
+        return {name: _Survey(view, found[name]) for name, view in views.items()}
+
+    def _current_surveys(self) -> dict[str, NodeLossStatus | None]:
+        """Return the surveys of the jobs that have not changed since."""
+        surveys = self._surveys.value or {}
+        jobs = [job for job in self._ended_jobs() if job.name in surveys]
+        return {job.name: surveys[job.name].found for job in jobs if surveys[job.name].view == job.view}
 
     async def _build_timeline(self, name: str, data: _JobData) -> Timeline:
         job = self._source.jobs.get(name)

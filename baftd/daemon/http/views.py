@@ -5,14 +5,15 @@ Fields are copied one by one, so that nothing is published by accident, and all 
 
 from __future__ import annotations
 
+import bisect
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from baftd.checkpoint.model._account import Account
+from baftd.checkpoint.model._account import END, Account
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.runtime.activity import JobActivity
-from baftd.inspection._account import describe_entry, format_totals
+from baftd.inspection._account import all_entries, describe_entry, format_totals
 from baftd.inspection._incidents import incident_title
 from baftd.inspection._stragglers import holdback_lines, unwatched_lines
 from baftd.inspection.health import (
@@ -115,7 +116,8 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         failure = {"rank": first.rank, "node": first.node, "step": first.step, "error": redact(first.error)}
     if progress.incident is not None and progress.incident.is_ongoing:
         incident = {"title": incident_title(progress.incident), "reason": redact(progress.incident.reason)}
-    tiers = {tier: {"step": one.step, "saved_at": one.saved_at} for tier, one in record.checkpoints.items()}
+    summary = progress.summary
+    tiers = {tier: {"step": saved.step, "saved_at": saved.saved_at} for tier, saved in summary.checkpoints.items()}
     roles = sorted(
         progress.run.nodes if progress.run else (), key=lambda one: (one.name != status.node, one.role == "member")
     )
@@ -139,19 +141,23 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "nodes": progress.nodes[:MAX_NODES],
         "issues": _issues_view(job_issues(status, record.name), redact),
         "notes": [*map(redact, holdback_lines(progress)), *unwatched_lines(progress)],
-        "step": max([progress.step, *(one.step for one in record.checkpoints.values())]),
+        "step": progress.newest_step,
         "world": job.world if job is not None else progress.world,
         "memory_bytes": job.slot_bytes if job is not None else 0,
         "ended_at": record.ended_at if record.state == progress.state else None,
         "tiers": tiers,
+        "resume_step": summary.resume_step,
+        "diverged": summary.diverged,
+        "diverged_from": summary.diverged_from,
         "overhead": record.overhead,
         "overhead_measured": record.overhead_measured,
         "interval_steps": record.interval_steps,
         "step_seconds": progress.step_seconds,
-        "restarts": max(0, (job.epoch if job is not None else record.epoch or len(record.resumes)) - 1),
-        "goodput": progress.goodput,
-        "lost_seconds": record.ledger.lost_seconds,
-        "events": _events_view(record, redact),
+        "restarts": summary.restarts,
+        "goodput": summary.goodput,
+        "lost_seconds": summary.restart_seconds,
+        "diverged_seconds": summary.diverged_seconds,
+        "events": _events_view(record, account, redact),
         "ranks": _ranks_view(job) if job is not None else [],
     }
 
@@ -160,16 +166,26 @@ def _account_view(account: Account, redact: Redactor) -> Json:
     """List the entries, newest first."""
     rows = [
         row._replace(reason=redact(row.reason), evidence=(*map(redact, row.evidence),), action=redact(row.action))
-        for row in map(describe_entry, reversed(account.entries))
+        for row in map(describe_entry, reversed(all_entries(account)))
     ]
     return {"rows": [row._asdict() for row in rows], "totals": format_totals(account)}
 
 
-def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:
-    """List starts, resumes, failures and their costs, newest first. Deaths between two resumes are one failure."""
+def _events_view(record: JobActivity, account: Account | None, redact: Redactor) -> list[Json]:
+    """List starts, resumes, failures and their costs, newest first. Deaths between two resumes are one failure.
+
+    A failure that the account describes is left out, and so is its cost.
+    """
+    resume_times = [resume.at for resume in record.resumes]
+
+    def attempt_at(at: float) -> int:
+        return bisect.bisect(resume_times, at)
+
+    described = {attempt_at(entry.at) for entry in all_entries(account) if entry.kind != END}
     events: list[Json] = [
         {"kind": "death", "at": death.at, "step": death.step, "ranks": [death.rank], "error": redact(death.error)}
         for death in record.deaths
+        if attempt_at(death.at) not in described
     ]
     for resume in record.resumes:
         kind = "start" if resume.tier == "none" else "resume"
@@ -180,6 +196,7 @@ def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:
         {"kind": "cost", "at": cost.at, "steps_redone": cost.steps_redone, "seconds": cost.seconds}
         | {"breakdown": cost.breakdown}
         for cost in record.ledger.restarts
+        if attempt_at(cost.at) - 1 not in described
     ]
     merged: list[Json] = []
     for event in sorted(events, key=lambda event: event["at"]):

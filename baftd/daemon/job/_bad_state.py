@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._incident import BadState
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.snapshot_requests import SnapshotRequester, finished_step
+from baftd.daemon.job.local_job import LocalJob, finished_step
+from baftd.daemon.job.snapshot_requests import SnapshotRequester
 
 REPAIR_STEPS, REPAIR_SECONDS = 5, 1.5
 """What a script gets, at least, to repair its state."""

@@ -65,13 +65,14 @@ from baftd.daemon.slots.parity_store import ParityStore
 from baftd.daemon.slots.replica_store import ReplicaStore
 from baftd.errors import FormatError
 from baftd.memory.arena import JobArena
+from baftd.memory.control import ControlPage
 from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages import Grant
 
-__all__ = ["LocalJob", "ReplicationBackend"]
+__all__ = ["LocalJob", "ReplicationBackend", "finished_step"]
 
 RECHECK_INTERVAL = 0.25
 """Seconds after which `wait_until` rechecks its condition although the state machine has not changed."""
@@ -479,7 +480,8 @@ class LocalJob:
         """
         end = self.end_of(client.token)
         orderly = orderly or self.recorder.was_terminated(client, rank_lost=end.lost_rank is not None)
-        self.recorder.on_exit(client, orderly=orderly, node_lost=end.has_lost_node, error=error)
+        step = finished_step(self, client)
+        self.recorder.on_exit(client, step, orderly=orderly, node_lost=end.has_lost_node, error=error)
         return orderly
 
     def on_client_death(self, client: Client) -> None:
@@ -527,3 +529,14 @@ class LocalJob:
         self.parity.close()
         self.journal.close()
         self.arena.unlock()
+
+
+def finished_step(job: LocalJob, client: Client) -> int:
+    """Return the newest step that a trainer has finished.
+
+    Its messages can lag by a heartbeat, so the step is read from the control page.
+    """
+    with contextlib.suppress(FormatError, OSError), ControlPage.open(job.arena.control_path(client.rank)) as page:
+        if client.token is not None and page.get("epoch") == client.token.epoch:
+            return max(client.step, page.get("step"))
+    return client.step  # the rank has not registered yet

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import TierName
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.recovery.planner import is_skipped_as_diverged
 from baftd.checkpoint.serialization.header import PREFIX_BYTES, read_saved_at
 from baftd.daemon.job._compute_meter import ComputeMeter
 from baftd.daemon.job.rank_watch import RankWatch
@@ -124,10 +125,39 @@ class ActivityRecorder:
         if farthest is None:  # a removed job's name may be reused, and with it the IDs of its checkpoints
             if record.last_commit is not None:  # otherwise the last attempt failed before its first commit
                 record.ledger = GoodputLedger()
-            record.checkpoints, record.snapshots, record.last_commit = {}, [], None
+            record.checkpoints, record.diverged, record.snapshots, record.last_commit = {}, {}, [], None
         record.resumes = [*record.resumes, event][-MAX_EVENTS:]
         self._counts.resumes[event.tier] += 1
         record.ledger.on_resume(self._machine.history.epoch, step, event.at, seconds)
+        self.update_history()
+
+    def update_history(self) -> None:
+        """Record what the job's history says about its attempts and its divergence."""
+        record, history = self.record, self._machine.history
+        if history.epoch < record.newest_epoch:  # The name of a job that has lost its history was reused.
+            record.untrained_epochs.clear()
+        if history.epoch != record.newest_epoch:
+            tokens = (epoch.token for epoch in history.epochs())
+            record.untrained_epochs.update(token.epoch for token in tokens if token.is_manual or token.is_provisional)
+            record.newest_epoch = history.epoch
+        self._update_divergence(record)
+
+    def _update_divergence(self, record: JobActivity) -> None:
+        attempt = next((epoch for epoch in self._machine.history.lineage if not epoch.token.is_provisional), None)
+        marks = attempt.divergences if attempt is not None else ()
+        record.diverged_from = min((mark.start for mark in marks if mark.stop is None), default=None)
+        ledger = record.ledger
+        if attempt is None or attempt.token.epoch != ledger.epoch:
+            return
+        if record.diverged_from is not None:
+            ledger.on_divergence(record.diverged_from, self._step_seconds(record))
+        elif ledger.is_diverging:
+            first_step = ledger.spoiled_from or 0
+            is_still_marked = any(mark.covers(mark.start) and mark.start >= first_step for mark in marks)
+            ledger.on_recovery(was_false_alarm=not is_still_marked)
+
+    def _step_seconds(self, record: JobActivity) -> float:
+        return self._counts.mean_step or record.step_seconds
 
     def on_step(self, client: Client, step: int) -> None:
         """Record that a rank has finished `step`."""
@@ -137,13 +167,26 @@ class ActivityRecorder:
         record.longest_gap = max(record.longest_gap, self._watch(client).on_step(step, self._context.clock()))
         if step > record.step:
             record.step, record.step_wait, record.stepped_at = step, 0.0, time.time()
-        self._account_step(record, step)
+        self._account_step(record, step, time.time())
 
-    def _account_step(self, record: JobActivity, step: int) -> None:
-        counts, ledger = self._counts, record.ledger
-        step_seconds = (counts.mean_step or record.step_seconds) if ledger.has_resumed else 0.0
-        if (cost := ledger.on_step(step, time.time(), step_seconds)) is not None:
-            counts.record_restart(cost)
+    def _account_step(self, record: JobActivity, step: int, finished_at: float) -> None:
+        ledger = record.ledger
+        if step <= ledger.step:
+            return
+        self._update_divergence(record)
+        step_seconds = self._step_seconds(record) if ledger.has_resumed else 0.0
+        if (cost := ledger.on_step(step, finished_at, step_seconds)) is not None:
+            self._counts.record_restart(cost)
+
+    def _account_last_steps(self, record: JobActivity, step: int) -> None:
+        """Record the steps up to `step`, which a rank has not lived to report. They count with the usual duration."""
+        ledger, now = record.ledger, time.time()
+        if step <= record.step or ledger.epoch != record.epoch:
+            return
+        finished_at = min(now, (ledger.accounted_until or now) + (step - record.step) * self._step_seconds(record))
+        record.step, record.stepped_at = step, finished_at
+        if ledger.exit_step is None:  # Otherwise the attempt had already ended.
+            self._account_step(record, step, finished_at)
 
     def on_timings(self, client: Client, message: Timings) -> None:
         """Record a rank's step time and stall."""
@@ -197,7 +240,12 @@ class ActivityRecorder:
                 record.committed_at = time.time()
         if checkpoint.epoch == record.epoch and checkpoint.step > record.step:
             record.step, record.stepped_at = checkpoint.step, time.time()
-            self._account_step(record, checkpoint.step)
+            self._account_step(record, checkpoint.step, time.time())
+        if is_skipped_as_diverged(self._machine.history, checkpoint):
+            record.diverged[tier] = checkpoint.step
+            self._update_divergence(record)  # A job that finishes with this commit is not looked at again.
+            return
+        record.diverged.pop(tier, None)
         saved_at = self.describe(checkpoint).saved_at
         if saved_at is None and checkpoint.epoch == record.epoch:  # its slot is gone, unreadable or has no time
             saved_at = time.time()
@@ -251,11 +299,12 @@ class ActivityRecorder:
             return roster.request is not None or (roster.is_planned and roster.phase != "running")
         return self._context.incidents.pending(self._machine.job) is not None
 
-    def on_exit(self, client: Client, *, orderly: bool, node_lost: bool, error: str = "") -> None:
+    def on_exit(self, client: Client, step: int, *, orderly: bool, node_lost: bool, error: str = "") -> None:
         """Record that a rank has exited without finishing.
 
         Args:
             client: The rank.
+            step: The last step that it has finished.
             orderly: Whether it exited on request, as opposed to crashing or failing.
             node_lost: Whether the attempt has lost another node, which cannot report its own failure.
             error: The reason that it gave, which is usually an exception.
@@ -276,12 +325,13 @@ class ActivityRecorder:
             record.enter_epoch(self._machine.history.epoch)
         elif (current := self._record_of(client)) is not None:
             record = current
+            self._account_last_steps(record, step)
         else:
             return
         record.paused_ranks.discard(client.rank)
         if not was_terminated:
             self._counts.rank_deaths += client.state is ClientState.DEAD
-            death = RankDeath(time.time(), client.rank, client.step or record.step, error)
+            death = RankDeath(time.time(), client.rank, step or record.step, error)
             if record.failure is None or self._failed_attempt not in ("", client.attempt_id):
                 record.failure = death
             record.deaths = [*record.deaths, death][-MAX_EVENTS:]
@@ -290,7 +340,7 @@ class ActivityRecorder:
         else:
             record.outcome = record.outcome or "stopped"
         if client.token is not None:
-            record.ledger.on_exit(time.time(), failed=record.outcome == "failed")
+            record.ledger.on_exit(time.time(), failed=record.outcome == "failed", step=step or None)
 
     def on_hang(self, epoch: int, idle_seconds: float = 0.0) -> None:
         """Record that the ranks of `epoch` were terminated because they hung, however orderly their exit was."""

@@ -5,7 +5,6 @@ Ranks can be a step apart when a request arrives. Each then snapshots every step
 
 from __future__ import annotations
 
-import contextlib
 import weakref
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,13 +12,11 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import running_nodes
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.local_job import LocalJob, finished_step
 from baftd.daemon.runtime._fanout import ask_any_delegate, ask_nodes
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
-from baftd.errors import FormatError
-from baftd.memory.control import ControlPage
 from baftd.wire.messages import Ack, SnapshotRequest
 from baftd.wire.messages.nodes.delegates import SpreadSnapshot
 from baftd.wire.messages.nodes.snapshots import (
@@ -29,23 +26,12 @@ from baftd.wire.messages.nodes.snapshots import (
     RankStatesRequest,
 )
 
-__all__ = ["SnapshotRequester", "committed_step", "finished_step"]
+__all__ = ["SnapshotRequester", "committed_step"]
 
 REQUEST_LIFETIME = 60.0
 """Seconds after which this node forgets a request that was not repeated."""
 MAX_SILENCE = 86400.0
 """The silence in seconds that is reported for a trainer without a connection."""
-
-
-def finished_step(job: LocalJob, client: Client) -> int:
-    """Return the newest step that a live trainer has finished.
-
-    Its messages can lag by a heartbeat, so the step is read from the control page.
-    """
-    with contextlib.suppress(FormatError, OSError), ControlPage.open(job.arena.control_path(client.rank)) as page:
-        if client.token is not None and page.get("epoch") == client.token.epoch:
-            return max(client.step, page.get("step"))
-    return client.step  # the rank has not registered yet
 
 
 @dataclass(frozen=True)

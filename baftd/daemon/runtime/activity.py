@@ -128,7 +128,16 @@ class JobActivity(Struct, kw_only=True):
     problems: list[str] = []
     """The kinds of the job's current problems."""
     checkpoints: dict[TierName, SavedCheckpoint] = {}
-    """The newest checkpoint in each tier."""
+    """The newest checkpoint in each tier that a restart would accept."""
+    diverged: dict[TierName, int] = {}
+    diverged_from: int | None = None
+    """See `JobSummary`."""
+    restored_step: int | None = None
+    """The step that this node keeps in memory until the newest epoch commits its own."""
+    newest_epoch: int = 0
+    """The job's newest epoch when it was last open here."""
+    untrained_epochs: set[int] = set()
+    """The epochs that are no attempts, such as those of `baftd restore`."""
     snapshots: list[SavedCheckpoint] = []
     """Times of recent snapshots whose slots may be reused before they appear in `checkpoints`."""
     resumes: list[ResumeEvent] = []
@@ -138,6 +147,18 @@ class JobActivity(Struct, kw_only=True):
     ledger: GoodputLedger = msgspec.field(default_factory=GoodputLedger)
     account: Account | None = None
     """That of the job's last `baftd run`, if there is no Redis to keep it."""
+
+    @property
+    def restarts(self) -> int:
+        """Return the number of attempts after the first."""
+        epochs = self.newest_epoch or self.epoch or len(self.resumes)
+        return max(0, epochs - len(self.untrained_epochs) - 1)
+
+    def forget_memory(self) -> None:
+        """Drop all checkpoints but the durable ones."""
+        self.checkpoints = {tier: saved for tier, saved in self.checkpoints.items() if tier == "durable"}
+        self.diverged = {tier: step for tier, step in self.diverged.items() if tier == "durable"}
+        self.restored_step = None
 
     def advance(self, state: JobState, now: float) -> None:
         """Account for the time since the last call, and enter `state`."""

@@ -15,6 +15,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.status._job_summary import resumable_view
 from baftd.errors import BaftError
 from baftd.settings.addresses import parse_address
 from baftd.wire.messages.nodes.status import CapacityReply, CapacityRequest
@@ -62,10 +63,13 @@ async def recoverable_state(
         return None
     step = remains.safe.step if remains.safe is not None else 0
     reached = max(survey.highest_step, job.highest_step) if ranks_lost else _current_step(job, view, ())
+    reports = [holdings.report for holdings in survey.holdings.values() if holdings.report]
+    attempt_step = max((report.step for report in reports if report.epoch == history.epoch), default=0)
+    if ranks_lost:  # Only the reports have the steps that a rank has finished just before its death.
+        reached = max(reached, attempt_step)
     if ranks_lost and any(one.token.is_manual for one in history.epochs()):
         # The highest step may be one that an operator has abandoned.
-        reports = (one.report for one in survey.holdings.values() if one.report)
-        reached = max([_current_step(job, view, ()), *(one.step for one in reports if one.epoch == history.epoch)])
+        reached = max(_current_step(job, view, ()), attempt_step)
         reached = max(reached, remains.newest.step if remains.newest is not None else 0)
     if survey.unreachable or not reached:
         return None  # unresponsive nodes may hold everything that seems to be missing
@@ -101,7 +105,7 @@ def node_loss_status(context: DaemonContext, job: LocalJob, nodes: NodeView) -> 
     replicates = context.settings.redundancy != "none"
     stores = nodes.derive(_live_stores)
     cost = node_loss_cost(
-        view,
+        resumable_view(job, view),
         job.copy_watch,
         reached=_current_step(job, view, local),
         now=now,

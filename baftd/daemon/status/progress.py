@@ -13,6 +13,7 @@ from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.daemon.job._liveness import RUNNING, STALL_TIMEOUT, judge_attempt
 from baftd.daemon.status._holdbacks import find_holdbacks
+from baftd.daemon.status._job_summary import select_summary
 from baftd.daemon.status._stragglers import compare_nodes
 from baftd.daemon.status._survival import find_survival
 from baftd.inspection._incidents import select_incident
@@ -45,9 +46,12 @@ def summarize_job(
     """
     incident = select_incident(roster, (report.incident for report in reports.values()))
     attempt, state, alive, stall, warning = judge_attempt(reports, is_complete=is_complete, leases=leases)
+    summary = select_summary(reports, node)
     if not attempt:
         _, step = max(((report.epoch, report.step) for report in reports.values()), default=(0, 0))
-        return JobProgress(state=state, step=step, alive=alive, incident=incident)
+        return JobProgress(
+            state=state, step=step, alive=alive, incident=incident, goodput=summary.goodput, summary=summary
+        )
     if incident is not None and incident.is_ongoing and incident.kind == "hang":
         stall = _HUNG if stall else ""
         warning = ""
@@ -75,6 +79,8 @@ def summarize_job(
         epoch=max(report.epoch for report in attempt.values()),
         alive=alive,
         incident=incident,
+        goodput=summary.goodput,
+        summary=summary,
     )
 
 

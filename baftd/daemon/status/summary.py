@@ -9,13 +9,13 @@ import time
 from collections.abc import Coroutine, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from baftd import __version__
 from baftd.checkpoint.model._node_view import NodeView
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import describe_settings_mismatch
 from baftd.checkpoint.model.records import token_from_record
 from baftd.daemon.durable._shutdown import format_pending
@@ -28,6 +28,7 @@ from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.versions import list_mismatches
 from baftd.daemon.status._final_save import final_save_status
+from baftd.daemon.status._job_summary import limit_to_surveyed
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
@@ -57,6 +58,8 @@ __all__ = ["StatusReporter", "private_rss_bytes"]
 
 STATUS_TIMEOUT = 4.0
 """Seconds for which a status query waits for anything outside the daemon."""
+LOOKUP_WAIT = 1.0
+"""Seconds of those for which it waits for the durable tier."""
 T = TypeVar("T")
 
 
@@ -94,54 +97,34 @@ def _is_superseded(job: LocalJob, token: FencingToken | None) -> bool:
     return token not in (None, job.token) and job.recorder.record.state != "failed"
 
 
-class _SavedState(NamedTuple):
-    """A job's size and checkpoints, as status shows them."""
-
-    world: int
-    highest_step: int
-    restored: CheckpointId | None
-    newest: dict[str, CheckpointId | None]
-    """The newest checkpoint by tier."""
-
-
-def _saved_state(job: LocalJob) -> _SavedState:
-    view = job.view
-    world = view.lineage[0].world if view is not None and view.lineage else 0
-    highest_step = job.highest_step
-    if view is None or job.stats.unrestorable(job.token):
-        return _SavedState(world, highest_step, None, {})
-
-    in_memory = view.committed
-    restored = view.restored
-    failed = job.stats.failed_attempt
-    has_failed_to_load = failed is not None and failed[0] == job.token and in_memory is None
-    if has_failed_to_load and restored and (saved_by := job.machine.history.find(restored.epoch)):
-        # The attempt opened an epoch and then failed to load, so the job is as the previous run left it.
-        world = saved_by.world
-        if (previous := job.planner.attempt_timings) is not None:
-            highest_step = max(highest_step, previous.latest_step + 1)
-        if all(job.machine.find_slot(rank, restored) is not None for rank in range(world)):
-            in_memory = restored
-    is_alone = view.has_own_commit and len(job.planner.ranks) == world
-    peer = None if is_alone and not view.is_replicated_by_current_attempt else view.peer
-    return _SavedState(world, highest_step, restored, {"memory": in_memory, "peer": peer, "durable": view.durable})
+def _size_and_step(job: LocalJob) -> tuple[int, int]:
+    """Return the job's world size and highest step. An attempt that has failed to load changes neither."""
+    view, failed = job.view, job.stats.failed_attempt
+    if view is None or not view.lineage:
+        return 0, job.highest_step
+    has_failed_to_load = failed is not None and failed[0] == job.token and view.committed is None
+    saved_by = job.machine.history.find(view.restored.epoch) if view.restored is not None else None
+    if not has_failed_to_load or saved_by is None or job.stats.unrestorable(job.token):
+        return view.lineage[0].world, job.highest_step
+    previous = job.planner.attempt_timings
+    return saved_by.world, max(job.highest_step, previous.latest_step + 1 if previous is not None else 0)
 
 
-def _committed_steps(
-    job: LocalJob, newest: Mapping[str, CheckpointId | None], recoverable: NodeLossStatus | None
-) -> tuple[dict[str, int], list[str]]:
-    """Return the newest step of each tier unless it is lost, and the tiers in which that step has diverged."""
-    committed: dict[str, int] = {}
-    diverged: list[str] = []
-    for tier, checkpoint in newest.items():
-        if checkpoint is None:
+def _restored_step(job: LocalJob) -> int | None:
+    restored = job.view.restored if job.view is not None else None
+    return None if restored is None or job.stats.unrestorable(job.token) else restored.step
+
+
+def _apply_summaries(reply: StatusReply, surveys: Mapping[str, NodeLossStatus | None]) -> None:
+    """Correct the summaries with the surveys of their jobs, and copy their steps to `reply.jobs`."""
+    for job in reply.jobs:
+        if (progress := reply.progress.get(job.job)) is None:
             continue
-        if job.machine.history.divergence(checkpoint):  # A restore skips it, but it is not lost.
-            committed[tier] = checkpoint.step
-            diverged.append(tier)
-        elif recoverable is None or checkpoint.step <= recoverable.goes_on:
-            committed[tier] = checkpoint.step
-    return committed, diverged
+        summary = progress.summary
+        if (survey := surveys.get(job.job)) is not None:
+            summary = limit_to_surveyed(summary, survey.goes_on)
+            reply.progress[job.job] = replace(progress, summary=summary)
+        job.committed, job.diverged = summary.committed, [*summary.diverged]
 
 
 def _stall_ms(job: LocalJob, pacing: PacingStatus | None) -> list[float]:
@@ -254,6 +237,7 @@ class StatusReporter:
         reports = [report for report in self._activity.reports() if only in (None, report.job)]
         reply.progress = {report.job: summarize_job({here: report}, here, is_complete=False) for report in reports}
         self._add_records(reply, reply.progress)
+        _apply_summaries(reply, {})
         return reply
 
     async def _cluster_status(self, message: StatusRequest) -> StatusReply:
@@ -265,42 +249,39 @@ class StatusReporter:
         deadline = max(deadline, loop.time() + REPORT_TIMEOUT / 2) + round_seconds(len(nodes))
         wants_survey = message.remains or message.look
 
-        async def survey(job: LocalJob) -> tuple[str, NodeLossStatus | None]:
-            return job.name, await _until(deadline, recoverable_state(context, self._restorer, job, nodes))
-
-        probes, recoverable, *_ = await asyncio.gather(
+        self._activity.refresh()
+        probes, surveys, *_ = await asyncio.gather(
             probe_nodes(context, nodes if message.look else ()),
-            asyncio.gather(*(survey(job) for job in self._shown(message.job) if wants_survey)),
+            self.survey(self._shown(message.job) if wants_survey else (), nodes, deadline),
             _until(deadline, peers.refresh(wait=deadline - loop.time()) if wants_survey else None),
+            self._activity.durable.wait(LOOKUP_WAIT if wants_survey else 0.0),
             self._activity.memory.refresh(),
         )
         # built last: the queries above may be the first to find the coordinator unreachable
-        reply = self._build_status(self._shown(message.job), nodes, probes, dict(recoverable))
+        reply = self._build_status(self._shown(message.job), nodes, probes, surveys)
         if nodes and message.remains:
             reply.elsewhere = self._remote_jobs(message.job)
-        if wants_survey:
-            self._drop_erased_steps(reply.jobs)
         self._add_progress(reply, message.job)
+        _apply_summaries(reply, surveys)
         return reply
 
-    def local_status(self) -> StatusReply:
-        """Return the status from what is already known, without waiting for anything."""
-        reply = self._build_status(self._shown(None), self._activity.nodes, {}, {})
+    async def survey(
+        self, jobs: Sequence[LocalJob], nodes: NodeView, deadline: float
+    ) -> dict[str, NodeLossStatus | None]:
+        """Return each job's `recoverable_state`, or None if that is unknown at the loop time `deadline`."""
+        surveys = [_until(deadline, recoverable_state(self._context, self._restorer, job, nodes)) for job in jobs]
+        return {job.name: found for job, found in zip(jobs, await asyncio.gather(*surveys), strict=True)}
+
+    def local_status(self, surveys: Mapping[str, NodeLossStatus | None]) -> StatusReply:
+        """Return the status from what is already known and from earlier `surveys`, without waiting for anything."""
+        reply = self._build_status(self._shown(None), self._activity.nodes, {}, surveys)
         self._add_progress(reply, None)
+        _apply_summaries(reply, surveys)
         return reply
 
     def node_report(self) -> NodeStatusReply:
         """Return what other nodes show of this one."""
         return NodeStatusReply(faults=self._context.faults.current(), jobs=self._activity.reports())
-
-    def _drop_erased_steps(self, jobs: Sequence[JobStatus]) -> None:
-        """Remove the steps that the coordinator remembers, if all nodes report that they have nothing in memory."""
-        if not self._activity.nodes or not self._activity.peers.is_complete:
-            return
-        reports = self._activity.cluster_reports()
-        for job in jobs:
-            if not any(report.has_memory for report in reports.get(job.job, {}).values()):
-                job.committed = {tier: step for tier, step in job.committed.items() if tier == "durable"}
 
     def _summarize(self, reports: Mapping[str, Mapping[str, JobReport]], only: str | None) -> dict[str, JobProgress]:
         """Combine the nodes' reports with what `baftd run` has recorded. An old run is included only by its name."""
@@ -350,7 +331,7 @@ class StatusReporter:
         here = self._context.node
         for name, record in self._context.activity.records.items():
             if name in found:
-                found[name] = replace(found[name], goodput=record.ledger.goodput, restarts=record.ledger.restarts)
+                found[name] = replace(found[name], restarts=record.ledger.restarts)
                 if record.unsaved and here in found[name].nodes and record.state == "finished":
                     reply.unsaved[name] = record.unsaved
                 elif record.state not in RUNNING_STATES and (fenced := _describe_fenced(self._jobs.get(name))):
@@ -420,10 +401,9 @@ class StatusReporter:
         return {name: nodes for name, nodes in sorted(training.items()) if nodes}
 
     def _job_status(self, job: LocalJob, nodes: NodeView, recoverable: NodeLossStatus | None) -> JobStatus:
-        """Build the status of one job. `recoverable` is the result of `recoverable_state`."""
+        """Build the status of one job. `recoverable` is its survey. `_apply_summaries` adds its checkpoints."""
         memory = self._activity.memory.newest.job(job.name)
-        saved = _saved_state(job)
-        committed, diverged = _committed_steps(job, saved.newest, recoverable)
+        world, highest_step = _size_and_step(job)
         pacing = pacing_status(job)
         stall_ms = _stall_ms(job, pacing)
         statuses = _client_statuses(job, memory.lock_holders)
@@ -434,16 +414,16 @@ class StatusReporter:
         return JobStatus(
             job=job.name,
             epoch=job.machine.history.epoch,
-            world=saved.world,
-            highest_step=saved.highest_step,
-            committed=committed,
+            world=world,
+            highest_step=highest_step,
+            committed={},
             clients=statuses,
             counters=job.counters.as_dict(),
             last_skip=job.stats.last_skip,
             durable_failure=(job.durable.stall or job.durable.requests.failure)[:4000],
             held_ms_median=statistics.median(stall_ms) if stall_ms else 0.0,
             slot_bytes=memory.slot_bytes,
-            restored=saved.restored.step if saved.restored is not None else None,
+            restored=_restored_step(job),
             pacing=pacing,
             node_loss=recoverable or node_loss_status(self._context, job, nodes),
             incomplete=incomplete_status(job),
@@ -458,5 +438,4 @@ class StatusReporter:
             problems=[problem.message for problem in job_problems(job)],
             outcome=job.recorder.outcome or "",
             final_save=final_save_status(job, pacing),
-            diverged=diverged,
         )

@@ -15,12 +15,13 @@ import msgspec
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._node_view import NodeView
-from baftd.checkpoint.model.metadata import TierName
 from baftd.daemon.job._compute_meter import ComputeMeter
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime.activity import JobActivity, JobState, SavedCheckpoint
+from baftd.daemon.runtime.activity import JobActivity, JobState
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.status._durable_lookup import DurableLookup
+from baftd.daemon.status._job_summary import has_memory, summarize_record, update_checkpoints
 from baftd.daemon.status._stragglers import slowest_of_each_stage
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
@@ -83,6 +84,7 @@ class ActivityTracker:
         """The number of jobs beyond `MAX_JOBS`."""
         self.memory = SharedMemoryReader(context)
         self.peers = PeerReports(context)
+        self.durable = DurableLookup(context)
         self._saving: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -183,10 +185,11 @@ class ActivityTracker:
             has_lost_rank=has_lost_rank,
             has_lost_node=job is not None and job.end.has_lost_node,
             bad_statistics=job.divergence.warning[:4000] if job is not None else "",
-            has_memory=job is not None and _has_memory(job),
+            has_memory=job is not None and has_memory(job),
             has_coordinator=health.serves(record.name),
             interim_coordinator=health.interim.get(record.name, ""),
             commits=commits,
+            summary=summarize_record(record),
         )
 
     def _find_ranks(self, job: LocalJob) -> tuple[list[int], bool]:
@@ -219,6 +222,7 @@ class ActivityTracker:
                 record.outcome = "stopped"
         for job in jobs.values():
             self._update_open(job, now)
+        self.durable.advance(jobs.values())
         for record in [record for record in log.records.values() if record.name not in jobs]:
             self._update_closed(record, now)
             if record.ended_at is not None and now - record.ended_at > RETENTION:
@@ -244,21 +248,14 @@ class ActivityTracker:
         record.overhead_measured = pacing.measured if pacing is not None else None
         record.step_seconds = self._context.activity.counts(record).mean_step or record.step_seconds
         record.stride = job.planner.stride if job.planner.latest_step >= 0 else record.stride
+        job.recorder.update_history()
+        update_checkpoints(job)
         if view is None:  # the coordinator has been unreachable since the daemon started
             return
         if view.token == job.token and not _is_current(job, record):  # it was rolled back, restarts or has moved
             steps = [one.step for one in (view.committed, view.restored, view.durable) if one is not None]
             record.step, record.stepped_at = max(steps, default=0), None
         record.interval_steps = max(view.cadence.every, view.cadence.at(record.step).every, record.stride)
-        newest: dict[TierName, SavedCheckpoint] = {}
-        has_memory = _has_memory(job)  # The coordinator remembers steps that a reboot has erased.
-        if has_memory and view.committed is not None:
-            newest["memory"] = job.recorder.describe(view.committed)
-        if has_memory and (replicated := job.copy_watch.dependable_step(view)) is not None:
-            newest["peer"] = job.recorder.describe(replicated)
-        if view.durable is not None:
-            newest["durable"] = job.recorder.describe(view.durable)
-        record.checkpoints = newest
 
     def _update_closed(self, record: JobActivity, now: float) -> None:
         """Update a job that has no memory on this node: it finished, was removed, or the node has rebooted."""
@@ -267,7 +264,7 @@ class ActivityTracker:
         record.advance("inactive" if record.epoch is None else record.outcome or "failed", now)
         record.problems = []
         record.overhead = record.overhead_measured = None
-        record.checkpoints = {tier: one for tier, one in record.checkpoints.items() if tier == "durable"}
+        record.forget_memory()
 
     # ------------------------------------------------------------------ the coordinator
 
@@ -413,12 +410,6 @@ class ActivityTracker:
         if content != self._saved:
             self._saved = content
             self._context.state.put(self._path, msgspec.json.encode(records))
-
-
-def _has_memory(job: LocalJob) -> bool:
-    """See `JobReport.has_memory`."""
-    has_shard = any(slot.shard is not None for table in job.machine.tables.values() for slot in table)
-    return has_shard or job.replicas.nbytes > 0
 
 
 def _compute_times(job: LocalJob) -> tuple[list[ComputeTime], str]:

@@ -217,7 +217,7 @@ class JobStatus(Struct):
     world: Count
     highest_step: Count
     committed: dict[str, Count]
-    """Newest committed step for each tier."""
+    """The job's `JobSummary.committed`."""
     clients: list[ClientStatus]
     counters: dict[str, Count]
     """snapshots, skipped, torn, durable_written, quarantined, ..."""

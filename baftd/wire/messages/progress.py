@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._roster import Role
-from baftd.wire.messages.common import Count, Job, Name, Rank, Text
+from baftd.wire.messages.common import Count, Job, Name, Rank, Text, Tier
 
-__all__ = ["RESTART_PHASES", "AttemptFailure", "JobProgress", "JobReport", "RankReport", "RestartCost"]
+__all__ = ["RESTART_PHASES", "AttemptFailure", "JobProgress", "JobReport", "JobSummary", "RankReport", "RestartCost"]
 
 RESTART_PHASES = ("stop", "start", "load", "redo")
 """From the last step until the ranks have exited; until a new rank calls `resume()`; until all ranks have loaded the
@@ -208,6 +208,40 @@ class Survival(Struct, frozen=True, kw_only=True):
     """One node's `PlacementReport.problem`."""
 
 
+class TierCheckpoint(Struct, frozen=True):
+    """A checkpoint, and the Unix time of its snapshot if that is known."""
+
+    step: Count
+    saved_at: float | None = None
+
+
+class JobSummary(Struct, frozen=True, kw_only=True):
+    """What a restart would resume from, and what restarts have cost. See `baftd.daemon.status._job_summary`."""
+
+    resume_step: Count | None = None
+    """None if no checkpoint is known that a restart would accept."""
+    checkpoints: dict[Tier, TierCheckpoint] = {}
+    """The newest such checkpoint in each tier."""
+    diverged: dict[Tier, Count] = {}
+    """The newest step of each tier in which a restart would skip that, because it has diverged."""
+    diverged_from: Count | None = None
+    """The first diverged step, unless the newest attempt has none or has recovered."""
+    restarts: Count = 0
+    """The attempts after the first."""
+    goodput: float | None = None
+    """The share of the job's time that was lost neither to restarts nor to diverged steps."""
+    restart_seconds: float = 0.0
+    diverged_seconds: float = 0.0
+    """The time that was lost to each. A diverged step that has run again counts toward its restart."""
+
+    @property
+    def committed(self) -> dict[str, int]:
+        """The newest step of each tier, even if it has diverged."""
+        steps: dict[str, int] = {tier: saved.step for tier, saved in self.checkpoints.items()}
+        steps.update(self.diverged.items())
+        return steps
+
+
 class JobReport(Struct, frozen=True, kw_only=True):
     """A job's newest attempt, as one node sees its own ranks."""
 
@@ -252,6 +286,7 @@ class JobReport(Struct, frozen=True, kw_only=True):
     """The node that commits them in place of Redis."""
     commits: CommitTimes | None = None
     """None unless it trains."""
+    summary: JobSummary = field(default_factory=JobSummary)
 
 
 class JobProgress(Struct, frozen=True, kw_only=True):
@@ -273,7 +308,7 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     """What is unusual but may be intended, and the job's problems on other nodes."""
     failure: AttemptFailure | None = None
     goodput: float | None = None
-    """The share of the job's time on this node that was not lost to restarts."""
+    """That of `summary`."""
     restarts: list[RestartCost] = []
     """The costs of the most recent restarts on this node, oldest first."""
     stragglers: list[Straggler] = []
@@ -297,3 +332,9 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     interim_coordinator: Text = ""
     """The node that commits its steps in place of Redis."""
     holdbacks: list[Holdback] = []
+    summary: JobSummary = field(default_factory=JobSummary)
+
+    @property
+    def newest_step(self) -> int:
+        """The step of the attempt, or a newer one that is committed."""
+        return max([self.step, *self.summary.committed.values()])

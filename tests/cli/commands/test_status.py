@@ -22,14 +22,14 @@ from baftd.wire.messages import (
     StatusRequest,
 )
 from baftd.wire.messages.progress import JobProgress
-from tests.cli.samples import PACING, STATUS, status
+from tests.cli.samples import PACING, STATUS, status, summary_of
 from tests.support.cli import Cli, Serve
 
 
 def with_job(**changes: Any) -> StatusReply:
     """Return `STATUS` with these fields of its job replaced."""
     job = msgspec.structs.replace(STATUS.jobs[0], **changes)
-    progress = JobProgress(state="training", step=job.highest_step, step_age=2.0)
+    progress = JobProgress(state="training", step=job.highest_step, step_age=2.0, summary=summary_of(job.committed))
     return msgspec.structs.replace(STATUS, jobs=[job], progress={job.job: progress})
 
 
@@ -96,7 +96,7 @@ def test_headline(
     cli: Cli, serve: Serve, state: str, ranks: list[str], changes: dict[str, Any], headline: str, code: int
 ) -> None:
     clients = [ClientStatus(rank=rank, pid=7, state=one) for rank, one in enumerate(ranks)]
-    progress = {"gpt": JobProgress(state=state, stall="no step" * (state == "stalled"))} if state else {}
+    progress = {"gpt": JobProgress(state=state, step=12, stall="no step" * (state == "stalled"))} if state else {}
     serve({StatusRequest: msgspec.structs.replace(with_job(clients=clients, **changes), progress=progress)})
     exit_code, out = run_status(cli)
     assert (exit_code, out.splitlines()[0]) == (code, f"gpt   {headline}")

@@ -107,7 +107,7 @@ export function renderJobs({ daemon, jobs, omitted_jobs: omitted }, selected) {
     ["Last step", (job) => optional(job.step_age, ago), "number optional"],
     ...TIERS.map((tier) => [sentence(tier), (job) => optional(job.tiers[tier]?.step, integer), "number optional"]),
     ["Overhead", overhead, "number optional"],
-    ["Restarts", (job) => (job.is_remote ? null : integer(job.restarts)), "number optional"],
+    ["Restarts", (job) => integer(job.restarts), "number optional"],
   ];
   update(
     byId("jobs"),
@@ -134,8 +134,8 @@ export function renderJob(job, { daemon, now }) {
   const notes = job.notes.map((text) => issue({ severity: "note", text }));
   update(byId("job-issues"), ...causes, job.issues.map(issue), notes);
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
-  const local = job.is_remote ? [] : [restartsTile(job, now), goodputTile(job)];
-  update(byId("tiles"), tiers, overheadTile(job, daemon), local);
+  const overhead = !job.is_remote && overheadTile(job, daemon);
+  update(byId("tiles"), resumeTile(job), tiers, overhead, restartsTile(job, now), goodputTile(job));
   renderAccount(job, now);
   renderEvents(job, now);
   renderRanks(job);
@@ -179,9 +179,23 @@ function tile(label, value, note, { absent = false, tone = "" } = {}) {
   );
 }
 
+function resumeTile(job) {
+  const label = "A restart resumes from";
+  const divergence = optional(job.diverged_from, (step) => `Diverged at step ${integer(step)}`);
+  const tone = divergence ? "warning" : "";
+  if (job.resume_step === null) return tile(label, "None", divergence ?? "No checkpoint is known", { absent: true, tone });
+  const lost = job.step - job.resume_step;
+  const cost = lost > 0 ? `It repeats ${plural(lost, "step")}` : "It repeats no step";
+  return tile(label, `Step ${integer(job.resume_step)}`, [divergence, cost].filter(Boolean).join(". "), { tone });
+}
+
 function tierTile(job, tier, daemon, now) {
   const label = `${sentence(tier)} checkpoint`;
   const newest = job.tiers[tier];
+  if (tier in job.diverged) {
+    const note = `Step ${integer(job.diverged[tier])} has diverged`;
+    return tile(label, newest ? `Step ${integer(newest.step)}` : "None", note, { absent: !newest, tone: "warning" });
+  }
   if (newest) {
     const behind = job.step - newest.step;
     const notes = [
@@ -192,7 +206,7 @@ function tierTile(job, tier, daemon, now) {
   }
   if (tier === "peer" && !daemon.replicates) return tile(label, "Off", "No replication", { absent: true });
   if (tier === "durable" && !daemon.durable) return tile(label, "Off", "No durable tier is set", { absent: true });
-  if (job.is_remote) return tile(label, "Unknown", "See the job's nodes", { absent: true });
+  if (job.is_remote && !job.nodes.length) return tile(label, "Unknown", "No node reports the job", { absent: true });
   return tile(label, "None", job.state === "finished" ? "The job has finished" : "No step in this tier", { absent: true });
 }
 
@@ -216,8 +230,13 @@ function restartsTile(job, now) {
 
 function goodputTile(job) {
   if (job.goodput === null) return tile("Goodput", "Unknown", "No step recorded", { absent: true });
-  const note = job.lost_seconds ? `${duration(job.lost_seconds)} lost to restarts` : "No time lost to restarts";
-  return tile("Goodput", percent(job.goodput, 1), job.account ? "Measured on this node" : note);
+  const isCostInIncidents = Boolean(job.account?.rows.length);
+  const losses = [
+    job.diverged_seconds && `${duration(job.diverged_seconds)} lost to diverged steps`,
+    job.lost_seconds && (isCostInIncidents ? "See the incidents" : `${duration(job.lost_seconds)} lost to restarts`),
+  ];
+  const note = losses.filter(Boolean).join(". ") || (job.goodput < 1 ? "Catching up" : "No time lost");
+  return tile("Goodput", percent(job.goodput, 1), note);
 }
 
 function describeEvent(event) {
@@ -243,8 +262,9 @@ function renderEvents(job, now) {
     ["Event", (event) => badge(...kinds[event.kind])],
     ["Details", describeEvent, "prose"],
   ];
-  update(byId("events-title"), job.account ? "Resumes on this node" : "Failures and resumes on this node");
-  const events = job.events.filter(({ kind }) => !job.account || kind === "start" || kind === "resume");
+  const { events } = job;
+  const hasOnlyResumes = job.account && events.every(({ kind }) => kind === "start" || kind === "resume");
+  update(byId("events-title"), hasOnlyResumes ? "Resumes on this node" : "Failures and resumes on this node");
   update(byId("events"), events.length ? table(columns, events) : empty("None recorded."));
 }
 

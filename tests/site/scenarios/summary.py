@@ -1,0 +1,94 @@
+"""The summary of a job names the step that a restart then resumes from, on every node."""
+
+import signal
+
+from tests.site.registry import scenario
+from tests.site.scenarios.faults import restart_daemon
+from tests.site.scenarios.membership import SMALL, start, statuses
+
+FLOATS = SMALL | {"floats": True, "step_seconds": 1, "settings": {"interval": "1 step", "durable_every": "5 steps"}}
+FIRST_BAD_STEP = 8
+
+
+def steps_of(summary):
+    return {tier: saved.step for tier, saved in summary.checkpoints.items()}
+
+
+def diverge(site):
+    """Train until two diverged steps have become durable, and return the spare."""
+    site.inject("nan", every=FIRST_BAD_STEP, once=True)
+    start(site, spares=1 if site.spec.nnodes else 0)
+    site.wait_until(lambda: site.committed["durable"] > FIRST_BAD_STEP + 7, "diverged durable steps")
+    site.sleep(1)
+
+
+def crash(site):
+    site.send(signal.SIGKILL, site.ranks[0])
+    return site.wait_for_resume().step
+
+
+@scenario(nnodes=(2, 2), **FLOATS)
+def summary_skips_diverged_steps(site):
+    good = FIRST_BAD_STEP - 1
+    diverge(site)
+    for node in site.nodes:
+        status = node.status()
+        summary = status.progress["job"].summary
+        assert (summary.resume_step, summary.diverged_from) == (good, FIRST_BAD_STEP), summary
+        assert steps_of(summary) == {"memory": good, "durable": good}, summary
+        assert min(summary.diverged[tier] for tier in ("memory", "peer", "durable")) > FIRST_BAD_STEP, summary
+        assert summary.goodput < 0.6, summary
+        for job in status.jobs if node in site.members else ():
+            assert (job.committed, job.node_loss.step) == (summary.diverged, good), job
+
+    assert crash(site) == good
+    site.sleep(1)
+    for node in site.nodes:
+        summary = node.progress().summary
+        assert (steps_of(summary)["durable"], summary.diverged, summary.diverged_from) == (good, {}, None), summary
+        assert summary.restarts == 1, summary
+
+
+@scenario(nodes=[1], **FLOATS)
+def summary_finds_the_durable_step_without_a_record(site):
+    (node,) = site.nodes
+    diverge(site)
+    node.service.context.activity.records["job"].checkpoints.clear()
+    restart_daemon(site, node)
+    site.sleep(5)
+    assert steps_of(node.progress().summary)["durable"] == FIRST_BAD_STEP - 1
+    assert crash(site) == FIRST_BAD_STEP - 1
+
+
+@scenario(nodes=[1, 2], **SMALL, step_seconds=0.05, settings={"interval": "40 steps"})
+def a_crash_has_one_cost(site):
+    """The trainers report their steps in batches, so the daemon has not heard of the last ones."""
+    site.wait_until(lambda: site.step >= 53, "steps after a snapshot")
+    resumed = crash(site)
+    site.wait_until(lambda: site.step >= 120, "the end of the restart")
+    progress = site.nodes[0].progress()
+    ((entry,), (cost,)) = progress.account.entries, progress.restarts
+    assert entry.steps_lost == cost.steps_redone == entry.step - resumed > 10, (entry, cost)
+    assert abs(entry.seconds_lost - cost.total) < 0.5, (entry, cost)
+
+
+@scenario(nodes=[1, 2], **SMALL, step_seconds=1, settings={"interval": "4 steps", "max_restarts": "0"})
+def a_new_run_shows_the_crash_and_a_restore_is_no_restart(site):
+    from baftd.wire.messages import RestoreRequest
+
+    site.wait_until(lambda: site.step >= 6, "steps after a snapshot")
+    site.send(signal.SIGKILL, site.ranks[0])
+    assert 0 not in statuses(site)
+    first = site.nodes[0]
+    crashed_at = first.progress().account.entries[0].step
+    resumed = first.request(RestoreRequest("job")).step
+    assert first.progress().summary.restarts == 0
+    for node in site.nodes:
+        node.start_job()
+    site.wait_for_commit("memory")
+    site.sleep(3)
+    for node in site.nodes:
+        progress = node.progress()
+        incident, end = progress.account.earlier
+        assert (progress.state, progress.summary.restarts, progress.account.entries) == ("training", 1, []), progress
+        assert (incident.steps_lost, end.outcome) == (crashed_at - resumed, "failed"), progress.account
