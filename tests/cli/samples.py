@@ -54,7 +54,9 @@ STATUS = StatusReply(
             slot_bytes=12 << 20,
         )
     ],
-    progress={"gpt": JobProgress(state="training", step=12, step_age=0.0, summary=summary_of({"memory": 12, "durable": 10}))},
+    progress={
+        "gpt": JobProgress(state="training", step=12, step_age=0.0, summary=summary_of({"memory": 12, "durable": 10}))
+    },
 )
 
 

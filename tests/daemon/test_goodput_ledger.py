@@ -112,3 +112,41 @@ def test_a_hang_costs_the_same_whether_or_not_its_termination_finishes_the_step(
     ledger.on_resume(2, ledger.step, 140.0, 0.0)
     cost = ledger.on_step(ledger.step + 1, 141.0, 1.0)
     assert (cost.seconds["stop"], cost.total, ledger.training_seconds) == (121, 130, 11)
+
+
+def test_diverged_steps_are_lost_once(ledger):
+    ledger.on_divergence(9, 1.0)
+    train(ledger, 11, 20, 110.0)
+    assert (ledger.goodput, ledger.diverged_seconds) == (8 / 20, 12)
+    ledger.on_exit(120.0, failed=True)
+    ledger.on_resume(2, 8, 125.0, 1.0)
+    assert ledger.goodput == 8 / 25
+    train(ledger, 9, 14, 125.0)
+    assert ledger.goodput == pytest.approx(14 / 31)
+    (cost,) = train(ledger, 15, 21, 131.0)
+    assert (cost.steps_redone, cost.total, ledger.diverged_seconds, ledger.goodput) == (12, 17, 0, 21 / 38)
+
+
+def test_diverged_steps_stay_lost_after_a_long_orderly_stop(ledger):
+    ledger.on_divergence(7, 1.0)
+    ledger.on_exit(110.0, failed=False)
+    ledger.on_resume(2, 6, 1000.0, 1.0)
+    train(ledger, 7, 16, 1000.0)
+    assert ledger.goodput == 16 / 20
+
+
+@pytest.mark.parametrize(("was_false_alarm", "goodput"), [(False, 16 / 20), (True, 1)])
+def test_a_divergence_that_ends_by_itself(ledger, was_false_alarm, goodput):
+    ledger.on_divergence(9, 1.0)
+    train(ledger, 11, 12, 110.0)
+    ledger.on_recovery(was_false_alarm=was_false_alarm)
+    train(ledger, 13, 20, 112.0)
+    assert ledger.goodput == goodput
+
+
+def test_steps_are_redone_from_the_slowest_rank(ledger):
+    for step in (10, 9):
+        ledger.on_exit(110.0, failed=True, step=step)
+    ledger.on_resume(2, 5, 115.0, 1.0)
+    (cost,) = train(ledger, 6, 11, 115.0)
+    assert cost.steps_redone == 4

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from scripts.harness.cluster import Node
-from scripts.harness.daemon import Daemon, wait_until
+from scripts.harness.daemon import Daemon
 from scripts.harness.redis_server import free_port
 from tests.support.browser import open_browser
 from tests.support.prometheus import scrape_until
@@ -50,12 +50,6 @@ class Job:
     def status(self):
         return " ".join(self.node.baftd("status", "--job=gpt").output.split())
 
-    def expect(self, selector, pattern):
-        def text():
-            return " ".join(self.browser.text(selector).split())
-
-        wait_until(lambda: re.search(pattern, text()), lambda: f"{pattern!r} in {text()!r}", timeout=30, pause=0.2)
-
 
 @pytest.fixture
 def job(run_dirs, node_zygote):
@@ -70,8 +64,8 @@ def job(run_dirs, node_zygote):
 def test_diverged_steps_are_marked_and_the_good_one_stays_in_view(job):
     with job.run('{"last": 100, "nan": 27, "save": [20, 100]}') as run:
         run.wait_for_text("waiting")
-        job.expect("#tiles", "Durable checkpoint Step 20 Step 100 has diverged")
-        job.expect("#tiles", r"A restart resumes from Step 20 .* Goodput [1-6]\d\.\d%")
+        job.browser.wait_for_match("#tiles", "Durable checkpoint Step 20 Step 100 has diverged")
+        job.browser.wait_for_match("#tiles", r"A restart resumes from Step 20 .* Goodput [1-6]\d\.\d%")
         assert "durable step 20 80 steps behind; step 100 has diverged" in job.status()
         metrics = scrape_until(job.daemon, lambda metrics: metrics.value("job_resume_step") == 20)
         assert metrics.value("job_checkpoint_step", tier="durable") == 20
@@ -81,21 +75,21 @@ def test_diverged_steps_are_marked_and_the_good_one_stays_in_view(job):
 
     with job.run('{"last": 45}') as run:
         run.wait_for_text("waiting")
-        job.expect("#tiles", "Memory checkpoint Step 40 .* Durable checkpoint Step 20 25 steps behind")
+        job.browser.wait_for_match("#tiles", "Memory checkpoint Step 40 .* Durable checkpoint Step 20 25 steps behind")
         assert "durable step 20 25 steps behind" in job.status()
         scrape_until(job.daemon, lambda metrics: metrics.value("job_checkpoint_step", tier="durable") == 20)
-        job.expect("#events", "Rank 0 died at step 100")  # Its `baftd run` was killed too, and has recorded nothing.
+        job.browser.wait_for_match("#events", "Rank 0 died at step 100")  # Its `baftd run` was killed too.
 
 
 def test_a_crash_has_one_cost_and_outlasts_its_run(job):
     with job.run('{"last": 53, "crash": true}') as run:
         assert run.wait() != 0
-    assert job.node.baftd("restore", "--job=gpt").code == 0
+    assert "steps lost: 13 " in job.node.baftd("restore", "--job=gpt").output
     with job.run('{"last": 65}') as run:
         run.wait_for_text("waiting")
         metrics = scrape_until(job.daemon, lambda metrics: metrics.value("job_last_restart_redone_steps") is not None)
         assert metrics.value("job_last_restart_redone_steps") == 13
-        job.expect("#tiles", "Restarts 1 Resumed step 40")
-        job.expect("#account", r"53 .*SIGKILL.* 13 steps")
+        job.browser.wait_for_match("#tiles", "Restarts 1 Resumed step 40")
+        job.browser.wait_for_match("#account", r"53 .*SIGKILL.* 13 steps")
         assert "died" not in job.browser.text("#events")
         assert re.search("1 restart, .* at step 53, cost 13 steps", job.status())

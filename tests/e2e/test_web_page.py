@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import re
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.redis_server import free_port
-from scripts.harness.zygote import Forked, Zygote
+from scripts.harness.zygote import Zygote
 from tests.support.browser import Browser, open_browser
+from tests.support.pipeline_job import pipeline_job
 
 pytestmark = pytest.mark.slow
 
@@ -27,38 +25,6 @@ PAINTED = """
     });
 """
 """Returns those of the given colors that the timeline contains."""
-
-
-@contextmanager
-def pipeline_job(zygote: Zygote, daemon: Daemon, attempt: int, steps: int = 1_000_000) -> Iterator[list[Forked]]:
-    """Run the two stages of the pipeline example, and kill them on exit."""
-    environ = {
-        **daemon.environ(incarnation=f"{attempt:032x}"),
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(free_port()),
-        "GLOO_SOCKET_IFNAME": "lo",
-        "WORLD_SIZE": "2",
-    }
-    with (daemon.dirs.base / f"attempt-{attempt}.log").open("ab") as log:
-        ranks = [
-            zygote.start(
-                "pipeline_gpt",
-                ["--steps", str(steps), "--width", "64", "--blocks", "2"],
-                env={**environ, "RANK": str(rank), "LOCAL_RANK": str(rank)},
-                cwd=daemon.dirs.base,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
-            for rank in range(2)
-        ]
-    try:
-        yield ranks
-    finally:
-        for rank in ranks:
-            rank.kill()
-        for rank in ranks:
-            rank.wait(30)
 
 
 def committed_step(daemon: Daemon) -> int:
@@ -109,7 +75,7 @@ def test_page_follows_a_pipeline_job_through_kills_and_a_daemon_restart(
         assert MARKUP in browser.text("#daemon")
         assert browser.evaluate("return document.getElementById('injected')") is None
 
-        with pipeline_job(zygote, daemon, attempt=1):
+        with pipeline_job(zygote, [daemon] * 2, attempt=1):
             browser.wait_for_text("#jobs", "Healthy")
             check_timeline(browser)
             browser.wait_for_text("#overhead", "Estimate")
@@ -125,14 +91,14 @@ def test_page_follows_a_pipeline_job_through_kills_and_a_daemon_restart(
             wait_for_progress(browser)
         browser.wait_for_text("#jobs", "Failed")
 
-        with pipeline_job(zygote, daemon, attempt=2):
+        with pipeline_job(zygote, [daemon] * 2, attempt=2):
             browser.wait_for_text("#events", "Resumed step")
             step = committed_step(daemon)
             wait_until(lambda: committed_step(daemon) > step + 2, "the second attempt trains", timeout=60)
         browser.wait_for_text("#jobs", "Failed")
 
         last = committed_step(daemon) + 5
-        with pipeline_job(zygote, daemon, attempt=3, steps=last) as ranks:
+        with pipeline_job(zygote, [daemon] * 2, attempt=3, steps=last) as ranks:
             assert [rank.wait(120) for rank in ranks] == [0, 0]
         browser.wait_for_text("#jobs", "Finished")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -46,6 +47,20 @@ class Browser:
             timeout=timeout,
             pause=0.1,
         )
+
+    def wait_for_match(self, selector: str, pattern: str, *, timeout: float = 60.0) -> re.Match[str]:
+        """Wait until an element's text, with single spaces for all whitespace, matches `pattern`."""
+        found: list[re.Match[str]] = []
+
+        def text() -> str:
+            return " ".join(self.text(selector).split())
+
+        def matches() -> bool:
+            found.extend(re.finditer(pattern, text()))
+            return bool(found)
+
+        wait_until(matches, lambda: f"{pattern!r} in {text()!r}; {self.errors()}", timeout=timeout, pause=0.2)
+        return found[0]
 
     def click(self, selector: str) -> None:
         """Click the first element that matches."""

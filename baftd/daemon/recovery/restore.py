@@ -157,7 +157,7 @@ class Restore:
                 raise _no_lease_error(name, self._context.node, unasked)
             self.highest_step = max(self.highest_step, self.survey.highest_step)
             history = await self._context.coordinator.history(name)
-            self._branch_step = self._find_branch_step(history)
+            self._branch_step = max(self._find_branch_step(history), self.survey.last_step_of(history.epoch))
             self._launch = decide_launch(spec, history, self.survey)
             self._spec = replace(spec, fresh=self._launch.is_fresh)
             epoch, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt

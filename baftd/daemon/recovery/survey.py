@@ -68,6 +68,11 @@ class JobSurvey:
         """Return the highest step that any node knows."""
         return max((one.reached for one in self.holdings.values()), default=0)
 
+    def last_step_of(self, epoch: int) -> int:
+        """Return the step that an attempt has reached. Unlike `highest_step`, it has those just before a crash."""
+        reports = [holdings.report for holdings in self.holdings.values() if holdings.report is not None]
+        return max((report.step for report in reports if report.epoch == epoch), default=0)
+
     @property
     def live_trainers(self) -> dict[str, str]:
         """Map each trainer of the current attempt, as `rank 0 (pid 4711) on node a`, to its node."""

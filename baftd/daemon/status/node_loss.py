@@ -63,9 +63,8 @@ async def recoverable_state(
         return None
     step = remains.safe.step if remains.safe is not None else 0
     reached = max(survey.highest_step, job.highest_step) if ranks_lost else _current_step(job, view, ())
-    reports = [holdings.report for holdings in survey.holdings.values() if holdings.report]
-    attempt_step = max((report.step for report in reports if report.epoch == history.epoch), default=0)
-    if ranks_lost:  # Only the reports have the steps that a rank has finished just before its death.
+    attempt_step = survey.last_step_of(history.epoch)
+    if ranks_lost:
         reached = max(reached, attempt_step)
     if ranks_lost and any(one.token.is_manual for one in history.epochs()):
         # The highest step may be one that an operator has abandoned.

@@ -7,7 +7,10 @@ import time
 import pytest
 
 from baftd.checkpoint.model._account import END, Account, Entry
+from baftd.checkpoint.model._incident import Progress
+from baftd.inspection._account import format_totals
 from baftd.inspection._runs import with_account
+from baftd.supervision._account import carry_over
 from baftd.wire.messages._incidents import IncidentSync
 from baftd.wire.messages.progress import JobProgress
 from scripts.harness.cluster import Cluster, Node
@@ -45,6 +48,26 @@ def ended(status, at=95, outcome=""):
 def test_state_and_outcome(ranks, step_age, account, is_supervised, expected):
     progress = with_account(JobProgress(state=ranks, step_age=step_age), account, 100, is_supervised=is_supervised)
     assert (progress.state, progress.outcome) == expected
+
+
+def test_a_new_run_keeps_the_incidents_of_the_last_one():
+    crashed = ended(1)
+    crashed.entries[0] = Entry(number=1, at=90, kind="error", reason="", step=153, seconds_lost=1.0)
+    crashed.step_seconds = 2.0
+    account = Account(started_at=100)
+    stored = carry_over(crashed, account, None)
+    assert ([entry.at for entry in stored.earlier], format_totals(stored)) == ([90, 95], "error 1 (cost 1 s)")
+    for resumed in (Progress(job="j", resumed=140, step=140), None, Progress(job="j", resumed=140, step=140)):
+        stored = carry_over(stored, account, resumed)  # Each of its nodes stores it, and some know less.
+        assert format_totals(stored) == "error 1 (cost 13 steps and 27 s)"
+    account.entries = [Entry(number=1, at=110, kind="hang", reason="")]
+    stored = carry_over(carry_over(stored, account, None), Account(started_at=101), None)
+    assert [entry.at for entry in stored.earlier] == [90, 95]
+
+
+def test_a_run_without_trouble_is_not_kept():
+    finished = Account(entries=ended(0).entries[1:])
+    assert carry_over(finished, Account(started_at=100), None).earlier == []
 
 
 @pytest.mark.slow

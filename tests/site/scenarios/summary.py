@@ -69,15 +69,17 @@ def a_crash_has_one_cost(site):
     progress = site.nodes[0].progress()
     ((entry,), (cost,)) = progress.account.entries, progress.restarts
     assert entry.steps_lost == cost.steps_redone == entry.step - resumed > 10, (entry, cost)
-    assert abs(entry.seconds_lost - cost.total) < 0.5, (entry, cost)
+    assert abs(entry.seconds_lost - cost.total) < 1, (entry, cost)  # Reports are up to a heartbeat late.
 
 
-@scenario(nodes=[1, 2], **SMALL, step_seconds=1, settings={"interval": "4 steps", "max_restarts": "0"})
+@scenario(nodes=[1, 2], **SMALL, step_seconds=1, settings={"interval": "4 steps"})
 def a_new_run_shows_the_crash_and_a_restore_is_no_restart(site):
     from baftd.wire.messages import RestoreRequest
 
     site.wait_until(lambda: site.step >= 6, "steps after a snapshot")
     site.send(signal.SIGKILL, site.ranks[0])
+    site.wait_until(lambda: all(node.incidents for node in site.nodes), "the diagnosis")
+    site.send(signal.SIGTERM, *(node.supervisor for node in site.nodes))
     assert 0 not in statuses(site)
     first = site.nodes[0]
     crashed_at = first.progress().account.entries[0].step
@@ -91,4 +93,4 @@ def a_new_run_shows_the_crash_and_a_restore_is_no_restart(site):
         progress = node.progress()
         incident, end = progress.account.earlier
         assert (progress.state, progress.summary.restarts, progress.account.entries) == ("training", 1, []), progress
-        assert (incident.steps_lost, end.outcome) == (crashed_at - resumed, "failed"), progress.account
+        assert (incident.steps_lost, end.outcome) == (crashed_at - resumed, "terminated"), progress.account
