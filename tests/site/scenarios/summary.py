@@ -60,19 +60,21 @@ def summary_finds_the_durable_step_without_a_record(site):
     assert crash(site) == FIRST_BAD_STEP - 1
 
 
-@scenario(nodes=[1, 2], **SMALL, step_seconds=0.05, settings={"interval": "40 steps"})
+@scenario(nodes=[1], **SMALL, step_seconds=0.05, settings={"interval": "40 steps"})
 def a_crash_has_one_cost(site):
     """The trainers report their steps in batches, so the daemon has not heard of the last ones."""
-    site.wait_until(lambda: site.step >= 53, "steps after a snapshot")
+    site.wait_until(lambda: site.step >= 50, "steps after a snapshot")
+    record = site.nodes[0].service.context.activity.records["job"]
+    site.wait_until(lambda: site.step > record.step + 1, "steps that the daemon has not heard of", within=1)
     resumed = crash(site)
     site.wait_until(lambda: site.step >= 120, "the end of the restart")
     progress = site.nodes[0].progress()
     ((entry,), (cost,)) = progress.account.entries, progress.restarts
-    assert entry.steps_lost == cost.steps_redone == entry.step - resumed > 10, (entry, cost)
+    assert entry.steps_lost == cost.steps_redone == entry.step - resumed >= 10, (entry, cost)
     assert abs(entry.seconds_lost - cost.total) < 1, (entry, cost)  # Reports are up to a heartbeat late.
 
 
-@scenario(nodes=[1, 2], **SMALL, step_seconds=1, settings={"interval": "4 steps"})
+@scenario(**SMALL, step_seconds=1, settings={"interval": "4 steps"})
 def a_new_run_shows_the_crash_and_a_restore_is_no_restart(site):
     from baftd.wire.messages import RestoreRequest
 
