@@ -11,6 +11,7 @@ from baftd.coordination.stored_roster import decode_roster
 from baftd.inspection._incidents import select_incident
 from baftd.wire.codec import decode_reply, encode
 from baftd.wire.messages._roster import RosterReply
+from tests.compat.comparison import differences
 
 GOLDEN = Path(__file__).parent / "golden"
 KINDS = {"roster": Roster, "report": RunReport}
@@ -24,14 +25,14 @@ def read(name, kind=object):
 @pytest.mark.parametrize(
     ("name", "kind"),
     [(f"{case}-1/{name}", kind) for case in ("incidents", "account", "cache", "work") for name, kind in KINDS.items()]
-    + [("account-1/account", Account)],
+    + [("account-1/account", Account), ("earlier-runs-1/account", Account)],
 )
 def test_every_stored_field_is_read_and_written(name, kind):
     stored, written = read(name), msgspec.msgpack.decode(msgspec.msgpack.encode(read(name, kind)))
     # Only 0.4.0 used these two, and later releases stored an empty `blame`.
     stored.pop("is_excused", None)
     assert not any(stored.pop("blame", {}).values())
-    assert {key: written[key] for key in stored} == stored
+    assert [*differences(stored, written, name)] == []
 
 
 def test_a_full_roster_is_not_nested_too_deeply_for_a_reply():

@@ -62,7 +62,8 @@ def _example(info: Any) -> object:
     if isinstance(info, inspect.TupleType):
         return [_example(item) for item in info.item_types]
     assert isinstance(info, inspect.DictType), info
-    return {1 if isinstance(info.key_type, inspect.IntType) else "key": _example(info.value_type)}
+    key = "key" if isinstance(info.key_type, inspect.StrType) else _example(info.key_type)
+    return {key: _example(info.value_type)}
 
 
 @pytest.mark.parametrize("kind", all_types(messages.Request), ids=lambda kind: kind.__name__)
