@@ -30,7 +30,7 @@ with baft_client.attach_arrays("gpt", {"w": weights}) as ckpt:
             ckpt.save()
     if plan.get("crash"):
         os.kill(os.getpid(), signal.SIGKILL)
-    with ckpt.paused():
+    with ckpt.session.paused():
         print("waiting", flush=True)
         time.sleep(300)
 """

@@ -9,7 +9,7 @@ from baftd.daemon.handlers.rendezvous import RendezvousClient
 from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
-from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.local_job import LocalJob, finished_step
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
@@ -137,10 +137,10 @@ class TrainerHandler:
     def on_death(self, job: LocalJob, client: Client) -> None:
         """Handle a trainer that has exited without finishing or leaving."""
         if job.record_exit(client) or client.is_ended_by_run:
-            job.log.info("rank_terminated", rank=client.rank, pid=client.pid, step=client.step)
+            job.log.info("rank_terminated", rank=client.rank, pid=client.pid, step=finished_step(job, client))
         else:
             job.counters.add("lost_ranks")
-            job.log.warning("rank_died", rank=client.rank, pid=client.pid, step=client.step)
+            job.log.warning("rank_died", rank=client.rank, pid=client.pid, step=finished_step(job, client))
         job.planner.on_rank_death(client)
         if client.token is not None:  # otherwise no rank of this attempt has started copying
             self._rank_failures.on_rank_death(job, client.token, client.rank)
