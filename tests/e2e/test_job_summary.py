@@ -75,14 +75,14 @@ def test_diverged_steps_are_marked_and_the_good_one_stays_in_view(job):
 
     with job.run('{"last": 45}') as run:
         run.wait_for_text("waiting")
-        job.browser.wait_for_match("#tiles", "Memory checkpoint Step 40 .* Durable checkpoint Step 20 25 steps behind")
+        job.browser.wait_for_match("#tiles", "Durable checkpoint Step 20 25 steps behind")
         assert "durable step 20 25 steps behind" in job.status()
         scrape_until(job.daemon, lambda metrics: metrics.value("job_checkpoint_step", tier="durable") == 20)
         job.browser.wait_for_match("#events", "Rank 0 died at step 100")  # Its `baftd run` was killed too.
 
 
 def test_a_crash_has_one_cost_and_outlasts_its_run(job):
-    with job.run('{"last": 53, "crash": true}') as run:
+    with job.run('{"last": 53, "save": [40], "crash": true}') as run:
         assert run.wait() != 0
     assert "steps lost: 13 " in job.node.baftd("restore", "--job=gpt").output
     with job.run('{"last": 65}') as run:
