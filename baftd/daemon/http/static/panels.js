@@ -183,9 +183,11 @@ function resumeTile(job) {
   const label = "A restart resumes from";
   const divergence = optional(job.diverged_from, (step) => `Diverged at step ${integer(step)}`);
   const tone = divergence ? "warning" : "";
-  if (job.resume_step === null) return tile(label, "None", divergence ?? "No checkpoint is known", { absent: true, tone });
+  if (job.resume_step === null) {
+    return tile(label, "None", divergence ?? "No checkpoint is known", { absent: true, tone });
+  }
   const lost = job.step - job.resume_step;
-  const cost = lost > 0 ? `It repeats ${plural(lost, "step")}` : "It repeats no step";
+  const cost = lost > 0 ? `${plural(lost, "step")} would run again` : "No step would run again";
   return tile(label, `Step ${integer(job.resume_step)}`, [divergence, cost].filter(Boolean).join(". "), { tone });
 }
 
@@ -230,10 +232,12 @@ function restartsTile(job, now) {
 
 function goodputTile(job) {
   if (job.goodput === null) return tile("Goodput", "Unknown", "No step recorded", { absent: true });
-  const isCostInIncidents = Boolean(job.account?.rows.length);
+  const incidents = job.account?.rows ?? [];
+  const spansRuns = incidents.some(({ cause }) => cause.startsWith("run "));
+  const reference = spansRuns ? "Includes any downtime between runs" : "See the incidents";
   const losses = [
     job.diverged_seconds && `${duration(job.diverged_seconds)} lost to diverged steps`,
-    job.lost_seconds && (isCostInIncidents ? "See the incidents" : `${duration(job.lost_seconds)} lost to restarts`),
+    job.lost_seconds && (incidents.length ? reference : `${duration(job.lost_seconds)} lost to restarts`),
   ];
   const note = losses.filter(Boolean).join(". ") || (job.goodput < 1 ? "Catching up" : "No time lost");
   return tile("Goodput", percent(job.goodput, 1), note);
