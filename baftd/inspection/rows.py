@@ -51,8 +51,9 @@ def checkpoint_row(
     nbytes = sum(shard.image_length for shard in locations.shards.values())
     path = ""
     if durable is not None:
+        if not nbytes or parts < len(durable.parts):  # Memory may have kept only some of the shards.
+            nbytes = durable.nbytes
         parts = max(parts, len(durable.parts))
-        nbytes = nbytes or durable.nbytes
         # An unfinished directory must not make a checkpoint that is only in memory look durable.
         is_unfinished = bool(tiers) and durable.state == "incomplete"
         path = "" if is_unfinished else durable.path

@@ -65,7 +65,9 @@ def test_diverged_steps_are_marked_and_the_good_one_stays_in_view(job):
     with job.run('{"last": 100, "nan": 27, "save": [20, 100]}') as run:
         run.wait_for_text("waiting")
         job.browser.wait_for_match("#tiles", "Durable checkpoint Step 20 Step 100 has diverged")
-        job.browser.wait_for_match("#tiles", r"A restart resumes from Step 20 .* Goodput \d?\d\.\d% .* lost to diverged steps")
+        job.browser.wait_for_match(
+            "#tiles", r"A restart resumes from Step 20 .* Goodput \d?\d\.\d% .* lost to diverged steps"
+        )
         assert "durable step 20 80 steps behind; step 100 has diverged" in job.status()
         metrics = scrape_until(job.daemon, lambda metrics: metrics.value("job_resume_step") == 20)
         assert metrics.value("job_checkpoint_step", tier="durable") == 20

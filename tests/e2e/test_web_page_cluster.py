@@ -48,6 +48,7 @@ def test_every_node_shows_the_step_that_the_next_attempt_resumes_from(zygote, no
 
         with pipeline_job(zygote, [first, idle], attempt=2):
             browser.wait_for_match("#tiles", rf"Durable checkpoint Step .* Restarts 1 Resumed step {step}\b")
+            browser.wait_for_match("#tiles", r"Goodput \d?\d\.\d% .* lost to restarts")
             browser.wait_for_text("#timeline-note", "Step")
             check_layout("replaced")
         assert browser.errors() == []

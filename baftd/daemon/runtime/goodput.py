@@ -26,6 +26,8 @@ class GoodputLedger(Struct, kw_only=True):
 
     accounted_until: float | None = None
     """None before the first resume and after the job has finished."""
+    first_epoch: int = 0
+    """The first attempt that it has accounted for. It is 0 in a ledger from before 0.7.0."""
     epoch: int = 0
     step: int = 0
     """The newest step of the current attempt."""
@@ -100,6 +102,8 @@ class GoodputLedger(Struct, kw_only=True):
 
     def on_resume(self, epoch: int, step: int, now: float, load_seconds: float) -> None:
         """Record that the attempt `epoch` has loaded `step`."""
+        if not self.epoch:
+            self.first_epoch = epoch
         ran_elsewhere = epoch > self.epoch + 1 and step > self.reached
         since = self.accounted_until
         if since is None or ran_elsewhere or (self.has_stopped and now - load_seconds - since > MAX_STOP):

@@ -124,6 +124,7 @@ def summarize_record(record: JobActivity) -> JobSummary:
         goodput=record.ledger.goodput,
         restart_seconds=record.ledger.lost_seconds,
         diverged_seconds=record.ledger.diverged_seconds,
+        measured_from=record.ledger.first_epoch,
     )
 
 
@@ -138,9 +139,20 @@ def select_summary(reports: Mapping[str, JobReport], node: str) -> JobSummary:
         return is_own and is_member and report.has_memory, report.epoch, is_member, report.has_memory, is_own, name
 
     chosen = reports[max(reports, key=relevance)]
-    # A node that has joined later does not know which of the earlier epochs were no attempts.
-    restarts = min(report.summary.restarts for report in reports.values() if report.epoch == chosen.epoch)
-    return replace(chosen.summary, restarts=restarts)
+    current = [chosen, *(report for report in reports.values() if report.epoch == chosen.epoch)]
+    # A node that has joined later knows neither what the earlier attempts have cost, nor which epochs were no attempts.
+    measured = [
+        report.summary for report in current if report.state != "inactive" and report.summary.goodput is not None
+    ]
+    longest = min(measured, key=lambda summary: summary.measured_from, default=chosen.summary)
+    return replace(
+        chosen.summary,
+        restarts=min(report.summary.restarts for report in current),
+        goodput=longest.goodput,
+        restart_seconds=longest.restart_seconds,
+        diverged_seconds=longest.diverged_seconds,
+        measured_from=longest.measured_from,
+    )
 
 
 def limit_to_surveyed(summary: JobSummary, resume_step: int) -> JobSummary:

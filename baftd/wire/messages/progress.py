@@ -233,6 +233,8 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     restart_seconds: float = 0.0
     diverged_seconds: float = 0.0
     """The time that was lost to each. A diverged step that has run again counts toward its restart."""
+    measured_from: Count = 0
+    """The epoch from which a node has measured those three."""
 
     @property
     def committed(self) -> dict[str, int]:

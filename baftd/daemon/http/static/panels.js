@@ -206,6 +206,10 @@ function tierTile(job, tier, daemon, now) {
     ];
     return tile(label, `Step ${integer(newest.step)}`, notes.filter(Boolean).join(", "));
   }
+  const isResumeStepShown = Object.values(job.tiers).some(({ step }) => step === job.resume_step);
+  if (tier === "memory" && job.resume_step !== null && !isResumeStepShown) {
+    return tile(label, `Step ${integer(job.resume_step)}`, "Kept for the next attempt");
+  }
   if (tier === "peer" && !daemon.replicates) return tile(label, "Off", "No replication", { absent: true });
   if (tier === "durable" && !daemon.durable) return tile(label, "Off", "No durable tier is set", { absent: true });
   if (job.is_remote && !job.nodes.length) return tile(label, "Unknown", "No node reports the job", { absent: true });
@@ -239,7 +243,8 @@ function goodputTile(job) {
     job.diverged_seconds && `${duration(job.diverged_seconds)} lost to diverged steps`,
     job.lost_seconds && (incidents.length ? reference : `${duration(job.lost_seconds)} lost to restarts`),
   ];
-  const note = losses.filter(Boolean).join(". ") || (job.goodput < 1 ? "Catching up" : "No time lost");
+  const withoutLosses = job.state === "training" && job.goodput < 1 ? "Catching up" : "Up to the last step";
+  const note = losses.filter(Boolean).join(". ") || withoutLosses;
   return tile("Goodput", percent(job.goodput, 1), note);
 }
 
