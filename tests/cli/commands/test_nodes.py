@@ -10,7 +10,7 @@ from baftd.checkpoint.model._roster import Eviction, Roster, Unavailability
 from baftd.daemon.status.progress import with_roster
 from baftd.wire.messages import NodeStatus, StatusRequest
 from baftd.wire.messages._roster import RosterReply, RosterRequest
-from baftd.wire.messages.progress import AttemptFailure, JobProgress, Straggler
+from baftd.wire.messages.progress import AttemptFailure, JobProgress, JobSummary, Straggler
 from tests.cli.samples import STATUS
 
 BUSY = Unavailability("busy", "job x uses it")
@@ -131,8 +131,8 @@ def test_the_account_replaces_the_blame_of_the_first_rank(cli, serve):
     account = Account(entries=entries, totals={"error": Total(count=6, steps_lost=12, seconds_lost=42)})
     progress = JobProgress(state="failed", failure=AttemptFailure(rank=0, node="innocent", step=1, age=1))
     progress = with_roster(progress, replace(ROSTER, account=account), 100)
-    jobs = [replace(STATUS.jobs[0], committed={"durable": 3}, diverged=["durable"])]
-    serve({StatusRequest: replace(STATUS, jobs=jobs, progress={"gpt": progress})})
+    progress = replace(progress, summary=JobSummary(diverged={"durable": 3}))
+    serve({StatusRequest: replace(STATUS, progress={"gpt": progress})})
     brief, full = cli("status")[1], cli("status", "--job=gpt")[1]
     assert [(out.count("cause-"), out.count("evidence: trace")) for out in (brief, full)] == [(4, 0), (6, 6)]
     assert "innocent" not in brief + full
