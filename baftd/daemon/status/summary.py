@@ -272,8 +272,9 @@ class StatusReporter:
         surveys = [_until(deadline, recoverable_state(self._context, self._restorer, job, nodes)) for job in jobs]
         return {job.name: found for job, found in zip(jobs, await asyncio.gather(*surveys), strict=True)}
 
-    def local_status(self, surveys: Mapping[str, NodeLossStatus | None]) -> StatusReply:
+    def local_status(self, surveys: Mapping[str, NodeLossStatus | None] | None = None) -> StatusReply:
         """Return the status from what is already known and from earlier `surveys`, without waiting for anything."""
+        surveys = surveys or {}
         reply = self._build_status(self._shown(None), self._activity.nodes, {}, surveys)
         self._add_progress(reply, None)
         _apply_summaries(reply, surveys)
