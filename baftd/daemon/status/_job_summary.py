@@ -130,24 +130,26 @@ def summarize_record(record: JobActivity) -> JobSummary:
 
 def select_summary(reports: Mapping[str, JobReport], node: str) -> JobSummary:
     """Return the summary of `node` if it takes part in the job, and otherwise that of the best informed node."""
-    if not reports:
+    summaries = {name: report.summary for name, report in reports.items() if report.summary is not None}
+    if not summaries:
         return JobSummary()
 
-    def relevance(name: str) -> tuple[bool, int, bool, bool, bool, str]:
-        report = reports[name]
-        is_own, is_member = name == node, report.state != "inactive"
-        return is_own and is_member and report.has_memory, report.epoch, is_member, report.has_memory, is_own, name
+    def is_member(name: str) -> bool:
+        return reports[name].state != "inactive"
 
-    chosen = reports[max(reports, key=relevance)]
-    current = [chosen, *(report for report in reports.values() if report.epoch == chosen.epoch)]
+    def relevance(name: str) -> tuple[bool, int, bool, bool, bool, str]:
+        report, is_own = reports[name], name == node
+        takes_part = is_own and is_member(name) and report.has_memory
+        return takes_part, report.epoch, is_member(name), report.has_memory, is_own, name
+
+    chosen = max(summaries, key=relevance)
+    current = [chosen, *(name for name in summaries if reports[name].epoch == reports[chosen].epoch)]
     # A node that has joined later knows neither what the earlier attempts have cost, nor which epochs were no attempts.
-    measured = [
-        report.summary for report in current if report.state != "inactive" and report.summary.goodput is not None
-    ]
-    longest = min(measured, key=lambda summary: summary.measured_from, default=chosen.summary)
+    measured = [summaries[name] for name in current if is_member(name) and summaries[name].goodput is not None]
+    longest = min(measured, key=lambda summary: summary.measured_from, default=summaries[chosen])
     return replace(
-        chosen.summary,
-        restarts=min(report.summary.restarts for report in current),
+        summaries[chosen],
+        restarts=min(summaries[name].restarts for name in current),
         goodput=longest.goodput,
         restart_seconds=longest.restart_seconds,
         diverged_seconds=longest.diverged_seconds,

@@ -110,14 +110,17 @@ class ActivityTracker:
     def reports(self) -> list[JobReport]:
         """Update the records, and describe this node's ranks of each job for `baftd.daemon.status.progress`."""
         reported = {record.name for record in self.refresh()} | self._jobs.keys()
-        reports = [self._report(one) for one in list(self._context.activity.records.values()) if one.name in reported]
+        records = [record for record in self._context.activity.records.values() if record.name in reported]
+        reports = [
+            msgspec.structs.replace(self._report(record), summary=summarize_record(record)) for record in records
+        ]
         unattached = filter(self._context.incidents.is_running, self._context.incidents.accounts().keys() - reported)
         return reports + [
             JobReport(job=name, state="inactive", is_supervised=True, has_memory=False) for name in unattached
         ]
 
     def report(self, name: str) -> JobReport:
-        """Do the same for one job."""
+        """Do the same for one job, without its summary."""
         if (job := self._jobs.get(name)) is None:
             return JobReport(job=name, state="inactive")
         self._update_open(job, time.time())
@@ -189,7 +192,6 @@ class ActivityTracker:
             has_coordinator=health.serves(record.name),
             interim_coordinator=health.interim.get(record.name, ""),
             commits=commits,
-            summary=summarize_record(record),
         )
 
     def _find_ranks(self, job: LocalJob) -> tuple[list[int], bool]:

@@ -288,7 +288,8 @@ class JobReport(Struct, frozen=True, kw_only=True):
     """The node that commits them in place of Redis."""
     commits: CommitTimes | None = None
     """None unless it trains."""
-    summary: JobSummary = field(default_factory=JobSummary)
+    summary: JobSummary | None = None
+    """None in a survey, and if the node has no record of the job."""
 
 
 class JobProgress(Struct, frozen=True, kw_only=True):
