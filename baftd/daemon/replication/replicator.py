@@ -14,7 +14,7 @@ import msgpack
 from msgspec.structs import replace as replace_fields
 
 from baftd.checkpoint.health.node_loss import MEMORY_FAILURE
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy._holder_search import (
@@ -80,7 +80,7 @@ class Replicator:
         """Whether the assignment has turned out to be unusable."""
         self.holders: tuple[str, ...] = ()
         """The nodes that hold the newest replicas. They are tried first."""
-        self._placed: CheckpointId | None = None
+        self._placed: ReplicatedCheckpoint | None = None
         """The checkpoint that `holders` have."""
         self.problem = ""
         """Why there are fewer replicas than configured; empty if there are enough."""
@@ -115,7 +115,7 @@ class Replicator:
         job, shards = self._job, command.shards
         self._bytes_sent = 0
         # If the last round failed elsewhere, these holders were perhaps another node's only choice.
-        has_failed = command.last_replicated is None or command.last_replicated.checkpoint != self._placed
+        has_failed = command.last_replicated is None or command.last_replicated != self._placed
         has_left_out = job.view is not None and bool(job.view.left_out)
         has_node_returned = self._had_left_out and not has_left_out
         self._had_left_out = has_left_out
@@ -129,7 +129,8 @@ class Replicator:
             if not isinstance(error, BaftError | OSError):
                 raise
             return
-        self._backoff, self._placed = 0.0, checkpoint
+        self._backoff = 0.0
+        self._placed = ReplicatedCheckpoint(checkpoint, command.token.epoch)
         job.replicas.placement.sending_since = None
         if command.token == job.token and self.holders:
             self._record_placement(checkpoint, command)
