@@ -36,8 +36,8 @@ HOLDER_SEARCH = ("keeper_request", "keeper_reply")
 
 def is_comparable(kind, small, large):
     """Return whether the median node's count of this kind should be the same at both sizes."""
-    if kind == ROSTER_TURN:
-        return False  # Each node leads in turn. The sum is part of the mean node's count, and of the busiest's.
+    if kind in (ROSTER_TURN, "roster.write"):
+        return False  # Each node leads and writes in turn. The sum is part of the mean and the busiest node's count.
     if kind.startswith("durable "):  # Whether an incident makes a step durable depends on which rank ends first.
         begun = [spread(phase, "file_operations", "durable mkdir").median for phase in (small, large)]
         return begun[0] == begun[1]
@@ -69,7 +69,9 @@ def find_growth(phase, small, large):
             unmatched = count_unmatched_search(small, large) if may_include_search else 0
             checks = [("the median node", before.median, after.median - unmatched, flat)]
             if kind is None:
-                checks.append(("the two busiest nodes", before.top_two, after.top_two, linear))
+                # In a small job, the node that asks all others is often connected to them already.
+                least = few - 1 if (phase, quantity) == ("status", "connections") else 0
+                checks.append(("the two busiest nodes", max(before.top_two, least), after.top_two, linear))
             if kind is None and quantity.startswith("redis"):
                 checks.append(("the mean node", before.mean, after.mean, flat))
             found += [
