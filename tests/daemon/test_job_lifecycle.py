@@ -290,7 +290,7 @@ def test_full_durable_directory_costs_a_warning_and_a_counter(run_dirs: RunDirs)
             (job,) = daemon.status().jobs
             assert job.committed["memory"] >= 4
             trainer.proceed()
-            assert trainer.wait() == 0, trainer.events
+            assert trainer.wait() == 5, trainer.events
         assert daemon.log.count("durable_write_failed") <= 3
     run_dirs.durable.unlink()
     run_dirs.durable.mkdir()

@@ -146,8 +146,9 @@ def test_a_mistyped_job_stays_unknown_whatever_is_asked_about_it(job_daemon: Dae
 def test_a_durable_directory_that_fails_is_told_by_status(job_daemon: Daemon, cli: Cli) -> None:
     shutil.rmtree(cli.dirs.durable)
     cli.dirs.durable.write_text("in the way")
-    with TrainerProcess(cli.dirs, job=JOB, steps=50, fresh=True) as trainer:
-        assert trainer.wait() == 0, trainer.events
+    accepted = {"BAFTD_ACCEPT": "durable_unusable"}
+    with TrainerProcess(cli.dirs, job=JOB, steps=50, fresh=True, environ=accepted) as trainer:
+        assert trainer.wait() == 5, trainer.events
     assert re.search(f"not durable: .*{cli.dirs.durable}", " ".join(cli("status")[1].split()))
     assert str(cli.dirs.durable) in cli.json("status")[1]["jobs"][0]["durable_failure"]
     assert cli.json("restore", "--job", JOB, "--dry-run")[1]["step"] == 50
