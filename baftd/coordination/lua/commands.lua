@@ -345,7 +345,6 @@ end
 
 function command.leave_notice()
   call('HSET', key('notices'), args.kind, args.text)
-  call('EXPIRE', key('notices'), 3600)
 end
 
 function command.read_notice()
