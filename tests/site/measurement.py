@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from dataclasses import dataclass, field, replace
+from random import Random
 
 from tests.site import observations
 from tests.site.hardware import FILE_OVERHEAD
@@ -93,7 +94,7 @@ class Measurement:
 
         observations.install(record)
         site.wait_until(lambda: site.step, "the first step")
-        watch(self.seconds_until_signal(kernel.random))
+        watch(self.seconds_until_signal(Random(kernel.seed)))  # `kernel.random` would move it with any change to baftd
         site.wait_until(lambda: site.step > MIN_STEPS, "enough steps to measure")
         assert len(site.oracle.resumes) == 1, "the job restarted without a fault"
         record("preempted")
