@@ -47,6 +47,7 @@ TOKEN = WireToken(1, f"{1:032x}")
 """Of the first start of the job, when the second one trains."""
 FIELDS: dict[str, dict[str, Any]] = {
     "start_news": {"incarnation": f"{9:032x}", "world": 1},
+    "reach_probe": {"incarnation": f"{9:032x}"},
     "rank_died": {"token": TOKEN, "rank": 0},
     "holdings_request": {"durable": True, "hold": True},
     "bring": {"token": TOKEN, "plan": b"\x80"},
