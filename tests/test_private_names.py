@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from baft_client.adapter._private_names import MEGATRON_RNG, PRIVATE_NAMES, SEVERAL_LOADERS
-from baft_client.adapter._release_checks import check_features, check_objects, missing_names, names_in, package_of
+from baft_client.adapter.release_checks import check_features, check_objects, missing_names, names_in, package_of
 from baftd.errors import UsageError
 from tests.support.releases import DIRECTORIES, entries_of, installed_release, remove_name, stand_in
 

@@ -11,9 +11,9 @@ from jax.experimental import multihost_utils
 
 from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
 from baft_client.adapter import rng
-from baft_client.adapter._release_checks import report_if_untested
 from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import load_aux_state
+from baft_client.adapter.release_checks import report_if_untested
 from baft_client.adapter.unsaved import ArrayLoopSearch, SavedArrays, SavedObjects
 from baft_client.loop import CaptureReason, StepUpdates
 from baft_client.process.group import GroupIdentity, agree_on_identity

@@ -14,7 +14,6 @@ import mindspore as ms
 from baft_client._body_checkpointer import BodyCheckpointer
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._omissions import Omissions
-from baft_client.adapter._release_checks import report_if_untested
 from baft_client.adapter._requires_grad import RequiresGrad, decode_changes
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
@@ -29,6 +28,7 @@ from baft_client.adapter.loading import (
     read_aux_states,
 )
 from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody
+from baft_client.adapter.release_checks import report_if_untested
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason
 from baft_client.restore.checkpoint_reader import SavedShards

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import mindspore as ms
 
 from baft_client.adapter._private_names import DATA_SINKING
-from baft_client.adapter._release_checks import check_features
+from baft_client.adapter.release_checks import check_features
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
 from baft_mindspore._state.compiled import build_model
 from baft_mindspore._util.framework import disable_dataset_warmup, has_device_queue

@@ -17,11 +17,11 @@ from baft_client._body_checkpointer import BodyCheckpointer
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._omissions import Omissions
 from baft_client.adapter._private_names import MEGATRON_RNG
-from baft_client.adapter._release_checks import check_features, check_objects, report_if_untested
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter._unsaved.start_over import OPENING, StartOverCheck
 from baft_client.adapter.epoch_work import EPOCH_WORK
 from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody, PlainLoop
+from baft_client.adapter.release_checks import check_features, check_objects, report_if_untested
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason
 from baft_client.policy import Finding

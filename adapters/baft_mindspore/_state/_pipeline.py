@@ -29,7 +29,7 @@ from mindspore.train import dataset_helper
 
 from baft_client.adapter import rng
 from baft_client.adapter._patching import patch_attribute
-from baft_client.adapter._release_checks import check_objects
+from baft_client.adapter.release_checks import check_objects
 from baft_mindspore._state._known_loaders import is_known_stateless
 from baft_mindspore._state._user_code import UserCode
 

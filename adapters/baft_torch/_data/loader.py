@@ -24,7 +24,7 @@ from torch.utils.data import (
 )
 
 from baft_client.adapter._private_names import FABRIC_LOADER
-from baft_client.adapter._release_checks import check_features, check_objects
+from baft_client.adapter.release_checks import check_features, check_objects
 from baft_torch._state.aux_state import walk_values
 from baft_torch._util.patching import override_method
 from baftd.pipeline.events import EventKind

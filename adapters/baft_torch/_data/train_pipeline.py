@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
-from baft_client.adapter._release_checks import check_objects
+from baft_client.adapter.release_checks import check_objects
 from baft_torch._data.batches import BatchCursor
 from baft_torch._state import rng as _rng
 

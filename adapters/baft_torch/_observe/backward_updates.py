@@ -16,7 +16,7 @@ from torch import nn
 from torch._guards import active_fake_mode
 
 from baft_client.adapter._private_names import DDP_OPTIMIZER_HOOK, OPTIMIZERS_IN_BACKWARD
-from baft_client.adapter._release_checks import check_features
+from baft_client.adapter.release_checks import check_features
 from baft_torch._observe.tail import BackwardEndHook
 from baft_torch._state.aux_state import walk_values
 from baft_torch._state.models import ModelTree

@@ -1,6 +1,6 @@
 """The private names of other projects without which a resume would be inexact and no error would say so.
 
-The adapters look these up with a default, compare them as strings or only write them. `_release_checks.py` checks them
+The adapters look these up with a default, compare them as strings or only write them. `release_checks.py` checks them
 when a job begins to use their feature, and a test checks them against the real packages.
 
 A name does not belong here if using it raises an error anyway, or if its loss costs only time or a hint.

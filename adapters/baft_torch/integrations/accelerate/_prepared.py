@@ -18,9 +18,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from baft_client.adapter._release_checks import report_if_untested
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import callable_name, describe_overrides, is_own
+from baft_client.adapter.release_checks import report_if_untested
 from baft_torch._data.loader import (
     components,
     drop_initial_iterator,

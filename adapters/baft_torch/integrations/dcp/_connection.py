@@ -13,7 +13,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed.checkpoint import staging
 
-from baft_client.adapter._release_checks import report_if_untested
+from baft_client.adapter.release_checks import report_if_untested
 from baft_client.explicit import ExplicitSession
 from baft_client.session import SAVE_TIMEOUT
 from baft_torch._dist.group import identify

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from baft_client.adapter._release_checks import report_if_untested
+from baft_client.adapter.release_checks import report_if_untested
 from baftd._releases import explain_missing_names, unsupported_release
 from baftd.errors import UsageError
 

@@ -12,7 +12,7 @@ from math import ceil, inf
 from typing import Any
 
 from baft_client.adapter._private_names import SEVERAL_LOADERS
-from baft_client.adapter._release_checks import check_features
+from baft_client.adapter.release_checks import check_features
 from baft_torch._data.job import DataJob
 from baft_torch._data.length import length_of
 from baft_torch._data.libraries import is_elastic, library_of

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from baft_client.adapter._private_names import LOGGED_METRICS
-from baft_client.adapter._release_checks import check_features
+from baft_client.adapter.release_checks import check_features
 from baft_torch._util.patching import MethodHooks
 
 __all__ = ["MetricState"]

@@ -8,7 +8,7 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any, TypeAlias
 
-from baft_client.adapter._release_checks import check_objects, report_if_untested
+from baft_client.adapter.release_checks import check_objects, report_if_untested
 from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
 

@@ -11,9 +11,9 @@ from megatron.core import dist_checkpointing, parallel_state
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
-from baft_client.adapter._release_checks import report_if_untested
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED
+from baft_client.adapter.release_checks import report_if_untested
 from baft_client.process._pauses import pause
 from baft_client.session import Session
 from baft_client.source import Resumed

@@ -13,9 +13,9 @@ from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import async_save, save
 
-from baft_client.adapter._release_checks import check_objects
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
+from baft_client.adapter.release_checks import check_objects
 from baft_client.explicit import ExplicitSession
 from baft_client.process._pauses import call_paused, pause, pause_calls, pause_while, reading
 from baft_client.restore._own_checkpoint import USE_NEW_JOB, OwnCheckpoint

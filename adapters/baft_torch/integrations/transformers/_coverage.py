@@ -15,8 +15,8 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
 from baft_client.adapter._private_names import DEFERRED_LOADS
-from baft_client.adapter._release_checks import supports_feature
 from baft_client.adapter.overrides import is_own
+from baft_client.adapter.release_checks import supports_feature
 
 __all__ = ["covers_engine", "covers_optimizer", "covers_weights"]
 

@@ -8,7 +8,7 @@ from typing import Any
 import transformers
 
 from baft_client.adapter._private_names import EVALUATION_WORKERS, TRAINER_SUBCLASS
-from baft_client.adapter._release_checks import check_features, check_objects, report_if_untested
+from baft_client.adapter.release_checks import check_features, check_objects, report_if_untested
 from baft_torch.integrations.transformers._loop import loop_class
 from baft_torch.integrations.transformers._trl import is_trl_trainer
 from baftd._releases import check_not_too_old, unsupported_release
