@@ -32,7 +32,7 @@ _QUEUE_SIZE = 1024
 _MONITOR_DELAY = 1.0
 """Seconds within which the socket monitor reports a disconnect."""
 
-_CONNECTION_REFUSED = "nothing is listening at that address"
+_CONNECTION_REFUSED = "it is not running, or a firewall blocks that port"
 _HANDSHAKE_FAILED = "the handshake failed: the peer is hung, is not a daemon, or does not have its registered key"
 
 _DISCONNECT_REASONS: dict[int, str] = {

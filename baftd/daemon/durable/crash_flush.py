@@ -16,7 +16,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, Unreachable
 
-__all__ = ["CrashFlusher"]
+__all__ = ["CrashFlusher", "flush_before_eviction"]
 
 POLL_INTERVAL = 2.0
 RETRY_DELAY = 60.0
@@ -127,15 +127,26 @@ class CrashFlusher:
         self._requested_at[job.name] = self._context.clock()
         # Request the write before asking other nodes anything: they may be shutting down too.
         if newest is not None and not only_replicas:
-            await self._request_write(job, token, newest, log=first)
+            await _request_write(job, token, newest, log=first)
         await self._handle_lost_shards(job)
 
-    async def _request_write(self, job: LocalJob, token: FencingToken, newest: CheckpointId, *, log: bool) -> None:
-        job.durable.expedite()
-        try:
-            await job.durable.request(token, newest.step)
-        except BaftError as error:
-            job.log.info("crashed_not_saved", step=newest.step, why=error.message)
-            return
-        if log:
-            job.log.info("crashed", step=newest.step, note="no trainer is running on this node; persisting the step")
+
+async def flush_before_eviction(job: LocalJob) -> None:
+    """Persist the newest step at once, because a node that others cannot reach may be evicted with its shards.
+
+    A durable write needs no connection between daemons, so that node can still write its part.
+    """
+    token, newest = job.token, newest_persistable(job)
+    if token is not None and newest is not None and job.view is not None and newest != job.view.durable:
+        await _request_write(job, token, newest, log=True)
+
+
+async def _request_write(job: LocalJob, token: FencingToken, newest: CheckpointId, *, log: bool) -> None:
+    job.durable.expedite()
+    try:
+        await job.durable.request(token, newest.step)
+    except BaftError as error:
+        job.log.info("crashed_not_saved", step=newest.step, why=error.message)
+        return
+    if log:
+        job.log.info("crashed", step=newest.step, note="no trainer is running on this node; persisting the step")

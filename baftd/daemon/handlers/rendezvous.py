@@ -13,6 +13,7 @@ from typing import Literal
 from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.daemon.durable.crash_flush import flush_before_eviction
 from baftd.daemon.handlers.resume_shards import ResumeShards, waiting_ranks
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
@@ -295,6 +296,7 @@ class RendezvousClient:
         """Report the failure of an attempt to all its ranks on this node, and its `cutoff` to `baftd run`."""
         if cutoff is not None:
             self._context.incidents.post_cutoff(job.name, cutoff)
+            self._context.tasks.start(flush_before_eviction(job), f"crash flush of {job.name}")
         job.log.warning("start_failed", why=str(error), code=error.code)
         job.stats.failed_attempt = (job.token, error)
         if job.token is not None and job.token.incarnation == attempt.attempt_id:

@@ -175,8 +175,11 @@ def impair_member(site, how, role):
 def unreachable_member_is_replaced(site, how, role, _):
     start(site, spares=2)
     victim = impair_member(site, how, role)
+    committed = site.committed["memory"]
     crash(site, besides=[victim])
     resume_within(site, 3)
+    if how != "stalling":
+        assert site.oracle.resumes[site.attempt].step >= committed, "the victim's shards could have been written"
     is_tolerated = how == "stalling" and victim in site.members  # A restore may fit between two stalls.
     expect_out(site, *[] if is_tolerated else [victim.name])
     assert blamed(site) <= {victim.name}
