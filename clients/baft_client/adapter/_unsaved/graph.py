@@ -238,7 +238,7 @@ class ObjectGraph:
         for base in type(value).__mro__:
             members = vars(base)
             if "__slots__" in members:
-                for name, slot in members.items():
+                for name, slot in members.copy().items():  # Another thread may add to the class.
                     if type(slot) is MemberDescriptorType:
                         try:
                             found[name] = slot.__get__(value)
