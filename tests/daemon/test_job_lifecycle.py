@@ -280,7 +280,8 @@ def test_nothing_restorable_says_how_far_it_was(run_dirs: RunDirs) -> None:
         run_to_end(run_dirs, steps=3, fresh=True)
 
 
-def test_full_durable_directory_costs_a_warning_and_a_counter(run_dirs: RunDirs) -> None:
+def test_full_durable_directory_costs_a_warning_and_a_counter(run_dirs: RunDirs, monkeypatch) -> None:
+    monkeypatch.setattr(RunDirs, "zygote", None)  # Its processes skip the exit handler that sets the status.
     run_dirs.durable.rmdir()
     run_dirs.durable.write_text("a file is in the way")
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="1 steps") as daemon:
