@@ -33,8 +33,8 @@ def test_a_blocked_bystander_does_not_block_the_recovery_from_a_node_loss(node_z
         new = cluster.replace("node-b")
         attempt.kill()
 
-        again = cluster.launch(["node-a", new.name], steps=step + 5)
-        assert again.finish() == step
+        again = cluster.launch(["node-a", new.name], steps=attempt.committed + 20)
+        assert again.finish() >= step  # A pause in training starts a replication, in spite of `copies_every`.
         assert again.source == "peer"
 
 
