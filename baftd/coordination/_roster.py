@@ -423,8 +423,7 @@ class _Turn:
         usable = set(roster.usable())
         surplus = max(0, len(usable) - roster.sizes[0])
         spares = min(len(usable - self._members), surplus)
-        written_off = {node for node, eviction in roster.evicted.items() if eviction.is_unreachable}
-        idle = {*roster.nodes, *roster.evicted} - self._members - written_off
+        idle = {*roster.nodes, *roster.evicted} - self._members - roster.evicted_as_unreachable()
         action = respond(incident, evidence, roster.history, spares=spares, surplus=surplus, idle=idle)
         if incident.kind not in ("lost", "hang"):
             failed_nodes = [*incident.suspects, *(failed.node for failed in failures_in_order(evidence))]

@@ -243,6 +243,10 @@ class Roster(Struct, kw_only=True):
         """Return the node's `Unavailability.kind`, or ""."""
         return self.unavailable[node].kind if node in self.unavailable else ""
 
+    def evicted_as_unreachable(self) -> set[str]:
+        """Return the nodes for which a restore no longer waits. See `Eviction.is_unreachable`."""
+        return {node for node, eviction in self.evicted.items() if eviction.is_unreachable}
+
     def usable(self) -> list[str]:
         """Return the nodes that may have a node rank."""
         return sorted(self.nodes.keys() - {*self.evicted, *self.unhealthy, *self.lost, *self.unavailable})

@@ -336,7 +336,9 @@ class Rendezvous:
         """Fail an attempt. All its ranks receive `error`, including those that arrive later."""
         attempt = self._attempts.setdefault(attempt_id, _Attempt(attempt_id, 1))
         if attempt.stage != "failed":
-            attempt.stage, attempt.error, attempt.cutoff = "failed", error, cutoff
+            attempt.stage = "failed"
+            attempt.error = error
+            attempt.cutoff = cutoff
 
     def forget(self, attempt_id: str) -> None:
         """Drop an attempt that another node leads from now on."""

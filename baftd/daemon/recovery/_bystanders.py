@@ -45,7 +45,7 @@ def find_replaced(context: DaemonContext, job: str) -> set[str]:
     roster = context.roster(job)
     if roster is None:
         return set()
-    return {node for node, eviction in roster.evicted.items() if eviction.is_unreachable}
+    return roster.evicted_as_unreachable()
 
 
 def find_stalling(context: DaemonContext, job: str) -> set[str]:

@@ -1,4 +1,4 @@
-"""What a runtime has said about a failed device, if it has said that to baftd instead of the framework.
+"""Keep the error report of a failed device if baftd has read it before the framework could.
 
 CANN hands the report of a failure to the first thread that queries an event, waits or enqueues, and reading it clears
 it. While a snapshot is in flight, that is usually baftd's sealing thread. The script's exception then has only a code,
