@@ -101,9 +101,17 @@ class JobNameError(UsageError):
 
 
 class RankError(UsageError):
-    """The rank or world size is missing, disagrees with the launcher, or is claimed twice."""
+    """The rank or world size is missing, disagrees with the launcher, or is claimed twice.
+
+    Attributes:
+        is_timeout: Whether other ranks have not called `resume()` in time.
+    """
 
     code = "rank"
+
+    def __init__(self, message: str, *, hint: str = "", is_timeout: bool = False) -> None:
+        super().__init__(message, hint=hint)
+        self.is_timeout = is_timeout
 
 
 class LayoutError(UsageError):

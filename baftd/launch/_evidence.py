@@ -230,9 +230,8 @@ class EvidenceCollector:
 
 
 def _is_resume_error(rank: RankState, error: RankError) -> bool:
-    """Return whether baftd has refused to resume. If other ranks have never asked to, they may have hung."""
-    is_of_baftd = re.search(r"^rank \d+ .{0,20}raised baftd\.errors\.", error.summary) is not None
-    return is_of_baftd and rank.step <= rank.resumed_step and "ranks called resume() within" not in error.summary
+    """Return whether baftd has refused to resume."""
+    return error.is_of_baftd and rank.step <= rank.resumed_step
 
 
 def _was_raised_at(probe: Probe | None, traceback: str) -> bool:

@@ -58,6 +58,8 @@ class RankError:
     traceback: str = ""
     is_not_resumable: bool = False
     """Whether baftd has stopped a new job, as it would in every further attempt."""
+    is_of_baftd: bool = False
+    """Whether baftd has raised it, and not because it had waited in vain for other ranks, which may have hung."""
 
 
 @dataclass(frozen=True)

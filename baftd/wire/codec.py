@@ -13,7 +13,7 @@ from typing import TypeVar, get_args
 import msgspec
 
 from baftd import __version__
-from baftd.errors import BaftError, ProtocolError, error_class
+from baftd.errors import BaftError, ProtocolError, RankError, error_class
 from baftd.limits import LARGEST
 from baftd.protocol import PROTOCOL
 from baftd.wire.messages import ErrorReply, Message, Reply, Request
@@ -271,6 +271,7 @@ def error_reply(error: BaftError, *, id: int = 0) -> ErrorReply:
         message=error.message[:4096],
         hint=error.hint[:4096],
         field=field[:4096],
+        is_timeout=isinstance(error, RankError) and error.is_timeout,
         daemon_version=__version__,
     )
 
@@ -280,4 +281,6 @@ def reply_error(reply: ErrorReply) -> BaftError:
     cls = error_class(reply.code)
     if issubclass(cls, ProtocolError):
         return cls(reply.message, field=reply.field, hint=reply.hint)
+    if issubclass(cls, RankError):
+        return cls(reply.message, hint=reply.hint, is_timeout=reply.is_timeout)
     return cls(reply.message, hint=reply.hint)

@@ -1,17 +1,24 @@
 """Which end of a failed connection is named, and what the roster does about it."""
 
+import json
+import os
+from contextlib import closing
+
 import pytest
 
+from baft_client.process import run_reporter
 from baftd.checkpoint.model._incident import ISOLATED, Cutoff
 from baftd.checkpoint.model._participants import Participants
 from baftd.coordination._roster import drain
+from baftd.errors import BaftError, RankError, TryAgain
 from baftd.launch._evidence import EvidenceCollector
-from baftd.supervision import _cutoff
+from baftd.supervision import _cutoff, rank_state
 from baftd.supervision._cutoff import locate_fault, locate_fetch_fault
-from baftd.supervision.rank_state import RankError, RankState
+from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory, RankIdentity
+from baftd.wire.codec import error_reply, reply_error
 from tests.launch.roster_run import Run, failed
 
-REFUSED = failed("rank 0 raised baftd.errors.TryAgain: job gpt has ranks on nodes that do not answer", "peer")
+REFUSED = failed("rank 0 raised baftd.errors.TryAgain: job gpt cannot resume without its ranks on node b", "peer")
 
 
 def reaches(nodes, has_ranks=True, **stalls):
@@ -113,15 +120,26 @@ def test_an_isolated_node_is_readmitted_if_the_others_are_isolated_too():
 
 
 @pytest.mark.parametrize(
-    ("text", "step", "has_waited"),
+    ("error", "step", "has_waited"),
     [
-        ("TryAgain: job gpt: step 5 is unavailable", 0, False),
-        ("RankError: job gpt: 1 of 2 ranks called resume() within 300 s", 0, True),
-        ("TryAgain: job gpt: step 5 was not saved: it was not committed within 60 s", 5, True),
+        (TryAgain("job gpt: step 5 is unavailable"), 0, False),
+        (RankError("job gpt: 1 of 2 ranks called resume() within 300 s", is_timeout=True), 0, True),
+        (TryAgain("job gpt: step 5 was not saved: it was not committed within 60 s"), 5, True),
     ],
 )
-def test_a_refusal_to_resume_is_no_timeout_of_a_collective(text, step, has_waited):
+def test_a_refusal_to_resume_is_no_timeout_of_a_collective(error, step, has_waited, tmp_path, monkeypatch):
+    monkeypatch.setenv(DIRECTORY_VARIABLE, str(tmp_path / "run"))
+    monkeypatch.setattr(run_reporter, "exit_after_handlers", lambda: None)
+    with closing(RankDirectory(tmp_path / "run", probes=False)):
+        reporter = run_reporter.RunReporter(RankIdentity("gpt", "a", 0, 2, os.getpid(), 0))
+        try:
+            raise reply_error(error_reply(error))
+        except BaftError:
+            reporter.failed()
+        reporter.close(rank_state.Phase.LEFT)
+        [path] = tmp_path.glob("run/*.error")
+        reported = rank_state.RankError(**json.loads(path.read_text()))
+
     collector = EvidenceCollector(lambda at: at)
-    error = RankError(1.0, f"rank 0 raised baftd.errors.{text}")
-    collector.observe(1.0, [RankState("gpt", "a", 0, 2, pid=7, step=step, error=error)], is_overdue=True)
+    collector.observe(1.0, [rank_state.RankState("gpt", "a", 0, 2, pid=7, step=step, error=reported)], is_overdue=True)
     assert collector.evidence().ranks[0].failure.has_waited == has_waited

@@ -527,4 +527,4 @@ class Rendezvous:
                 "a different one: all nodes must use the same Redis server and database."
             )
         summary = f"{attempt.world - len(missing)} of {attempt.world} ranks called resume() within {waited:.0f} s"
-        return RankError(f"job {self.job}: {summary}: " + "; ".join(parts) + ".", hint=hint)
+        return RankError(f"job {self.job}: {summary}: " + "; ".join(parts) + ".", hint=hint, is_timeout=True)

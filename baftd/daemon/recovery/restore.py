@@ -74,6 +74,7 @@ from baftd.storage.base._rollback import rollback_tag
 from baftd.storage.base.lineage import StoredLineage
 from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.storage.base.tags import Tag
+from baftd.supervision._text import name_nodes
 from baftd.wire.messages.nodes.management import UpdateTags, WireTag
 from baftd.wire.messages.nodes.restore import BadShard, LoadShardsReply, LoadShardsRequest
 from baftd.wire.records import inventory_record, plan_record
@@ -601,10 +602,10 @@ def _pack_plan(plan: RestorePlan) -> bytes:
 
 
 def _silent_member_error(job: str, nodes: Iterable[str], survey: JobSurvey) -> TryAgain:
-    causes = [f"node {node} cannot be asked: {survey.unreachable[node]}" for node in sorted(nodes)]
+    names = sorted(nodes)
     return TryAgain(
-        f"job {job} has ranks on nodes that do not answer: {join_limited(causes, 3, ' ')}",
-        hint="Restart the job without those nodes, or once their daemons can be reached again.",
+        f"job {job} cannot resume without its ranks on {name_nodes(names)}, but {survey.unreachable[names[0]]}",
+        hint="Run `baftd doctor` there, and check the firewall. Or restart the job on other nodes.",
     )
 
 

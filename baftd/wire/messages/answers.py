@@ -51,6 +51,8 @@ class ErrorReply(Message, tag="error"):
     message: Text
     hint: Text = ""
     field: Text = ""
+    is_timeout: bool = False
+    """See `RankError`."""
     daemon_version: Text = ""
     """The sender's release. Every protocol version must keep this field, so that a mismatch can name it."""
     must_register: bool = False

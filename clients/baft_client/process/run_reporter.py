@@ -21,8 +21,8 @@ from baft_client.process._device_watch import DeviceWatch
 from baft_client.process._empty_loop import EmptyLoop
 from baft_client.process._progress import SAMPLE_INTERVAL, ProgressWatch
 from baft_client.process.exit_reason import current_error, describe_error
+from baftd import errors
 from baftd.deadline import call_with_deadline
-from baftd.errors import NotResumable
 from baftd.supervision._errors import quote_reports, without_stacks
 from baftd.supervision.rank_file import (
     AUDITED_SUFFIX,
@@ -152,9 +152,9 @@ class RunReporter:
             note = note or quote_reports(reports.values())
             trace = (trace + _format_reports(reports))[-MAX_TRACEBACK:]
         summary = without_stacks(f"rank {file.identity.rank} {what}")[: 500 - len(note)] + note
-        self._write_error(file, RankError(now, summary, trace))
+        self._write_error(file, RankError(now, summary, trace, is_of_baftd=_is_of_baftd(error)))
 
-    def stopped(self, error: NotResumable) -> None:
+    def stopped(self, error: errors.NotResumable) -> None:
         """Report that `error` stops the job. A framework may wrap it in another before the session ends."""
         if (file := self._take_error_file()) is not None:
             summary = f"baftd has stopped the job. The error of rank {file.identity.rank} says what to change"
@@ -253,6 +253,11 @@ class RunReporter:
         stack, lines = _stack.describe(frames), _stack.line_numbers(frames)
         probe = Probe(stack, counts, self._counts_at_boundary, lines=lines, lines_at_boundary=self._lines_at_boundary)
         return self.device.complete(self._progress.complete(probe), frames)
+
+
+def _is_of_baftd(error: BaseException | None) -> bool:
+    has_waited_for_ranks = isinstance(error, errors.RankError) and error.is_timeout
+    return isinstance(error, errors.BaftError) and not has_waited_for_ranks
 
 
 def _format_traceback(error: BaseException | None) -> str:

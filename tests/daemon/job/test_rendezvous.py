@@ -128,6 +128,7 @@ def test_missing_ranks_are_named_at_the_deadline() -> None:
     failed = rendezvous.phase(A, 30.0)
     text = str(failed.error)
     assert isinstance(failed.error, RankError)
+    assert failed.error.is_timeout
     assert "3 of 16" in text
     assert "ranks 3-4, 6-15 never connected on node n" in text
     assert "rank 2 (pid 102) connected but did not call resume()" in text
