@@ -23,7 +23,7 @@ from baftd.checkpoint.model._roster import SAVING, Eviction, Roster, RunReport
 from baftd.coordination._roster_cache import identify_launch, plan_cache
 from baftd.coordination._roster_notifiers import name_notifiers
 from baftd.coordination._roster_size import growth, observe_size, reconsider_size, undo_resize
-from baftd.coordination._roster_spares import by_preference, update_availability
+from baftd.coordination._roster_spares import by_preference, find_reserves, update_availability
 from baftd.display import join_limited, pluralize
 from baftd.errors import Degraded, TryAgain, UsageError
 from baftd.supervision import _account
@@ -100,6 +100,11 @@ def readmit(roster: Roster, node: str, now: float) -> None:
         del roster.unavailable[node]
         roster.launch.accepted.append(roster.nodes[node])
         roster.log(now, f"node {node} is readmitted with its own command.")
+    elif roster.unavailable_kind(node) == "cut_off":
+        raise UsageError(
+            f"node {node} is not evicted, but {roster.unavailable[node].reason}.",
+            hint="It returns by itself once they reach each other.",
+        )
     elif node in roster.unhealthy:
         raise UsageError(
             f"node {node} is not evicted, but fails its health check: {roster.unhealthy[node]}.",
@@ -305,7 +310,7 @@ class _Turn:
         if any(why.kind == "other_launch" for why in unfit.values()):
             return _Ending("the job was launched again with another command", "relaunch")
         for node, why in unfit.items():
-            if why.kind != "leaving":
+            if why.kind == "busy":
                 return _Ending(f"node {node} could not start, because {why.reason}", "busy")
         if drained := [node for node in roster.members if node in roster.evicted]:
             return _Ending(f"an operator drained {name_nodes(drained)}", "drain")
@@ -424,7 +429,10 @@ class _Turn:
         surplus = max(0, len(usable) - roster.sizes[0])
         spares = min(len(usable - self._members), surplus)
         idle = {*roster.nodes, *roster.evicted} - self._members - roster.evicted_as_unreachable()
-        action = respond(incident, evidence, roster.history, spares=spares, surplus=surplus, idle=idle)
+        reserves = find_reserves(roster, self._responsive)
+        action = respond(
+            incident, evidence, roster.history, spares=spares, surplus=surplus, idle=idle, reserves=reserves
+        )
         if incident.kind not in ("lost", "hang"):
             failed_nodes = [*incident.suspects, *(failed.node for failed in failures_in_order(evidence))]
             failed_members = (node for node in failed_nodes if node in evidence)
@@ -581,9 +589,7 @@ class _Turn:
 
     def _give_second_chance(self, missing: int) -> None:
         """Readmit evicted nodes that pass their health check, because the job would otherwise stop."""
-        roster = self._roster
-        idle = [node for node, one in roster.evicted.items() if not one.is_drain and node in self._responsive]
-        idle = [node for node in idle if self._state(node) == "ready"]
+        idle = [node for node in find_reserves(self._roster, self._responsive) if self._state(node) == "ready"]
         if len(idle) >= missing:
             self._log(f"the job has too few nodes, so it tries {name_nodes(idle[:missing])} again.")
             self._readmit(idle[:missing])

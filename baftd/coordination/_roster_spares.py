@@ -13,6 +13,7 @@ RELAUNCH_TIME = 600.0
 operator who stops the members one by one causes such replacements."""
 PREPARATION_TIME = 10.0
 """Seconds by which a spare must have waited longer than another to count as better prepared."""
+CUT_OFF = "its daemon has no contact with the other nodes. Check its firewall, and run `baftd doctor` on it"
 
 
 def update_availability(roster: Roster, reports: Mapping[str, RunReport], now: float) -> None:
@@ -33,10 +34,32 @@ def update_availability(roster: Roster, reports: Mapping[str, RunReport], now: f
         why = f"it belongs to a launch with another command. Launch it again, or accept it with `baftd readmit {node}`"
         roster.unavailable[node] = Unavailability("other_launch", why)
 
+    for node in _cut_off_spares(roster, staying):
+        roster.unavailable[node] = Unavailability("cut_off", CUT_OFF)
+
     for node, cause in roster.unavailable.items():
         if cause.kind != "leaving" and cause != previous.get(node):
             roster.log(now, f"node {node} gets no node rank: {cause.reason}.")
     _update_spare_since(roster, reports, now)
+
+
+def _cut_off_spares(roster: Roster, reports: Mapping[str, RunReport]) -> list[str]:
+    """Return the spares that would fail an attempt. A job that lacks nodes tries them anyway, rather than wait."""
+    usable = roster.usable()
+    spares = set(usable).difference(roster.members)
+    cut_off = [node for node in sorted(spares) if node in reports and reports[node].is_cut_off]
+    missing = max(0, roster.sizes[0] - (len(usable) - len(cut_off)))
+    return cut_off[missing:]
+
+
+def find_reserves(roster: Roster, reports: Mapping[str, RunReport]) -> list[str]:
+    """Return the nodes that baftd itself keeps out, but may try before a run gives up. The most promising is first."""
+    evicted = {node for node, eviction in roster.evicted.items() if not eviction.is_drain}
+    cut_off = {node for node, cause in roster.unavailable.items() if cause.kind == "cut_off"}
+    unfit = {*roster.unhealthy, *roster.lost, *(roster.unavailable.keys() - cut_off)}
+    reserves = [node for node in (evicted | cut_off) - unfit if node in reports and node in roster.nodes]
+    unreachable = roster.evicted_as_unreachable()
+    return sorted(reserves, key=lambda node: (reports[node].is_cut_off, node in unreachable, node))
 
 
 def _jobs_sharing_devices(roster: Roster, reports: Mapping[str, RunReport]) -> list[str]:

@@ -54,7 +54,8 @@ def describe_run(roster: Roster, now: float | None = None) -> RunStatus:
             detail += f", and reaches its join timeout in {format_age(max(0, round(deadline - now)))}"
     else:
         state, detail = "restarting" if roster.attempts else "starting", roster.cause
-    return RunStatus(state, detail[:4000], roster.attempts, roster.nnodes, nodes, deadline, _size_note(roster))
+    cut_off = [node.name for node in nodes if roster.unavailable_kind(node.name) == "cut_off"]
+    return RunStatus(state, detail[:4000], roster.attempts, roster.nnodes, nodes, deadline, _size_note(roster), cut_off)
 
 
 def _size_note(roster: Roster) -> str:

@@ -114,6 +114,9 @@ def _run_issues(progress: JobProgress) -> Iterator[Issue]:
         yield Issue("warning", f"the roles and incidents may be {age} old, because Redis cannot be read", "last known")
     elif (run := progress.run) is not None and run.detail and not (progress.outcome and progress.account):
         yield Issue("warning", run.detail, run.state)
+    if progress.run is not None and (spares := progress.run.cut_off_spares):
+        who = f"{'spares' if len(spares) > 1 else 'spare'} {join_limited(spares)}"
+        yield Issue("warning", f"the other nodes have no contact with {who}: check the firewall there", "unavailable")
     if progress.outcome and progress.account:
         yield from (
             Issue("warning", text) for end in progress.account.entries[-1:] if end.status for text in end.evidence

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -12,7 +12,7 @@ from baftd.errors import Degraded, UsageError
 from baftd.supervision._diagnosis import find_bad_state, is_unattended
 from baftd.supervision._failures import failures_in_order
 from baftd.supervision._recurrence import open_incidents
-from baftd.supervision._trials import add_trial, forget_trials
+from baftd.supervision._trials import add_trial, forget_trials, is_long_streak
 
 MAX_INCIDENTS = 8
 MAX_PLACES = 32
@@ -68,6 +68,7 @@ def respond(
     spares: int = 0,
     surplus: int = 0,
     idle: Collection[str] = (),
+    reserves: Sequence[str] = (),
 ) -> Action:
     """Return the action for an incident that has ended an attempt, and add both to `history`.
 
@@ -78,6 +79,7 @@ def respond(
         spares: How many usable nodes have no node rank.
         surplus: How many nodes the job can do without, if necessary by shrinking.
         idle: The job's nodes without a node rank for which a restore may wait.
+        reserves: The nodes that are kept out of the job, in the order in which they may get a second chance.
     """
     rule = RULES[incident.kind]
     learn(evidence, history)
@@ -86,6 +88,8 @@ def respond(
     if not _is_scripts_own_status(incident, evidence):
         action = replace(action, keeps_trying=is_unattended(evidence) and history.has_trained)
         action = _replace_nodes(action, incident, evidence, history, spares=spares, surplus=surplus)
+        if action.keeps_trying and not (surplus or incident.is_shared) and is_long_streak(incident, history):
+            action = _replace_with_reserves(action, incident, evidence, history, reserves)
     if incident.kind == "unreachable":  # These need no replacement.
         action = replace(action, evict=(*action.evict, *(node for node in incident.repeated if node in idle)))
     action = _stop_or_advise(action, incident, evidence, history)
@@ -131,6 +135,17 @@ def _replace_nodes(
     if incident.is_recurring and rule.if_recurring == "try spares" and action.keeps_trying:
         return add_trial(action, incident, evidence, history, spares)
     return action
+
+
+def _replace_with_reserves(
+    action: Action, incident: Incident, evidence: Mapping[str, Evidence], history: History, reserves: Sequence[str]
+) -> Action:
+    """Replace members that keep the job down. Each reserve gets one chance, so that a hopeless run still ends."""
+    untried = [node for node in reserves if node not in history.second_chances]
+    evict = _replace_nodes(action, incident, evidence, history, spares=0, surplus=len(untried)).evict
+    chosen = untried[: len(evict)]
+    history.second_chances = [*history.second_chances, *chosen]
+    return replace(action, evict=evict, readmit=(*action.readmit, *chosen))
 
 
 def _replace_refusing_nodes(action: Action, incident: Incident, history: History, spares: int) -> Action:
@@ -199,6 +214,7 @@ def on_operator_restart(history: History, reached: Progress | None) -> None:
     """Note that the code may have changed. Earlier failures then say little, and it may not resume the same job."""
     history.incidents = []
     history.tried = {}
+    history.second_chances = []
     history.bad_steps = {}
     history.is_sweep = False
     history.expects_compilation = True

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from baftd.checkpoint.model._incident import Action, Evidence, History, Incident
 from baftd.supervision._failures import failures_in_order
-from baftd.supervision._recurrence import open_incidents
+from baftd.supervision._recurrence import FEW_STEPS, open_incidents
 
 SHARED_TRIALS = 2
 """How often each spare is tried against a symptom that several nodes have had. It is probably no node's fault."""
@@ -23,6 +23,15 @@ def forget_trials(incident: Incident, history: History) -> None:
     earlier = open_incidents(history, incident.steps)
     if not earlier or (incident.steps and incident.signature != earlier[-1].signature):
         history.tried = {}
+    if not earlier:
+        history.second_chances = []
+
+
+def is_long_streak(incident: Incident, history: History) -> bool:
+    """Return whether the same suspects have ended `LONG_STREAK` attempts in a row, none of which has recovered."""
+    streak = [*history.incidents, incident][-LONG_STREAK:]
+    is_alike = all(old.suspects == incident.suspects and old.steps <= FEW_STEPS for old in streak)
+    return incident.is_recurring and len(streak) == LONG_STREAK and is_alike
 
 
 def add_trial(

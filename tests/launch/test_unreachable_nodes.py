@@ -19,6 +19,7 @@ from baftd.wire.codec import error_reply, reply_error
 from tests.launch.roster_run import Run, failed
 
 REFUSED = failed("rank 0 raised baftd.errors.TryAgain: job gpt cannot resume without its ranks on node b", "peer")
+SEGFAULT = failed("rank 0 (pid 7) was killed by SIGSEGV", "", signal=11)
 
 
 def reaches(nodes, has_ranks=True, **stalls):
@@ -117,6 +118,74 @@ def test_an_isolated_node_is_readmitted_if_the_others_are_isolated_too():
     run = Run("abs", 2)
     assert [cut_off(run, node, symptom=ISOLATED) for node in "bbaa"] == ["ab", "as", "as", "as"]
     assert not run.roster.evicted
+
+
+def spares_are_cut_off(run, nodes, is_cut_off=True):
+    run.report(nodes, "checking", is_cut_off=is_cut_off)
+    run.turn()
+
+
+@pytest.mark.parametrize(
+    ("nnodes", "cut", "lost", "members"),
+    [((3, 3), "s", "b", "atc"), ((3, 3), "st", "b", "asc"), ((3, 3), "s", "ab", "stc"), ((2, 3), "st", "b", "ac")],
+    ids=["other spare", "no other spare", "too few others", "shrinking"],
+)
+def test_a_spare_that_is_cut_off_is_the_last_resort(nnodes, cut, lost, members):
+    run = Run("abcst", *nnodes)
+    spares_are_cut_off(run, cut)
+    assert "".join(run.roster.unavailable) == cut
+    run.lose(lost)
+    assert sorted(run.fail("")) == sorted(members)
+
+
+def test_a_spare_returns_by_itself_once_it_is_reached_again():
+    run = Run("abs", 2)
+    spares_are_cut_off(run, "s")
+    assert [run.fail("a", steps=100) for _ in range(2)] == ["ab", "ab"]
+    spares_are_cut_off(run, "s", False)
+    assert run.fail("a", steps=100) == "sb"
+
+
+def evict_for_two_crashes(run, node):
+    run.fail(node, steps=100)
+    run.fail(node, steps=100)
+    assert node in run.roster.evicted
+
+
+def test_an_evicted_node_gets_a_second_chance_if_its_replacement_never_trains():
+    run = Run("abs", 2, unattended=True)
+    evict_for_two_crashes(run, "a")
+    assert [cut_off(run, "s") for _ in range(4)] == ["sb", "sb", "sb", "ab"]
+    assert written_off(run) == "".join(run.roster.evicted) == "s"
+
+
+def test_two_broken_nodes_do_not_take_turns_for_ever():
+    run = Run("abs", 2, unattended=True)
+    evict_for_two_crashes(run, "a")
+    excused = 0
+    for _ in range(30):
+        cut_off(run, run.roster.members[0])
+        excused += run.roster.history.action.is_excused
+    assert excused == 2
+
+
+@pytest.mark.parametrize("why", ["attended", "drained", "unhealthy", "still trains"])
+def test_an_evicted_node_stays_out(why):
+    run = Run("abs", 2, unattended=why != "attended")
+    evict_for_two_crashes(run, "a")
+    if why == "drained":
+        drain(run.roster, "a", run.now, force=False)
+    if why == "unhealthy":
+        run.report("a", "unhealthy")
+    steps = 100 if why == "still trains" else 0
+    assert {run.fail("s", own=SEGFAULT, steps=steps) for _ in range(8)} == {"sb"}
+
+
+def test_a_spare_that_seems_cut_off_is_tried_if_a_member_never_trains():
+    run = Run("abs", 2, unattended=True)
+    run.fail("b", steps=100)
+    spares_are_cut_off(run, "s")
+    assert [run.fail("a", own=SEGFAULT) for _ in range(4)] == ["ab", "ab", "ab", "sb"]
 
 
 @pytest.mark.parametrize(

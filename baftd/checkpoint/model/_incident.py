@@ -237,6 +237,8 @@ class History(Struct, kw_only=True, omit_defaults=True):
     """The latest `BadState.step` of each job."""
     tried: dict[str, int] = {}
     """The nodes that have been set aside since the first of `incidents`, with their node ranks."""
+    second_chances: list[str] = []
+    """The nodes that have returned since then, because a member that kept the job down had no spare."""
     interrupted: str = ""
     """The job that an operator has restarted, until the run makes a step again."""
     expects_compilation: bool = False

@@ -70,6 +70,8 @@ class RunReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why it cannot use the compile cache in the next attempt, or ""."""
     is_restored: bool = False
     """Whether no attempt has resumed since `baftd restore`. The daemon adds this."""
+    is_cut_off: bool = False
+    """Whether it has no node rank, and its daemon has no contact with the job's other nodes. The daemon adds this."""
 
 
 class CachePlan(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -112,7 +114,7 @@ class Eviction(Struct, kw_only=True):
 class Unavailability(Struct, frozen=True):
     """Why a healthy node cannot take a node rank."""
 
-    kind: Literal["leaving", "busy", "other_launch"]
+    kind: Literal["leaving", "busy", "other_launch", "cut_off"]
     reason: str
 
 

@@ -23,6 +23,7 @@ from baftd.checkpoint.model.ids import check_job_name
 from baftd.coordination._roster import LONG_SILENCE, MIN_LEASE, Observation, advance
 from baftd.coordination._roster_access import RosterAccess
 from baftd.daemon.handlers._local_runs import LocalRuns
+from baftd.daemon.recovery._spare_contact import SpareContact
 from baftd.daemon.runtime._device_claims import DeviceClaims
 from baftd.daemon.runtime._fanout import ask_nodes, memory_shards
 from baftd.daemon.runtime.clients import ClientTable
@@ -47,6 +48,7 @@ class _LocalRun:
 
     instance: str
     synced_at: float
+    contact: SpareContact
     is_leaving: bool = False
     holds: tuple[int, int] | None = None
     sent: Roster | None = None
@@ -138,6 +140,7 @@ class RosterHandler:
             return reply
         run.is_counted_on = context.node in roster.nodes and roster.unavailable_kind(context.node) != "leaving"
         self._has_synced.set()
+        run.contact.update(roster)
         reply.worked_at = roster.worked_at
         is_withheld = not self._claims.follow(job, message.report, roster, self._training_jobs())
         for listener in self.listeners:
@@ -162,7 +165,10 @@ class RosterHandler:
         reshards = any(one.resume.options[2] for one in ranks) if ranks else None
         report = self._claims.annotate(job, report, self._training_jobs())
         is_restored = self._local_runs.is_restored(report.job or job)
-        return replace(report, holds=run.holds, reshards=reshards, is_restored=is_restored, devices={})
+        is_cut_off = run.contact.is_cut_off
+        return replace(
+            report, holds=run.holds, reshards=reshards, is_restored=is_restored, is_cut_off=is_cut_off, devices={}
+        )
 
     async def _local_run(self, message: RosterSync) -> _LocalRun:
         context, run, now = self._context, self._runs.get(message.job), self._context.clock()
@@ -172,7 +178,7 @@ class RosterHandler:
                     f"another `baftd run --nnodes` of job {message.job} is running on node {context.node}.",
                     hint="Start one on each node, and let its launcher start the node's ranks.",
                 )
-            run = self._runs[message.job] = _LocalRun(message.report.instance, now)
+            run = self._runs[message.job] = _LocalRun(message.report.instance, now, SpareContact(context, message.job))
             with contextlib.suppress(asyncio.TimeoutError):  # The previous node ranks are the next best guess.
                 run.holds = await asyncio.wait_for(self._held_node_rank(message.job), PROBE_TIMEOUT)
         run.synced_at, run.is_leaving = now, message.report.state == "left"

@@ -178,6 +178,8 @@ class RunStatus(Struct, frozen=True):
     """The Unix time at which a waiting job reaches its join timeout."""
     size_note: Text = ""
     """That the job has fewer nodes than it could use, or cannot reshard."""
+    cut_off_spares: list[Name] = []
+    """The spares whose daemons have no contact with the other nodes."""
 
 
 class PlacementReport(Struct, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ from functools import partial
 from tests.site import network
 from tests.site.registry import scenario
 from tests.site.scenarios._incidents import diagnoses, expect_out, expect_stop, recover
+from tests.site.scenarios.around import read_status
 from tests.site.scenarios.membership import SMALL, names, start
 from tests.site.spec import JOB, UNATTENDED
 
@@ -150,6 +151,53 @@ def unreachable_spare_is_not_tried_for_ever(site, how):
     lose_with_newest_commit(site, site.members[-1])
     resume_within(site, 3)
     assert {*site.roster.evicted, *site.roster.set_aside} <= {broken.name}
+    site.impair.end()
+
+
+@each({how: {} for how in IMPAIRMENTS if how != "stalling"}, ci=["blocked"], nodes=[3], nnodes=(3, 3), **SMALL)
+def unreachable_spare_is_found_while_it_waits(site, how):
+    start(site)
+    broken = site.nodes[-1]
+    site.sleep(20)  # The spare that has waited longer goes first.
+    healthy = site.boot()
+    IMPAIRMENTS[how](site, broken)
+    site.wait_until(lambda: broken.name in site.roster.unavailable, "the finding", within=45)
+    site.sleep(2)
+    health, issues = read_status(site.members[0])
+    assert (health, f"no contact with spare {broken.name}" in issues) == ("warning", True), issues
+    site.lose(site.members[-1])
+    resume_within(site, 1)
+    assert healthy in site.members
+    expect_out(site)
+    site.impair.end()
+    site.wait_until(lambda: not site.roster.unavailable, "the spare's return", within=30)
+
+
+@each({"one": {}, "all": {}}, nodes=[2], nnodes=(2, 2), **SMALL)
+def spares_are_not_blamed_for_unreachable_members(site, count):
+    start(site, spares=2 if count == "all" else 1)
+    for node in site.members[: 2 if count == "all" else 1]:
+        site.impair.block_port(node)
+    for _ in range(90):
+        site.sleep(1)
+        assert not site.roster.unavailable
+    site.impair.end()
+
+
+@each({"blocked": {}}, nodes=[3], nnodes=(3, 3), **SMALL)
+def evicted_node_returns_in_place_of_an_unreachable_spare(site, _):
+    """The spare is blocked too late to be found while it waits."""
+    start(site)
+    flaky, spare = site.ranks[0].node, site.nodes[-1]
+    site.send(signal.SIGKILL, site.ranks[0])
+    site.wait_for_resume()
+    site.wait_for_commit("peer")
+    site.impair.block_port(spare)
+    site.send(signal.SIGKILL, site.ranks[0])
+    site.wait_until(lambda: spare in site.members, "the eviction")
+    resume_within(site, 4, within=300)
+    assert flaky in site.members
+    expect_out(site, spare.name)
     site.impair.end()
 
 
