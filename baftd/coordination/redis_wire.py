@@ -244,6 +244,7 @@ def unpack_view(store: str, packed: Sequence[Any], history: History) -> JobView:
         persist=(persist.step,) if persist else (),
         persist_epoch=persist.epoch if persist else 0,
         quarantined=tuple(sorted(history.quarantined)),
+        damaged_durable=history.damaged_durable,
         cadence=SnapshotCadence(int(first), int(every), int(probe), before),
         finished=bool(finished),
         replicated=ReplicatedCheckpoint(safe, int(copied_in)) if (safe := parse_checkpoint(peer)) is not None else None,

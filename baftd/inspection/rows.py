@@ -76,10 +76,9 @@ def checkpoint_row(
 
 def _usable_tiers(checkpoint: CheckpointId, locations: CheckpointLocations, history: History, world: int) -> list[Tier]:
     """Return the tiers that hold all shards of a checkpoint."""
-    damaged = {source.tier for source in history.bad_sources if source.checkpoint == checkpoint}
     tiers = locations.tiers(world, history)
     durable = locations.durable
-    if durable is not None and durable.state == "complete" and "durable" not in damaged:
+    if durable is not None and durable.state == "complete" and checkpoint not in history.damaged_durable:
         tiers.append("durable")
     return tiers
 

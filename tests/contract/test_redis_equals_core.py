@@ -356,7 +356,7 @@ class CoordinatorPair:
     async def _quarantine(self, a: int, b: int, c: int) -> None:
         checkpoint = CheckpointId(self.token.epoch, self.passed.get(a % 4, 0) + b % 2)
         if c % 2:
-            bad = BadSource(checkpoint, a % 4, "memory", "n0", "a bit flipped")
+            bad = BadSource(checkpoint, a % 4, *(("durable", "") if b % 3 else ("memory", "n0")), "a bit flipped")
             await self.call_both(
                 lambda: self.core.source_failed(self._token(c), bad),
                 lambda: self.remote.source_failed(self.job, self._token(c), bad),

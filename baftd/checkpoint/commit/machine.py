@@ -236,6 +236,7 @@ class JobCoordinator:
                 persist=(self._durable.pending.checkpoint.step,) if self._durable.pending else (),
                 persist_epoch=self._durable.pending.checkpoint.epoch if self._durable.pending else 0,
                 quarantined=tuple(sorted(self.history.quarantined)),
+                damaged_durable=self.history.damaged_durable,
                 replicated=self.history.valid_replicated(self._peer.latest),
                 replicating=self._peer.in_progress,
                 left_out=self._peer.left_out,
@@ -420,11 +421,22 @@ class JobCoordinator:
         records = self.history.quarantine_source(bad)
         if not records:
             return Effects()
-        return Effects(records, (CheckpointQuarantined(bad.checkpoint, bad.reason, ((bad.rank, bad.node),)),))
+        event = CheckpointQuarantined(bad.checkpoint, bad.reason, ((bad.rank, bad.node),))
+        return Effects(records, (event, *self._publish_damage(bad)))
 
     def source_verified(self, bad: BadSource) -> Effects[CoordinatorEvent]:
         """Lift the quarantine of one source of a shard."""
-        return Effects(self.history.lift_source(bad))
+        records = self.history.lift_source(bad)
+        if not records:
+            return Effects()
+        return Effects(records, self._publish_damage(bad))
+
+    def _publish_damage(self, changed: BadSource) -> tuple[CoordinatorEvent, ...]:
+        """Return a new view if the change of a source's quarantine can show in it."""
+        if changed.tier != "durable":
+            return ()
+        self._invalidate_view()
+        return (PublishView(self.view),)
 
     def reparent(self, token: FencingToken, plan: RestorePlan) -> Effects[CoordinatorEvent]:
         """Make the current epoch resume from an older checkpoint than planned.

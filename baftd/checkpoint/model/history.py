@@ -71,6 +71,8 @@ class History:
         self._highest = 0
         self._traced: _Ancestry | None = None
         """Traced on first use after a change, so that adding many epochs takes linear time."""
+        self._damaged_durable: tuple[CheckpointId, ...] | None = None
+        """Collected on first use after a change, because every view has it and each rank can have a bad source."""
 
     def copy(self) -> History:
         """Return a copy that is safe to modify."""
@@ -80,6 +82,7 @@ class History:
         other._bad = dict(self._bad)
         other._highest = self._highest
         other._traced = self._traced
+        other._damaged_durable = self._damaged_durable
         return other
 
     # ------------------------------------------------------------ queries
@@ -118,6 +121,14 @@ class History:
     def bad_sources(self) -> tuple[BadSource, ...]:
         """The shard locations that failed verification."""
         return tuple(self._bad.values())
+
+    @property
+    def damaged_durable(self) -> tuple[CheckpointId, ...]:
+        """The checkpoints that have a bad source in the durable tier, which holds each shard only once."""
+        if self._damaged_durable is None:
+            damaged = {bad.checkpoint for bad in self._bad.values() if bad.tier == "durable"}
+            self._damaged_durable = tuple(sorted(damaged))
+        return self._damaged_durable
 
     @property
     def limits(self) -> Mapping[int, int | None]:
@@ -278,12 +289,14 @@ class History:
         if key in self._bad:
             return ()
         self._bad[key] = bad
+        self._damaged_durable = None
         return (bad.to_record("bad_source"),)
 
     def lift_source(self, bad: BadSource) -> tuple[Record, ...]:
         """Allow a quarantined location again, because it was read and found intact."""
         if self._bad.pop((bad.checkpoint, bad.rank, bad.tier, bad.node), None) is None:
             return ()
+        self._damaged_durable = None
         return (bad.to_record("source_verified"),)
 
     def find_bad_source(self, checkpoint: CheckpointId, rank: int, tier: str, node: str) -> BadSource | None:

@@ -54,6 +54,8 @@ class JobView:
     """If set, `replicated` lacks the replicas of some nodes, which only the durable tier protects. It names one of them
     and the reason. See `baftd.daemon.replication._bypass`.
     """
+    damaged_durable: tuple[CheckpointId, ...] = ()
+    """See `History.damaged_durable`. It can include `durable`. Nodes do not store it, because a quarantine can end."""
 
     @property
     def token(self) -> FencingToken | None:

@@ -221,6 +221,8 @@ class LocalOperations:
         if checkpoint is not None:
             if job is not None and not job.closed:
                 _drop_checkpoint(job, checkpoint)
+            if (record := self._context.activity.records.get(name)) is not None:
+                record.on_removal(checkpoint)
             return
         if self._is_running(name):
             raise TryAgain(

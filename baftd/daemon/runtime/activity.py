@@ -129,6 +129,8 @@ class JobActivity(Struct, kw_only=True):
     """The kinds of the job's current problems."""
     checkpoints: dict[TierName, SavedCheckpoint] = {}
     """The newest checkpoint in each tier that a restart would accept."""
+    needs_durable_lookup: bool = False
+    """Whether a command has changed which durable checkpoints are usable since the tier was last asked."""
     diverged: dict[TierName, int] = {}
     diverged_from: int | None = None
     """See `JobSummary`."""
@@ -159,6 +161,17 @@ class JobActivity(Struct, kw_only=True):
         self.checkpoints = {tier: saved for tier, saved in self.checkpoints.items() if tier == "durable"}
         self.diverged = {tier: step for tier, step in self.diverged.items() if tier == "durable"}
         self.restored_step = None
+
+    def forget_durable(self) -> None:
+        """Drop the durable checkpoint until it has been looked up again."""
+        self.checkpoints.pop("durable", None)
+        self.needs_durable_lookup = True
+
+    def on_removal(self, checkpoint: CheckpointId) -> None:
+        """Record that a checkpoint is being removed."""
+        durable = self.checkpoints.get("durable")
+        if durable is None or durable.id == checkpoint:
+            self.forget_durable()
 
     def advance(self, state: JobState, now: float) -> None:
         """Account for the time since the last call, and enter `state`."""

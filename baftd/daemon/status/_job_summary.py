@@ -13,6 +13,7 @@ from dataclasses import replace as replace_fields
 
 from msgspec.structs import replace
 
+from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import TierName
 from baftd.checkpoint.model.view import JobView
@@ -23,7 +24,7 @@ from baftd.wire.messages.progress import JobReport, JobSummary, TierCheckpoint
 
 __all__ = [
     "has_memory",
-    "is_resumable",
+    "is_resumable_from_durable",
     "limit_to_surveyed",
     "resumable_view",
     "select_summary",
@@ -38,17 +39,21 @@ def has_memory(job: LocalJob) -> bool:
     return has_shard or job.replicas.nbytes > 0
 
 
-def is_resumable(job: LocalJob, checkpoint: CheckpointId | None) -> bool:
-    """Return whether a restart would accept the checkpoint, provided that its shards exist."""
-    history = job.machine.history
+def is_resumable(history: History, checkpoint: CheckpointId | None) -> bool:
+    """Return whether a restart would accept the checkpoint, provided that its shards exist and are intact."""
     if checkpoint is None or history.valid(checkpoint) is None:
         return False
     return not is_skipped_as_diverged(history, checkpoint)
 
 
+def is_resumable_from_durable(history: History, view: JobView, checkpoint: CheckpointId | None) -> bool:
+    """Return whether a restart would accept the checkpoint's files. A node's history lacks the bad sources."""
+    return is_resumable(history, checkpoint) and checkpoint not in view.damaged_durable
+
+
 def resumable_view(job: LocalJob, view: JobView) -> JobView:
     """Return the view with only the replicated and durable checkpoints that a restart would accept."""
-    replicated = view.replicated if is_resumable(job, view.peer) else None
+    replicated = view.replicated if is_resumable(job.machine.history, view.peer) else None
     return replace_fields(view, replicated=replicated, durable=_newest_durable(job, view))
 
 
@@ -72,7 +77,7 @@ def update_checkpoints(job: LocalJob) -> None:
     record.checkpoints = {
         tier: job.recorder.describe(checkpoint)
         for tier, checkpoint in resumable.items()
-        if checkpoint is not None and is_resumable(job, checkpoint)
+        if checkpoint is not None and is_resumable(history, checkpoint)
     }
     record.diverged = {
         tier: checkpoint.step
@@ -80,7 +85,7 @@ def update_checkpoints(job: LocalJob) -> None:
         if checkpoint is not None and is_skipped_as_diverged(history, checkpoint)
     }
     restored = view.restored
-    is_kept = restored is not None and is_resumable(job, restored) and bool(_ranks_holding(job, restored))
+    is_kept = restored is not None and is_resumable(history, restored) and bool(_ranks_holding(job, restored))
     record.restored_step = restored.step if restored is not None and is_kept else None
 
 
@@ -88,11 +93,14 @@ def _newest_durable(job: LocalJob, view: JobView) -> CheckpointId | None:
     """Return the coordinator's durable checkpoint, or else the recorded one, which `DurableLookup` keeps true."""
     recorded = job.recorder.record.checkpoints.get("durable")
     candidates = (view.durable, recorded.id if recorded is not None else None)
-    return next((checkpoint for checkpoint in candidates if is_resumable(job, checkpoint)), None)
+    usable = (
+        checkpoint for checkpoint in candidates if is_resumable_from_durable(job.machine.history, view, checkpoint)
+    )
+    return next(usable, None)
 
 
 def _newest_in_memory(job: LocalJob, view: JobView) -> CheckpointId | None:
-    if is_resumable(job, view.committed):
+    if is_resumable(job.machine.history, view.committed):
         return view.committed
     if view.committed is not None:  # A rank that is short of slots frees the last finite step once it is durable.
         finite = view.last_finite

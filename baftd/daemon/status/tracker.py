@@ -84,7 +84,7 @@ class ActivityTracker:
         """The number of jobs beyond `MAX_JOBS`."""
         self.memory = SharedMemoryReader(context)
         self.peers = PeerReports(context)
-        self.durable = DurableLookup(context)
+        self.durable = DurableLookup(context, jobs)
         self._saving: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -225,7 +225,7 @@ class ActivityTracker:
                 record.outcome = "stopped"
         for job in jobs.values():
             self._update_open(job, now)
-        self.durable.advance(jobs.values())
+        self.durable.advance()
         for record in [record for record in log.records.values() if record.name not in jobs]:
             self._update_closed(record, now)
             if record.ended_at is not None and now - record.ended_at > RETENTION:

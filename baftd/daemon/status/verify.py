@@ -156,8 +156,15 @@ class CheckpointVerifier:
             source = BadSource(checkpoint, finding.rank, finding.tier, "" if is_shared else context.node, reason)
             if (token := (await context.coordinator.view(name)).token) is not None:
                 await context.coordinator.source_failed(name, token, source)
+                self._on_quarantine_changed(name, source)
             if finding.tier == "memory" and (job := self._jobs.get(name)) is not None:
                 job.apply(job.machine.damaged(finding.rank, checkpoint, reason))
+
+    def _on_quarantine_changed(self, name: str, source: BadSource) -> None:
+        """Correct the record of a job that is not open here, and therefore gets no view."""
+        record = self._context.activity.records.get(name)
+        if record is not None and source.tier == "durable" and name not in self._jobs:
+            record.forget_durable()
 
     async def _lift_quarantine(self, name: str, checkpoint: CheckpointId, findings: Sequence[Finding]) -> list[Finding]:
         """Lift the quarantine of the sources that were found intact, and return notes about that.
@@ -173,6 +180,7 @@ class CheckpointVerifier:
             was_read = source.checkpoint == checkpoint and (source.tier == "durable" or source.node == context.node)
             if was_read and (source.rank, source.tier) in intact:
                 await context.coordinator.source_verified(name, source)
+                self._on_quarantine_changed(name, source)
                 context.log.info(
                     "quarantine_lifted", job=name, step=checkpoint.step, rank=source.rank, tier=source.tier
                 )

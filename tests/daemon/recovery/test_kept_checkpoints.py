@@ -36,6 +36,8 @@ from baftd.wire.messages import (
     Saved,
     StatusReply,
     StatusRequest,
+    VerifyReply,
+    VerifyRequest,
 )
 from scripts.harness.daemon import RunDirs, wait_until
 from tests.support.fakes.wire_rank import JOB, WireRank, start_of, together, train
@@ -100,6 +102,20 @@ def with_daemon(run_dirs: RunDirs, files: WatchedFiles, work: Callable[[], None]
 def resumed_step(run_dirs: RunDirs, attempt: str = "a") -> int:
     with start_of(run_dirs, 2, attempt * 32) as ranks:
         return ranks[0].plan.step
+
+
+def shown_durable_step(operator: WireRank) -> int:
+    """Return the first durable step that status shows. It has none while the daemon is asking the tier."""
+    shown: list[int] = []
+
+    def shows_one() -> bool:
+        summary = operator.request(StatusRequest(job=JOB), StatusReply).progress[JOB].summary
+        if "durable" in summary.checkpoints:
+            shown.append(summary.checkpoints["durable"].step)
+        return bool(shown)
+
+    wait_until(shows_one, "a durable step in status")
+    return shown[0]
 
 
 def directory(run_dirs: RunDirs, step: int) -> Path:
@@ -294,6 +310,7 @@ def test_a_step_selected_in_memory_is_durable_only_if_its_files_are_usable(
         damaged = BadSource(selection.plan.checkpoint, 1, "durable", "", "its checksum differs")
         await coordinator.source_failed(JOB, history.token, damaged)
         await confirm(selection)
+        assert not selection.plan.is_durable
 
     def select() -> None:
         assert resumed_step(run_dirs) == KEPT  # This loads the step into memory.
@@ -301,12 +318,56 @@ def test_a_step_selected_in_memory_is_durable_only_if_its_files_are_usable(
             assert operator.request(RestoreRequest(job=JOB, step=KEPT, force=True), RestoreReply).step == KEPT
             with start_of(run_dirs, 2, "b" * 32) as ranks:
                 train(ranks, KEPT + 1, KEPT + 1)
-                (job,) = operator.request(StatusRequest(job=JOB), StatusReply).jobs
-        assert job.committed.get("durable") == (None if is_quarantined else KEPT)
+                assert shown_durable_step(operator) == (KEPT - 1 if is_quarantined else KEPT)
 
     if is_quarantined:
         monkeypatch.setattr(_selection.Selection, "_confirm", quarantine_and_confirm)
     with_daemon(run_dirs, files, select)
+
+
+@pytest.mark.parametrize("has_finished", [False, True], ids=["running", "finished"])
+def test_status_follows_the_quarantine_of_the_newest_durable_step(
+    run_dirs: RunDirs, files: WatchedFiles, has_finished: bool
+) -> None:
+    newest = KEPT + 1
+
+    def damage_and_repair(operator: WireRank) -> None:
+        (shard,) = (run_dirs.durable / JOB).glob(f"step-*{newest}.e2/rank-00001.safetensors")
+        assert shown_durable_step(operator) == newest
+        for expected in (KEPT, newest, KEPT):
+            flip_last_byte(shard)
+            operator.request(VerifyRequest(job=JOB, step=newest), VerifyReply)
+            assert shown_durable_step(operator) == expected
+
+    def work() -> None:
+        with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
+            with start_of(run_dirs, 2, "a" * 32) as ranks:
+                train(ranks, newest, newest)
+                if has_finished:
+                    together(ranks, methodcaller("finish", newest))
+                else:
+                    together(
+                        ranks, lambda rank: rank.request(Save(token=rank.token, rank=rank.rank, step=newest), Saved)
+                    )
+                    damage_and_repair(operator)
+            if has_finished:
+                damage_and_repair(operator)
+
+    with_daemon(run_dirs, files, work)
+
+
+def test_status_drops_a_removed_step_of_a_finished_job(run_dirs: RunDirs, files: WatchedFiles) -> None:
+    def remove() -> None:
+        with start_of(run_dirs, 2, "a" * 32) as ranks:
+            train(ranks, KEPT + 1, KEPT + 1)
+            together(ranks, methodcaller("finish", KEPT + 1))
+        with closing(WireRank(run_dirs, 0, 2, "0" * 32)) as operator:
+            for step in (KEPT + 1, KEPT):
+                assert shown_durable_step(operator) == step
+                operator.request(RemoveRequest(job=JOB, step=step), RemoveReply)
+            assert shown_durable_step(operator) == KEPT - 1
+
+    with_daemon(run_dirs, files, remove)
 
 
 def test_lost_steps_leave_out_an_abandoned_branch(run_dirs: RunDirs, files: WatchedFiles) -> None:
