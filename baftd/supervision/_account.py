@@ -1,7 +1,8 @@
 """Keep a job's `Account`. This module has no I/O.
 
 An entry costs the time from the last step before it until the job makes steps again or fails again, and the time that
-its lost steps had taken.
+its lost steps had taken. That includes the time until the job's next run, by the rules with which the daemons measure
+a restart (`baftd.daemon.runtime.goodput`), so that both arrive at the same cost.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from baftd.checkpoint.model._account import END, PLANNED_KINDS, Account, Entry, Exit, Total
+from baftd.checkpoint.model._account import END, MAX_STOP, PLANNED_KINDS, Account, Entry, Exit, Total
 from baftd.checkpoint.model._incident import Action, Evidence, Incident, Progress, RankEvidence
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import encodable
@@ -26,9 +27,11 @@ RESTARTING, LEFT_OUT = "restarting", "left out until it passes"
 
 
 def public_entry(entry: Entry) -> dict[str, Any]:
-    """Return an entry as JSON output has it, with all of its fields."""
+    """Return an entry as JSON output has it, including the fields that have their default."""
     is_failure = entry.kind not in (*PLANNED_KINDS, END)
-    return {**asdict(entry), "is_failure": is_failure}
+    fields = asdict(entry)
+    del fields["counted_until"]
+    return {**fields, "is_failure": is_failure}
 
 
 def add_entry(account: Account, now: float, kind: str, reason: str, **fields: Any) -> Entry:
@@ -36,6 +39,8 @@ def add_entry(account: Account, now: float, kind: str, reason: str, **fields: An
     number, step = account.entries[-1].number + 1 if account.entries else 1, account.progress and account.progress.step
     fields = {"action": RESTARTING, **fields}
     entry = Entry(number=number, at=now, kind=kind, reason=_cut(reason, MAX_TEXT), step=step or 0, **fields)
+    if _is_open(entry):
+        _stop_counting(account)
     account.entries = [*account.entries[1 - MAX_ENTRIES :], entry]
     if kind != END:
         account.totals.setdefault(kind, Total()).count += 1
@@ -66,6 +71,8 @@ def add_end(account: Account, now: float, attempt: int, end: Exit) -> Entry:
     """Append the end of a run. Call `on_attempt_end` first."""
     complete_action(account, "not restarted")
     outcome = end.outcome or ("failed" if end.status else "finished")
+    if outcome == "finished":
+        _stop_counting(account)
     entry = add_entry(account, now, END, end.reason, attempt=attempt, action="", status=end.status, outcome=outcome)
     describe_save(entry, end)
     return entry
@@ -87,7 +94,7 @@ def complete_action(account: Account, text: str) -> None:
 
 
 def on_attempt_end(account: Account, now: float, reported: Iterable[Progress | None] = ()) -> None:
-    """Close the costs of the earlier entries, and start counting for the next."""
+    """Bring the costs of the earlier entries up to date, and start counting for the next."""
     known = sorted(filter(None, reported), key=lambda one: -one.last_at)
     # A node may have finished one more step than the others. The report of a lost one can be older still.
     recent = (one for one in known if one.job == known[0].job and one.step >= known[0].step - 1)
@@ -95,7 +102,7 @@ def on_attempt_end(account: Account, now: float, reported: Iterable[Progress | N
     if progress is not None and progress.step > progress.first_step > 0:
         account.step_seconds = (progress.last_at - progress.first_at) / (progress.step - progress.first_step)
     on_progress(account, progress)
-    _close(account, now)
+    _count_until(account, now)
     if progress is not None and (progress.last_at or not account.progress or account.progress.job == progress.job):
         account.progress = progress
     account.idle_since = (progress and progress.last_at) or now
@@ -113,13 +120,19 @@ def on_progress(account: Account, progress: Progress | None) -> None:
     if progress is None or not (is_same_job or progress.first_at):  # A script may first open jobs that have finished.
         return
     for index, entry in enumerate([one for one in account.entries if one.kind != END and one.steps_lost is None]):
+        has_trained_elsewhere = progress.resumed > entry.step + 1
+        if has_trained_elsewhere:
+            entry.counted_until = None
         entry.step = max(entry.step if is_same_job and not index else 0, progress.resumed)
         entry.steps_lost = entry.step - progress.resumed
         account.totals[entry.kind].steps_lost += entry.steps_lost
         if entry.seconds_lost is not None:
-            _charge(account, entry, 0.0)
+            _charge(account, entry, entry.steps_lost * account.step_seconds)
     if progress.first_at:
-        _close(account, progress.first_at - (progress.first_step - progress.resumed) * account.step_seconds)
+        _count_until(account, _training_since(progress, account.step_seconds))
+        _stop_counting(account)
+        if account.started_at and account.first_steps is None:
+            account.first_steps = progress
 
 
 def carry_over(previous: Account | None, account: Account, resumed: Progress | None) -> Account:
@@ -136,13 +149,26 @@ def carry_over(previous: Account | None, account: Account, resumed: Progress | N
     is_earlier_run = all(entry.at < account.started_at for entry in previous.entries)
     has_trouble = any(entry.kind != END or entry.outcome == "failed" for entry in previous.entries)
     if is_earlier_run and has_trouble:
-        earlier, step_seconds = [*earlier, *previous.entries], previous.step_seconds
+        earlier = [*earlier, *(_detach(entry, previous) for entry in previous.entries)]
+        step_seconds = previous.step_seconds
     own_times = {entry.at for entry in account.entries}
     entries = [*{entry.at: replace(entry) for entry in earlier if entry.at not in own_times}.values()][-MAX_ENTRIES:]
-    on_progress(
-        Account(entries=entries, totals=sum_entries(entries), progress=resumed, step_seconds=step_seconds), resumed
-    )
+    carried = Account(entries=entries, totals=sum_entries(entries), progress=resumed, step_seconds=step_seconds)
+    carried.idle_since = account.started_at
+    on_progress(carried, resumed)
+    ends = [entry.at for entry in account.entries if entry.kind != END]
+    if account.first_steps is not None:
+        ends.append(_training_since(account.first_steps, step_seconds))
+    if ends:
+        _count_until(carried, min(ends))
+        _stop_counting(carried)
     return replace(account, earlier=entries, earlier_step_seconds=step_seconds)
+
+
+def _detach(entry: Entry, account: Account) -> Entry:
+    """Return an entry whose cost can be completed without its account. Only a run that has vanished leaves it open."""
+    is_uncounted = entry.kind != END and entry.seconds_lost is None
+    return replace(entry, counted_until=account.idle_since) if is_uncounted else entry
 
 
 def sum_entries(entries: Iterable[Entry], totals: Mapping[str, Total] | None = None) -> dict[str, Total]:
@@ -157,14 +183,37 @@ def sum_entries(entries: Iterable[Entry], totals: Mapping[str, Total] | None = N
     return sums
 
 
-def _close(account: Account, until: float) -> None:
+def _training_since(progress: Progress, step_seconds: float) -> float:
+    """Return when an attempt would have begun its first step, had that taken the usual time."""
+    return progress.first_at - (progress.first_step - progress.resumed) * step_seconds
+
+
+def _is_open(entry: Entry) -> bool:
+    """Return whether the job's idle time counts toward the entry."""
+    return entry.kind != END and (entry.seconds_lost is None or entry.counted_until is not None)
+
+
+def _count_until(account: Account, until: float) -> None:
+    """Charge the idle time up to `until` to the open entries."""
+    for entry in filter(_is_open, account.entries):
+        since = account.idle_since if entry.counted_until is None else entry.counted_until
+        idle = max(0.0, until - since)
+        entry.counted_until = max(since, until)
+        if entry.seconds_lost is None:
+            _charge(account, entry, idle + (entry.steps_lost or 0) * account.step_seconds)
+        elif entry.kind in PLANNED_KINDS and idle > MAX_STOP:  # The job was stopped on purpose, and left so.
+            entry.counted_until = None
+        else:
+            _charge(account, entry, idle)
+
+
+def _stop_counting(account: Account) -> None:
     for entry in account.entries:
-        if entry.kind != END and entry.seconds_lost is None:
-            _charge(account, entry, max(0.0, until - account.idle_since))
+        entry.counted_until = None
 
 
-def _charge(account: Account, entry: Entry, idle: float) -> None:
-    seconds, total = idle + (entry.steps_lost or 0) * account.step_seconds, account.totals[entry.kind]
+def _charge(account: Account, entry: Entry, seconds: float) -> None:
+    total = account.totals[entry.kind]
     entry.seconds_lost = round((entry.seconds_lost or 0.0) + round(seconds, 1), 1)
     total.seconds_lost = round(total.seconds_lost + round(seconds, 1), 1)
 

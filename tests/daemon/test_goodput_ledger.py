@@ -3,7 +3,8 @@
 import msgspec
 import pytest
 
-from baftd.daemon.runtime.goodput import MAX_STOP, GoodputLedger
+from baftd.checkpoint.model._account import MAX_STOP
+from baftd.daemon.runtime.goodput import GoodputLedger
 from baftd.launch.restart_costs import format_cost
 
 

@@ -2,11 +2,13 @@
 
 import json
 
-from baftd.checkpoint.model._account import Account, Entry
+import pytest
+
+from baftd.checkpoint.model._account import MAX_STOP, Account, Entry, Exit
 from baftd.checkpoint.model._incident import Progress
 from baftd.launch import _hook
 from baftd.launch._last_step import ExpectedStep
-from baftd.supervision._account import MAX_ENTRIES, add_entry, on_attempt_end, on_progress
+from baftd.supervision._account import MAX_ENTRIES, add_end, add_entry, carry_over, on_attempt_end, on_progress
 from baftd.supervision.rank_state import RankState
 from tests.launch.roster_run import LEASE, Run
 
@@ -27,6 +29,52 @@ def test_each_second_and_step_is_charged_to_one_entry():
     for step in (97, 98, 99):
         on_progress(account, progress(97, step, 900))
     assert [(one.steps_lost, one.seconds_lost) for one in account.entries] == [(3, 100 + 3 * 6), (0, 200)]
+
+
+def ended_run(kind, *, has_vanished=False):
+    """Its last step, 100, ends at 600 s, and the run 8 s later."""
+    account = Account(started_at=1)
+    on_attempt_end(account, 605, [progress(0, 100, 0)])
+    add_entry(account, 605, kind, "")
+    if not has_vanished:
+        on_attempt_end(account, 608)
+        add_end(account, 608, 1, Exit(status=1, reason=""))
+    return account
+
+
+@pytest.mark.parametrize("has_roster", [True, False])
+@pytest.mark.parametrize(
+    ("kind", "resumed", "began", "seconds"),
+    [
+        ("error", 98, 641, 41 + 2 * 6),
+        ("error", 98, 9600, 9000 + 2 * 6),
+        ("restart", 98, 641, 41 + 2 * 6),
+        ("restart", 98, 609 + MAX_STOP, 8 + 2 * 6),
+        pytest.param("error", 500, 9600, 8, id="trained_without_baftd_run"),
+    ],
+)
+def test_a_cost_lasts_until_the_next_run_trains(has_roster, kind, resumed, began, seconds):
+    shown = ended_run(kind)
+    account = shown if has_roster else Account(started_at=620)
+    for step in range(resumed, resumed + 3):
+        on_progress(account, progress(resumed, step, began))
+        shown = account if has_roster else carry_over(shown, account, progress(resumed, resumed, began))
+    assert [*shown.earlier, *shown.entries][0].seconds_lost == seconds
+
+
+@pytest.mark.parametrize("has_vanished", [False, True])
+@pytest.mark.parametrize("has_roster", [True, False])
+def test_a_failure_of_the_next_run_takes_over_the_idle_time(has_roster, has_vanished):
+    shown = ended_run("error", has_vanished=has_vanished)
+    account = shown if has_roster else Account(started_at=620)
+    on_attempt_end(account, 650)
+    add_entry(account, 650, "hang", "")
+    on_progress(account, progress(100, 101, 700))
+    if not has_roster:
+        shown = carry_over(shown, account, progress(100, 100, 700))
+    seconds = {entry.kind: entry.seconds_lost for entry in (*shown.earlier, *shown.entries)}
+    first_step = 0 if has_roster else 6  # The new run has yet to measure the duration of a step.
+    assert (seconds["error"], seconds["hang"]) == (50, 50 + first_step)
 
 
 def test_the_totals_outlast_the_entries():

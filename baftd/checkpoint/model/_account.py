@@ -15,6 +15,8 @@ PLANNED_KINDS = ("restart", "rollback", "drain", "left", "resize", "relaunch", "
 """Why an attempt ends without a failure. A node has "left" if its `baftd run` was signaled, as in a preemption."""
 END = "end"
 """The kind of the entry that ends a run."""
+MAX_STOP = 300.0
+"""Seconds within which a resume after an orderly exit is a restart. Launchers terminate the survivors of a failure."""
 
 
 class Entry(Struct, kw_only=True, omit_defaults=True):
@@ -37,6 +39,8 @@ class Entry(Struct, kw_only=True, omit_defaults=True):
     steps_lost: int | None = None
     seconds_lost: float | None = None
     """None until that is known. The seconds include the time to train the lost steps again."""
+    counted_until: float | None = None
+    """Set if the cost can still grow, because the run has ended before the job made another step or failed again."""
     status: int | None = None
     outcome: str = ""
     """At the end of a run, the exit status, and "finished", "failed", "canceled", "terminated" or "vanished"."""
@@ -66,6 +70,8 @@ class Account(Struct, kw_only=True):
     earlier: list[Entry] = []
     """The latest entries of the job's earlier runs, which the daemon adds. `totals` leaves them out."""
     earlier_step_seconds: float = 0.0
+    first_steps: Progress | None = None
+    """The run's first report with a new step, which ends the cost of the last of those entries."""
 
 
 class Exit(Struct, frozen=True, kw_only=True, omit_defaults=True):

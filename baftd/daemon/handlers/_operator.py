@@ -31,6 +31,7 @@ class _AccountVersion(NamedTuple):
     started_at: float
     entries: list[Entry]
     has_resumed: bool
+    has_trained: bool
 
 
 class OperatorHandler:
@@ -95,7 +96,8 @@ class OperatorHandler:
         record = context.activity.records.get(job)
         resumes = [resume for resume in record.resumes if resume.at >= account.started_at] if record else []
         resumed = Progress(job=job, resumed=resumes[0].step, step=resumes[0].step) if resumes else None
-        version = _AccountVersion(account.started_at, account.entries, resumed is not None)
+        has_trained = account.first_steps is not None
+        version = _AccountVersion(account.started_at, account.entries, resumed is not None, has_trained)
         if context.coordinator.is_multi_node and self._stored.get(job) != version:
             self._stored[job] = version
             context.tasks.start(self._store(job, account, resumed), f"account of {job}")

@@ -11,14 +11,13 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from baftd.checkpoint.model._account import MAX_STOP
 from baftd.wire.messages.progress import REDO_PARTS, RESTART_PHASES, RestartCost
 
 __all__ = ["GoodputLedger"]
 
 MAX_RESTARTS = 16
 """Restarts whose costs are kept."""
-MAX_STOP = 300.0
-"""Seconds within which a resume after an orderly exit is a restart. Launchers terminate the survivors of a failure."""
 
 
 class GoodputLedger(Struct, kw_only=True):

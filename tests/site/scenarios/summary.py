@@ -3,6 +3,7 @@
 import signal
 
 from tests.site.registry import scenario
+from tests.site.scenarios._incidents import variants
 from tests.site.scenarios.faults import restart_daemon
 from tests.site.scenarios.membership import SMALL, start, statuses
 
@@ -96,3 +97,25 @@ def a_new_run_shows_the_crash_and_a_restore_is_no_restart(site):
         incident, end = progress.account.earlier
         assert (progress.state, progress.summary.restarts, progress.account.entries) == ("training", 1, []), progress
         assert (incident.steps_lost, end.outcome) == (crashed_at - resumed, "terminated"), progress.account
+
+
+@variants("roster attended", "plain attended", ci="plain attended", step_seconds=1)
+def a_crash_that_ends_a_run_has_one_cost(site):
+    nodes = start(site, spares=0)
+    site.wait_until(lambda: site.step >= 6, "steps after a snapshot")
+    site.send(signal.SIGKILL, site.ranks[0])
+    site.wait_until(lambda: all(node.incidents for node in nodes), "the diagnosis")
+    site.send(signal.SIGTERM, *(node.supervisor for node in nodes))
+    assert 0 not in statuses(site)
+    site.sleep(30)
+    for node in nodes:
+        node.start_job()
+    site.wait_until(lambda: nodes[0].progress().restarts, "the end of the restart")
+    site.sleep(5)
+    for node in nodes:
+        progress = node.progress()
+        incident = [*progress.account.earlier, *progress.account.entries][0]
+        (cost,) = progress.restarts
+        assert cost.total > 30, cost
+        assert incident.steps_lost == cost.steps_redone, (incident, cost)
+        assert abs(incident.seconds_lost - cost.total) < 1, (incident, cost)

@@ -237,11 +237,9 @@ function restartsTile(job, now) {
 function goodputTile(job) {
   if (job.goodput === null) return tile("Goodput", "Unknown", "No step recorded", { absent: true });
   const incidents = job.account?.rows ?? [];
-  const spansRuns = incidents.some(({ cause }) => cause.startsWith("run "));
-  const reference = spansRuns ? "Includes any downtime between runs" : "See the incidents";
   const losses = [
     job.diverged_seconds && `${duration(job.diverged_seconds)} lost to diverged steps`,
-    job.lost_seconds && (incidents.length ? reference : `${duration(job.lost_seconds)} lost to restarts`),
+    job.lost_seconds && (incidents.length ? "See the incidents" : `${duration(job.lost_seconds)} lost to restarts`),
   ];
   const withoutLosses = job.state === "training" && job.goodput < 1 ? "Catching up" : "Up to the last step";
   const note = losses.filter(Boolean).join(". ") || withoutLosses;
