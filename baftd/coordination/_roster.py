@@ -649,7 +649,9 @@ class _Turn:
         reports = [self._seen.reports[node] for node in members]
         # The running report of node rank 0 can lag, so it counts only if no node has lived to see the end.
         reported = [one.evidence.progress for one in reports if one.evidence] or [one.progress for one in reports]
-        _account.on_attempt_end(roster.account, self._last_event_at() if has_vanished else self._seen.now, reported)
+        findings = [one.evidence.bad_state for one in reports if one.evidence]
+        ended_at = self._last_event_at() if has_vanished else self._seen.now
+        _account.on_attempt_end(roster.account, ended_at, reported, findings)
         if has_vanished and roster.phase != "forming" and not any(reported):
             _account.forget_step(roster.account)  # The next run's reports have replaced those of this attempt.
 

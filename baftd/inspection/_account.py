@@ -56,6 +56,8 @@ def describe_entry(entry: Entry) -> Row:
     is_failure = public_entry(entry)["is_failure"] or cause in ("run failed", "run vanished")
     action = "; ".join(filter(None, (entry.action.rstrip("."), f"exit status {entry.status}" if entry.status else "")))
     cost = _format_cost(entry.steps_lost, entry.seconds_lost)
+    if entry.diverged_steps and entry.steps_lost is not None:
+        cost += f", after a divergence that cost {_format_cost(entry.diverged_steps, entry.diverged_seconds)}"
     evidence = tuple(line for line in entry.evidence if line.split(": ", 1)[-1] not in entry.reason)
     return Row(entry.at, cause, is_failure, entry.step, entry.reason, evidence, action, cost)
 

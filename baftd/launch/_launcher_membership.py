@@ -153,7 +153,7 @@ class LauncherMembership(Membership):
 
     def conclude(self, status: int, evidence: Evidence, save: Save) -> AttemptResult | None:
         self._status, duration = status, time.monotonic() - self._began
-        _account.on_attempt_end(self._account, time.time(), [evidence.progress])
+        _account.on_attempt_end(self._account, time.time(), [evidence.progress], [evidence.bad_state])
         if self._link.request is not None and (status or self._signals.termination is not None):
             learn({self._link.node: evidence}, self._history)
             if (request := self._take_request()) is not None and request.kind != "cancel":

@@ -13,8 +13,8 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from baftd.checkpoint.model._account import END, MAX_STOP, PLANNED_KINDS, Account, Entry, Exit, Total
-from baftd.checkpoint.model._incident import Action, Evidence, Incident, Progress, RankEvidence
+from baftd.checkpoint.model._account import DIVERGED, END, MAX_STOP, PLANNED_KINDS, Account, Entry, Exit, Total
+from baftd.checkpoint.model._incident import Action, BadState, Evidence, Incident, Progress, RankEvidence
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import encodable
 from baftd.supervision._failures import failures_in_order
@@ -41,6 +41,8 @@ def add_entry(account: Account, now: float, kind: str, reason: str, **fields: An
     entry = Entry(number=number, at=now, kind=kind, reason=_cut(reason, MAX_TEXT), step=step or 0, **fields)
     if _is_open(entry):
         _stop_counting(account)
+        if kind != DIVERGED and account.diverged_from is not None:
+            entry.diverged_steps = max(0, entry.step - account.diverged_from + 1)
     account.entries = [*account.entries[1 - MAX_ENTRIES :], entry]
     if kind != END:
         account.totals.setdefault(kind, Total()).count += 1
@@ -93,7 +95,9 @@ def complete_action(account: Account, text: str) -> None:
             entry.action = entry.action.removesuffix(RESTARTING) + text
 
 
-def on_attempt_end(account: Account, now: float, reported: Iterable[Progress | None] = ()) -> None:
+def on_attempt_end(
+    account: Account, now: float, reported: Iterable[Progress | None] = (), findings: Iterable[BadState | None] = ()
+) -> None:
     """Bring the costs of the earlier entries up to date, and start counting for the next."""
     known = sorted(filter(None, reported), key=lambda one: -one.last_at)
     # A node may have finished one more step than the others. The report of a lost one can be older still.
@@ -106,6 +110,8 @@ def on_attempt_end(account: Account, now: float, reported: Iterable[Progress | N
     if progress is not None and (progress.last_at or not account.progress or account.progress.job == progress.job):
         account.progress = progress
     account.idle_since = (progress and progress.last_at) or now
+    job = progress.job if progress is not None else None
+    account.diverged_from = min((bad.step for bad in filter(None, findings) if bad.job == job), default=None)
 
 
 def forget_step(account: Account) -> None:
@@ -124,7 +130,11 @@ def on_progress(account: Account, progress: Progress | None) -> None:
         if has_trained_elsewhere:
             entry.counted_until = None
         entry.step = max(entry.step if is_same_job and not index else 0, progress.resumed)
-        entry.steps_lost = entry.step - progress.resumed
+        steps_redone = entry.step - progress.resumed
+        entry.diverged_steps = min(entry.diverged_steps, steps_redone)
+        entry.diverged_seconds = round(entry.diverged_steps * account.step_seconds, 1)
+        _add_divergence(account.totals, entry)
+        entry.steps_lost = steps_redone - entry.diverged_steps
         account.totals[entry.kind].steps_lost += entry.steps_lost
         if entry.seconds_lost is not None:
             _charge(account, entry, entry.steps_lost * account.step_seconds)
@@ -180,7 +190,18 @@ def sum_entries(entries: Iterable[Entry], totals: Mapping[str, Total] | None = N
             total.count += 1
             total.steps_lost += entry.steps_lost or 0
             total.seconds_lost += entry.seconds_lost or 0.0
+            if entry.steps_lost is not None:
+                _add_divergence(sums, entry)
     return sums
+
+
+def _add_divergence(totals: dict[str, Total], entry: Entry) -> None:
+    """Count the divergence that has preceded an entry, if there was one, like an incident of its own."""
+    if entry.diverged_steps:
+        total = totals.setdefault(DIVERGED, Total())
+        total.count += 1
+        total.steps_lost += entry.diverged_steps
+        total.seconds_lost = round(total.seconds_lost + entry.diverged_seconds, 1)
 
 
 def _training_since(progress: Progress, step_seconds: float) -> float:

@@ -5,7 +5,8 @@ import json
 import pytest
 
 from baftd.checkpoint.model._account import MAX_STOP, Account, Entry, Exit
-from baftd.checkpoint.model._incident import Progress
+from baftd.checkpoint.model._incident import BadState, Progress
+from baftd.inspection._account import describe_entry, format_totals
 from baftd.launch import _hook
 from baftd.launch._last_step import ExpectedStep
 from baftd.supervision._account import MAX_ENTRIES, add_end, add_entry, carry_over, on_attempt_end, on_progress
@@ -75,6 +76,28 @@ def test_a_failure_of_the_next_run_takes_over_the_idle_time(has_roster, has_vani
     seconds = {entry.kind: entry.seconds_lost for entry in (*shown.earlier, *shown.entries)}
     first_step = 0 if has_roster else 6  # The new run has yet to measure the duration of a step.
     assert (seconds["error"], seconds["hang"]) == (50, 50 + first_step)
+
+
+@pytest.mark.parametrize(
+    ("kind", "resumed", "own_steps", "diverged_steps"),
+    [("error", 79, 0, 21), ("error", 75, 4, 21), ("rollback", 90, 0, 10), ("diverged", 75, 25, 0)],
+)
+def test_diverged_steps_are_not_charged_to_what_ends_their_attempt(kind, resumed, own_steps, diverged_steps):
+    account = Account()
+    on_attempt_end(account, 605, [progress(0, 100, 0)], [None, BadState(job="j", step=80, good_step=79, reason="")])
+    entry = add_entry(account, 605, kind, "")
+    on_attempt_end(account, 610)
+    second = add_entry(account, 610, "hang", "")
+    on_progress(account, progress(resumed, resumed + 1, 620))
+    assert (entry.steps_lost, entry.seconds_lost) == (own_steps, 10 + 6 * own_steps)
+    assert (entry.diverged_steps, entry.diverged_seconds) == (diverged_steps, 6 * diverged_steps)
+    assert (entry.step - entry.steps_redone, second.steps_redone) == (resumed, 0)
+    assert sum(total.steps_lost for total in account.totals.values()) == 100 - resumed
+    assert account.totals["diverged"].count == 1
+    assert format_totals(carry_over(account, Account(started_at=700), None)) == format_totals(account)
+    assert (f"after a divergence that cost {diverged_steps} steps" in describe_entry(entry).cost) == (
+        kind != "diverged"
+    )
 
 
 def test_the_totals_outlast_the_entries():

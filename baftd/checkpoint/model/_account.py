@@ -15,6 +15,8 @@ PLANNED_KINDS = ("restart", "rollback", "drain", "left", "resize", "relaunch", "
 """Why an attempt ends without a failure. A node has "left" if its `baftd run` was signaled, as in a preemption."""
 END = "end"
 """The kind of the entry that ends a run."""
+DIVERGED = "diverged"
+"""The kind of incident to which diverged steps are charged, whatever has ended their attempt."""
 MAX_STOP = 300.0
 """Seconds within which a resume after an orderly exit is a restart. Launchers terminate the survivors of a failure."""
 
@@ -39,11 +41,19 @@ class Entry(Struct, kw_only=True, omit_defaults=True):
     steps_lost: int | None = None
     seconds_lost: float | None = None
     """None until that is known. The seconds include the time to train the lost steps again."""
+    diverged_steps: int = 0
+    diverged_seconds: float = 0.0
+    """The steps that had diverged before, and their time. They count toward `DIVERGED`, and not as lost here."""
     counted_until: float | None = None
     """Set if the cost can still grow, because the run has ended before the job made another step or failed again."""
     status: int | None = None
     outcome: str = ""
     """At the end of a run, the exit status, and "finished", "failed", "canceled", "terminated" or "vanished"."""
+
+    @property
+    def steps_redone(self) -> int:
+        """The steps from the one that the job has resumed from up to `step`, once `steps_lost` is known."""
+        return (self.steps_lost or 0) + self.diverged_steps
 
 
 class Total(Struct, kw_only=True):
@@ -65,6 +75,8 @@ class Account(Struct, kw_only=True):
     progress: Progress | None = None
     step_seconds: float = 0.0
     """How far the job had come at the newest entry, and the mean duration of its steps."""
+    diverged_from: int | None = None
+    """The first diverged step of the attempt that has ended last."""
     started_at: float = 0.0
     """When the run began. Only the account of a run without a roster has this and the following fields."""
     earlier: list[Entry] = []

@@ -50,5 +50,5 @@ def _find_resume(job: str, accounts: list[list[Entry]]) -> tuple[int, int] | Non
                 hint = f"`baftd status --job {job}` shows the evidence, and whether the job tries again."
                 raise Degraded(f"the new attempt of job {job} has failed: {one.reason.rstrip('.')}.", hint=hint)
         if (last := next((e for e in reversed(entries) if e.kind != END), None)) and last.steps_lost is not None:
-            resumed.append((last.step - last.steps_lost, last.steps_lost))
+            resumed.append((last.step - last.steps_redone, last.steps_redone))
     return max(resumed) if len(resumed) == len(accounts) else None

@@ -28,6 +28,15 @@ def crash(site):
     return site.wait_for_resume().step
 
 
+def check_crash_after_divergence(site):
+    """The crash has lost no step that was worth keeping."""
+    site.wait_until(lambda: site.nodes[0].progress().account.entries[0].steps_lost is not None, "the crash's cost")
+    account = site.nodes[0].progress().account
+    (entry,) = account.entries
+    assert (entry.kind, entry.steps_lost) == ("error", 0), entry
+    assert account.totals["diverged"].steps_lost == entry.diverged_steps == entry.step - FIRST_BAD_STEP + 1, account
+
+
 @scenario(nnodes=(2, 2), **FLOATS)
 def summary_skips_diverged_steps(site):
     good = FIRST_BAD_STEP - 1
@@ -44,6 +53,7 @@ def summary_skips_diverged_steps(site):
 
     assert crash(site) == good
     site.sleep(1)
+    check_crash_after_divergence(site)
     for node in site.nodes:
         summary = node.progress().summary
         assert (steps_of(summary)["durable"], summary.diverged, summary.diverged_from) == (good, {}, None), summary
@@ -59,6 +69,8 @@ def summary_finds_the_durable_step_without_a_record(site):
     site.sleep(5)
     assert steps_of(node.progress().summary)["durable"] == FIRST_BAD_STEP - 1
     assert crash(site) == FIRST_BAD_STEP - 1
+    site.sleep(3)
+    check_crash_after_divergence(site)
 
 
 @scenario(nodes=[1], **SMALL, step_seconds=0.05, settings={"interval": "40 steps"})

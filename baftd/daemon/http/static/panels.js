@@ -151,7 +151,7 @@ function renderAccount({ account }, now) {
     ["Step", (row) => (row.step ? integer(row.step) : null), "number optional"],
     ["Reason and evidence", (row) => [row.reason, exception(row.evidence.join("\n"))], "prose"],
     ["Action", (row) => row.action || null, "prose"],
-    ["Cost", (row) => row.cost || null],
+    ["Cost", (row) => row.cost || null, "prose"],
   ];
   update(byId("account-note"), account.totals);
   update(byId("account"), table(columns, account.rows));
