@@ -46,8 +46,31 @@ def _with_outcome(progress: JobProgress, account: Account, outcome: str, age: fl
     if has_run_since or progress.state in _WITH_RANKS:
         return progress
     state = {"terminated": "stopped", "failed": "failed", "canceled": "canceled"}.get(outcome, progress.state)
-    step = progress.step or (account.entries[-1].step if account.entries else 0)
+    step = progress.step or _recorded_step(account)
     return replace(progress, state=state, step=step, account=account, outcome=outcome)
+
+
+def _recorded_step(account: Account) -> int:
+    """Return the step of the newest entry, or 0 if the job has resumed since and may have gone far beyond it."""
+    if not account.entries or account.entries[-1].steps_lost is not None:
+        return 0
+    return account.entries[-1].step
+
+
+def may_have_vanished(roster: Roster | None, account: Account | None) -> bool:
+    """Return whether a job's newest run can have ended without a record of its step."""
+    if roster is not None and roster.phase != "over":
+        return False
+    if account is not None:
+        return final_entry(account) is None
+    return roster is not None and run_outcome(roster) == "vanished"
+
+
+def with_last_commit(progress: JobProgress, step: int) -> JobProgress:
+    """Add the newest step that the coordinator knows to a vanished run, if none of its nodes can report one."""
+    if progress.outcome != "vanished" or progress.nodes:
+        return progress
+    return replace(progress, step=max(progress.step, step))
 
 
 def _idle_seconds(progress: JobProgress) -> float:

@@ -37,7 +37,7 @@ from baftd.daemon.status.progress import summarize_job
 from baftd.daemon.status.ranks import notable_ranks, rank_progress
 from baftd.daemon.status.tracker import MAX_JOBS, RETENTION, ActivityTracker
 from baftd.inspection._account import has_moved_on
-from baftd.inspection._runs import with_account, with_roster
+from baftd.inspection._runs import with_account, with_last_commit, with_roster
 from baftd.inspection.health import RUNNING_STATES
 from baftd.settings import SETTINGS
 from baftd.system.procfs import status_fields, status_size
@@ -300,6 +300,7 @@ class StatusReporter:
                 one = with_account(replace(one, stale_seconds=stale), account, time.time(), is_supervised=is_supervised)
             elif roster is not None:
                 one = with_roster(replace(one, stale_seconds=stale), roster, runs.now)
+            one = with_last_commit(one, self._activity.last_commits.get(name, 0))
             is_recent = one.account and any(runs.now - entry.at < RETENTION for entry in one.account.entries)
             if is_recent or not one.outcome or name in (only, *reports, *self._activity.rosters.rosters):
                 found[name] = one

@@ -15,6 +15,7 @@ import msgspec
 
 from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model._node_view import NodeView
+from baftd.checkpoint.model.view import JobView
 from baftd.daemon.job._compute_meter import ComputeMeter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.activity import JobActivity, JobState
@@ -32,6 +33,7 @@ from baftd.daemon.status.shared_memory import SharedMemoryReader
 from baftd.errors import BaftError
 from baftd.inspection._account import final_entry, has_moved_on
 from baftd.inspection._incidents import incident_status
+from baftd.inspection._runs import may_have_vanished
 from baftd.wire.messages._roster import RosterReply
 from baftd.wire.messages.progress import AttemptFailure, ComputeTime, JobProgress, JobReport
 
@@ -74,6 +76,8 @@ class ActivityTracker:
         self.rosters = RosterReply()
         """The rosters as last polled, without those of runs that ended before the `RETENTION`."""
         self._last_read, self._read_at = RosterReply(), context.clock()
+        self.last_commits: dict[str, int] = {}
+        """The newest committed steps of the runs that may have vanished, as of the last poll of all jobs."""
         self._is_stale = False
         self._watched_until = -inf
         self.progress: dict[str, JobProgress] = {}
@@ -303,6 +307,14 @@ class ActivityTracker:
             merged = RosterReply(merged.rosters | reply.rosters, reply.now, merged.accounts | reply.accounts)
         return merged
 
+    async def _read_last_commits(self, runs: RosterReply) -> dict[str, int]:
+        """Ask the coordinator about the runs that have recorded no end, and for which no node is known to report."""
+        reports = (report for reply in self.peers.reports().values() for report in reply.jobs)
+        reported = {report.job for report in reports if report.state != "inactive"} | self._jobs.keys()
+        unreported = sorted({*runs.rosters, *runs.accounts} - reported)
+        names = [name for name in unreported if may_have_vanished(runs.rosters.get(name), runs.accounts.get(name))]
+        return {name: _newest_step(await self._context.coordinator.view(name)) for name in names}
+
     async def _poll(self, jobs: Collection[str] | None, *, max_age: float) -> NodeView:
         """Read the nodes, and the rosters of `jobs`, or of all."""
         coordinator, reply = self._context.coordinator, None
@@ -311,6 +323,8 @@ class ActivityTracker:
             if coordinator.is_multi_node and coordinator.health().reachable:
                 nodes = await coordinator.nodes(max_age=max_age)
                 reply = await self._read_runs(jobs)
+                if jobs is None and self._is_watched:
+                    self.last_commits = await self._read_last_commits(reply)
         except BaftError as error:  # an outage is reported by `Coordinator.health`
             self._context.log.debug("activity_poll_failed", why=str(error))
         if jobs is not None and self._is_watched:  # a poll of all jobs has overtaken this one
@@ -413,6 +427,11 @@ class ActivityTracker:
         if content != self._saved:
             self._saved = content
             self._context.state.put(self._path, msgspec.json.encode(records))
+
+
+def _newest_step(view: JobView) -> int:
+    known = (view.committed, view.restored, view.peer, view.durable)
+    return max((checkpoint.step for checkpoint in known if checkpoint is not None), default=0)
 
 
 def _compute_times(job: LocalJob) -> tuple[list[ComputeTime], str]:

@@ -131,3 +131,23 @@ def a_crash_that_ends_a_run_has_one_cost(site):
         assert cost.total > 30, cost
         assert incident.steps_lost == cost.steps_redone, (incident, cost)
         assert abs(incident.seconds_lost - cost.total) < 1, (incident, cost)
+
+
+@variants("roster attended", "plain attended", ci="roster attended", step_seconds=1)
+def a_vanished_run_is_shown_at_its_last_commit(site):
+    nodes = start(site, spares=0)
+    resumed = crash(site)
+    site.wait_until(lambda: site.committed["memory"] >= resumed + 8, "further steps")
+    site.sleep(0.1)
+    committed, reached = site.committed["memory"], site.step
+    for node in nodes:
+        site.lose(node)
+    observer = site.boot()
+    site.send(signal.SIGKILL, observer.supervisor)
+    site.sleep(40)
+    progress = observer.progress()
+    assert progress.outcome == "vanished", progress
+    assert committed <= progress.step <= reached, (committed, progress)
+    observer.start_job()
+    site.boot()
+    site.wait_for_resume(within=300)
