@@ -1,11 +1,13 @@
 """The summary of a job names the step that a restart then resumes from, on every node."""
 
 import signal
+from pathlib import Path
 
 from tests.site.registry import scenario
 from tests.site.scenarios._incidents import variants
 from tests.site.scenarios.faults import restart_daemon
 from tests.site.scenarios.membership import SMALL, start, statuses
+from tests.site.scenarios.restores import flip_byte
 
 FLOATS = SMALL | {"floats": True, "step_seconds": 1, "settings": {"interval": "1 step", "durable_every": "5 steps"}}
 FIRST_BAD_STEP = 8
@@ -151,3 +153,22 @@ def a_vanished_run_is_shown_at_its_last_commit(site):
     observer.start_job()
     site.boot()
     site.wait_for_resume(within=300)
+
+
+@scenario(**SMALL, full=True)
+def every_node_drops_a_quarantined_durable_step(site):
+    from baftd.wire.messages import VerifyRequest
+
+    first, _ = start(site, spares=0)
+    older = first.save().step
+    site.wait_until(lambda: site.step > older + 1, "further steps")
+    newest = first.save()
+    site.wait_until(lambda: site.committed["memory"] > newest.step, "a newer step in memory")
+    site.oracle.damaged.add(newest.step)
+    (shard,) = Path(newest.path).glob("rank-*1.safetensors")
+    for expected in (older, newest.step):  # The second flip repairs it.
+        flip_byte(shard)
+        first.request(VerifyRequest(job="job", step=newest.step))
+        site.sleep(1)
+        for node in site.nodes:
+            assert steps_of(node.progress().summary)["durable"] == expected
