@@ -1,10 +1,13 @@
 """The summary of a job names the step that a restart then resumes from, on every node."""
 
 import signal
+from pathlib import Path
 
 from tests.site.registry import scenario
+from tests.site.scenarios._incidents import variants
 from tests.site.scenarios.faults import restart_daemon
 from tests.site.scenarios.membership import SMALL, start, statuses
+from tests.site.scenarios.restores import flip_byte
 
 FLOATS = SMALL | {"floats": True, "step_seconds": 1, "settings": {"interval": "1 step", "durable_every": "5 steps"}}
 FIRST_BAD_STEP = 8
@@ -27,6 +30,15 @@ def crash(site):
     return site.wait_for_resume().step
 
 
+def check_crash_after_divergence(site):
+    """The crash has lost no step that was worth keeping."""
+    site.wait_until(lambda: site.nodes[0].progress().account.entries[0].steps_lost is not None, "the crash's cost")
+    account = site.nodes[0].progress().account
+    (entry,) = account.entries
+    assert (entry.kind, entry.steps_lost) == ("error", 0), entry
+    assert account.totals["diverged"].steps_lost == entry.diverged_steps == entry.step - FIRST_BAD_STEP + 1, account
+
+
 @scenario(nnodes=(2, 2), **FLOATS)
 def summary_skips_diverged_steps(site):
     good = FIRST_BAD_STEP - 1
@@ -43,6 +55,7 @@ def summary_skips_diverged_steps(site):
 
     assert crash(site) == good
     site.sleep(1)
+    check_crash_after_divergence(site)
     for node in site.nodes:
         summary = node.progress().summary
         assert (steps_of(summary)["durable"], summary.diverged, summary.diverged_from) == (good, {}, None), summary
@@ -58,6 +71,8 @@ def summary_finds_the_durable_step_without_a_record(site):
     site.sleep(5)
     assert steps_of(node.progress().summary)["durable"] == FIRST_BAD_STEP - 1
     assert crash(site) == FIRST_BAD_STEP - 1
+    site.sleep(3)
+    check_crash_after_divergence(site)
 
 
 @scenario(nodes=[1], **SMALL, step_seconds=0.05, settings={"interval": "40 steps"})
@@ -96,3 +111,64 @@ def a_new_run_shows_the_crash_and_a_restore_is_no_restart(site):
         incident, end = progress.account.earlier
         assert (progress.state, progress.summary.restarts, progress.account.entries) == ("training", 1, []), progress
         assert (incident.steps_lost, end.outcome) == (crashed_at - resumed, "terminated"), progress.account
+
+
+@variants("roster attended", "plain attended", ci="plain attended", step_seconds=1)
+def a_crash_that_ends_a_run_has_one_cost(site):
+    nodes = start(site, spares=0)
+    site.wait_until(lambda: site.step >= 6, "steps after a snapshot")
+    site.send(signal.SIGKILL, site.ranks[0])
+    site.wait_until(lambda: all(node.incidents for node in nodes), "the diagnosis")
+    site.send(signal.SIGTERM, *(node.supervisor for node in nodes))
+    assert 0 not in statuses(site)
+    site.sleep(30)
+    for node in nodes:
+        node.start_job()
+    site.wait_until(lambda: nodes[0].progress().restarts, "the end of the restart")
+    site.sleep(5)
+    for node in nodes:
+        progress = node.progress()
+        incident = [*progress.account.earlier, *progress.account.entries][0]
+        (cost,) = progress.restarts
+        assert cost.total > 30, cost
+        assert incident.steps_lost == cost.steps_redone, (incident, cost)
+        assert abs(incident.seconds_lost - cost.total) < 1, (incident, cost)
+
+
+@variants("roster attended", "plain attended", ci="roster attended", step_seconds=1)
+def a_vanished_run_is_shown_at_its_last_commit(site):
+    nodes = start(site, spares=0)
+    resumed = crash(site)
+    site.wait_until(lambda: site.committed["memory"] >= resumed + 8, "further steps")
+    site.sleep(0.1)
+    committed, reached = site.committed["memory"], site.step
+    for node in nodes:
+        site.lose(node)
+    observer = site.boot()
+    site.send(signal.SIGKILL, observer.supervisor)
+    site.sleep(40)
+    progress = observer.progress()
+    assert progress.outcome == "vanished", progress
+    assert committed <= progress.step <= reached, (committed, progress)
+    observer.start_job()
+    site.boot()
+    site.wait_for_resume(within=300)
+
+
+@scenario(**SMALL, full=True)
+def every_node_drops_a_quarantined_durable_step(site):
+    from baftd.wire.messages import VerifyRequest
+
+    first, _ = start(site, spares=0)
+    older = first.save().step
+    site.wait_until(lambda: site.step > older + 1, "further steps")
+    newest = first.save()
+    site.wait_until(lambda: site.committed["memory"] > newest.step, "a newer step in memory")
+    site.oracle.damaged.add(newest.step)
+    (shard,) = Path(newest.path).glob("rank-*1.safetensors")
+    for expected in (older, newest.step):  # The second flip repairs it.
+        flip_byte(shard)
+        first.request(VerifyRequest(job="job", step=newest.step))
+        site.sleep(1)
+        for node in site.nodes:
+            assert steps_of(node.progress().summary)["durable"] == expected
