@@ -37,7 +37,7 @@ from baftd.wire.messages.nodes.replication import (
 from baftd.wire.messages.nodes.transfer import FetchOffer
 from baftd.wire.records import read_shards
 
-__all__ = ["ReplicaReceiver", "validate_shards"]
+__all__ = ["ReplicaReceiver", "cancel_if_abandoned", "validate_shards"]
 
 LONG_POLL_TIMEOUT = 2.0
 """Seconds for which the reply to `ReplicateRequest` is delayed while data is being received."""
@@ -113,6 +113,7 @@ class ReplicaReceiver:
         if work is None:
             work = self._tasks[key] = _ReceiveTask(checkpoint, ranks)
             work.task = start_optional_task(self._fetch_all(job, message, shards, work))
+            cancel_if_abandoned(job, checkpoint, work.task)
         assert work.task is not None
         await asyncio.wait({work.task}, timeout=LONG_POLL_TIMEOUT)
         if work.task.done():
@@ -255,6 +256,16 @@ class ReplicaReceiver:
             if not job.closed:
                 replicas.release_buffer(rank, index, replica, begun=begun)
                 job.counters.add("copy_bytes_kept", work.done.get(rank, 0))
+
+
+def cancel_if_abandoned(job: LocalJob, checkpoint: CheckpointId, transfer: asyncio.Task[None]) -> None:
+    """Keep watching a transfer, and end it once a restart has abandoned its step. The restore may need the link."""
+    if transfer.done():
+        return
+    if job.machine.history.is_abandoned(checkpoint):
+        transfer.cancel()
+    else:
+        job.context.loop.call_later(LONG_POLL_TIMEOUT, cancel_if_abandoned, job, checkpoint, transfer)
 
 
 def _nbytes(lengths: Sequence[int], runs: Sequence[tuple[int, int]]) -> int:

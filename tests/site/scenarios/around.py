@@ -189,6 +189,20 @@ def restore_redoes_steps_instead_of_a_slow_transfer(site):
     site.impair.end()
 
 
+@scenario(**THREE | {"shard_gb": 1, "full": True})
+def abandoned_step_leaves_a_slow_link_to_the_restore(site):
+    """Nothing is durable yet. A shard takes 80 s, and twice as long if the slow node still sends its own."""
+    settle(site, spares=1)
+    victim = site.members[1]
+    sender = sender_to(site, victim)
+    site.impair.slow_link(victim)
+    site.wait_for_commit("memory")
+    site.sleep(1)
+    site.lose(sender)
+    site.wait_for_resume(within=130)
+    site.impair.end()
+
+
 @scenario(**THREE | {"settings": UNATTENDED | {"durable_every": "1h"}, "full": True})
 def restore_waits_for_a_slow_transfer_that_beats_redoing(site):
     _, replicated, sender = lose_node_behind_a_slow_holder(site, 100)
