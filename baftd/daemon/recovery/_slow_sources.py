@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.checkpoint.redundancy._transfer_pace import MIN_LIMIT
 from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
@@ -28,8 +29,6 @@ from baftd.errors import NothingRestorable, UsageError
 from baftd.pipeline._final_save import ASSUMED_SHARD_RATE
 from baftd.wire.messages.nodes.restore import BadShard
 
-MIN_LIMIT = 120.0
-"""A transfer that ends within these seconds is always awaited."""
 REDO_FACTOR = 2.0
 """The limit is at least this multiple of the time to redo the steps."""
 MAX_READ_SHARE = 0.25

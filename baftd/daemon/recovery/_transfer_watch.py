@@ -8,12 +8,11 @@ from typing import TypeVar
 
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
+from baftd.checkpoint.redundancy._transfer_pace import Transfer, exceeds_limit
 from baftd.coordination.cancellation import cancel_and_wait
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.wire.messages.nodes.restore import BadShard
 
-MIN_OBSERVED_SECONDS, OBSERVED_SHARE = 15.0, 0.1
-"""A rate counts after these seconds and this share of the limit, so that a hiccup costs no steps."""
 POLL_INTERVAL = 1.0
 
 T = TypeVar("T")
@@ -47,9 +46,9 @@ async def stop_if_slow(
             if first is None or received <= first[1] or context.allocation_lock.locked():
                 first = (now, received)
                 continue
-            observed = now - first[0]
-            remaining = (total - received) * observed / (received - first[1])
-            if observed >= max(MIN_OBSERVED_SECONDS, OBSERVED_SHARE * limit) and remaining > limit:
+            observed = Transfer(received - first[1], now - first[0])
+            if exceeds_limit(observed, total - received, limit):
+                remaining = (total - received) * observed.seconds / observed.nbytes
                 unfinished = [held for rank, held in remote.items() if done.get(rank, 0) < held.shard.image_length]
                 raise SlowTransfers([_describe(held, remaining) for held in unfinished])
         return task.result()

@@ -1,8 +1,8 @@
-"""When a transfer of replicas counts as too slow for its round."""
+"""When a transfer counts as too slow for its round or its restore."""
 
 import pytest
 
-from baftd.checkpoint.redundancy._transfer_pace import WINDOW_SECONDS, Transfer, TransferPace
+from baftd.checkpoint.redundancy._transfer_pace import WINDOW_SECONDS, Transfer, TransferPace, exceeds_limit
 
 GB = 10**9
 
@@ -27,3 +27,9 @@ def test_a_link_that_slows_down_is_judged_by_its_last_window():
     pace = TransferPace(400 * GB, 0.0)
     assert not pace.is_suspect(200 * GB, WINDOW_SECONDS)
     assert pace.is_suspect(201 * GB, 2 * WINDOW_SECONDS)
+
+
+def test_a_longer_limit_takes_a_longer_observation():
+    assert not exceeds_limit(Transfer(GB, 99), 100 * GB, limit=1000)
+    assert exceeds_limit(Transfer(GB, 100), 11 * GB, limit=1000)
+    assert not exceeds_limit(Transfer(GB, 100), 10 * GB, limit=1000)
