@@ -85,10 +85,10 @@ class Oracle:
         self._losses += 1
 
     def on_members(self, nodes):
-        """The step before a run of overflows keeps no replica, so it is gone if ranks move before it is durable."""
+        """If ranks move during overflows, their good slots stay behind. The replicas of a good step must remain."""
         step = self.committed["memory"]
         if self._members != nodes and has_defect(self._spec, "overflow", self.lineage[step], step):
-            self._finite["memory"] = self._finite["peer"] = 0
+            self._finite["memory"] = self._finite["peer"]
         self._members = nodes
 
     def on_rollback(self, step):

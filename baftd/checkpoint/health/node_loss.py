@@ -123,6 +123,12 @@ class ReplicationMonitor:
         self.problem = reason
         self.lacks_memory |= is_memory_failure(reason)
 
+    def on_deliberate_wait(self, now: float) -> None:
+        """Record that the running round has been held back on purpose until now, which does not make it slow."""
+        self._started_at = now
+        if self._since is not None and not self.problem:
+            self._since = now
+
     def dependable_step(self, view: JobView) -> CheckpointId | None:
         """Return the replicated step, if it can be counted on after the loss of any node.
 

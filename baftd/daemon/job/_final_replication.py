@@ -54,7 +54,7 @@ class FinalReplication:
         if view is None or view.token is None or view.committed is None or not job.context.coordinator.is_multi_node:
             return
         newest, running = view.committed, view.replicating
-        if newest in (view.peer, running) or newest.epoch != view.token.epoch or not self._is_needed():
+        if newest in (view.peer, running) or newest.epoch != view.token.epoch or not self.is_needed():
             return
         if running is not None:
             progress = job.planner.governor.replication.progress(time.monotonic())
@@ -66,7 +66,8 @@ class FinalReplication:
             call = ReplicateNow(view.token, running.step if running else 0)
             self._request = job.context.tasks.start(self._submit(call, newest), f"final replication of {job.name}")
 
-    def _is_needed(self) -> bool:
+    def is_needed(self) -> bool:
+        """Return True if the attempt is ending in a way that calls for replicas of its last step."""
         job, token = self._job, self._job.machine.token
         clients = [client for client in job.clients.of_job(job.name) if client.token == token]
         return token is not None and job.end_of(token).needs(

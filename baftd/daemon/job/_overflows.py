@@ -5,7 +5,7 @@ without a message. Only a divergence is marked in the job's history. Under a hea
 the last checkpoint that the monitor has vouched for.
 
 Memory does not outlast a node, so the node of rank 0 has the kept checkpoint written if the overflows go on, or if the
-job ends during them. See `Precautions`.
+job ends during them. See `Precautions`. Until then, the last good replicas stay (`replication._good_replicas`).
 """
 
 from __future__ import annotations
@@ -52,6 +52,9 @@ class OverflowMonitor:
         """Each rank's newest report in the attempt `_token`."""
         self._trusted: set[int] = set()
         """The ranks of that attempt that have finished with an applied update."""
+        self._blocked: set[int] = set()
+        """The ranks of that attempt whose last heartbeat has asked for a slot."""
+        self._has_finished = False
         self._unproven_before_restart = 0
         self._has_lacked_memory = False
         self._marking = asyncio.Lock()
@@ -62,6 +65,18 @@ class OverflowMonitor:
     def is_overflowing(self) -> bool:
         """True if a local rank has skipped its last update."""
         return any(report.overflows for report in self._reports.values())
+
+    @property
+    def is_trainer_blocked(self) -> bool:
+        """True if a local trainer is waiting for a slot that its pool cannot add."""
+        allocator = self._machine.allocator
+        return any(allocator.lacks_slot(rank) and not allocator.is_growing(rank) for rank in self._blocked)
+
+    def casts_doubt_on(self, checkpoint: CheckpointId) -> bool:
+        """Return True if the checkpoint contains an update that only overflows have followed, and training goes on."""
+        if self._has_finished:
+            return False
+        return any(report.overflows and report.last_update <= checkpoint.step for report in self._reports.values())
 
     @property
     def first_unproven_step(self) -> int:
@@ -84,6 +99,10 @@ class OverflowMonitor:
         if report is None:
             return
         self._record(rank, report)
+        if needs_slot:
+            self._blocked.add(rank)
+        else:
+            self._blocked.discard(rank)
         self._keep_fallback(rank, needs_slot=needs_slot)
         self._take_precaution()
         if not self.is_marked_correctly(rank) and not self._marking.locked():
@@ -91,6 +110,7 @@ class OverflowMonitor:
 
     def on_finish(self, rank: int) -> None:
         """Trust a finished rank's last update, unless overflows have followed it."""
+        self._has_finished = True
         if rank in self._reports and not self._reports[rank].overflows:
             del self._reports[rank]
             self._trusted.add(rank)
@@ -101,6 +121,8 @@ class OverflowMonitor:
             self._token = self._machine.token
             self._reports = {}
             self._trusted = set()
+            self._blocked = set()
+            self._has_finished = False
         if report is None or rank in self._trusted or not self._context.settings.divergence_check:
             return
         head = self._machine.history.head

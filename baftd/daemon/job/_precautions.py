@@ -1,9 +1,9 @@
 """Decide when the step before a run of overflows is written to the durable tier, ahead of any verdict. Does no I/O.
 
-That step has no replica, because replication moves on to newer ones. A verdict takes 25 overflows or more, and a node's
-loss or a preemption in that time would take the job back to its last periodic write. Healthy jobs skip one or two
-updates now and then, which costs nothing. Those with longer runs pay for few of them, since every write doubles the
-length that the next one needs, for a while.
+Replication waits until that step is durable. A verdict takes 25 overflows or more, and the loss of several nodes in
+that time would take the job back to its last periodic write. Healthy jobs skip one or two updates now and then, which
+costs no write. Those with longer runs pay for few of them, since every write doubles the length that the next one
+needs, for a while.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication._good_replicas import is_doubtful
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
@@ -41,7 +42,9 @@ class AuxStateReplicator(Replicator):
             job.apply(job.machine.set_aux_interval(1))
 
     def start(self, order: StartReplication) -> None:
-        """Start replicating, unless a replication for the same attempt is in progress."""
+        """Start replicating, unless the step is doubtful or a replication for the same attempt is in progress."""
+        if is_doubtful(self._job, order.shards[0].checkpoint):
+            return
         if self._task is not None and not self._task.done():
             if order.token == self._token:
                 return

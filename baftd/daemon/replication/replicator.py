@@ -30,6 +30,7 @@ from baftd.checkpoint.redundancy.placement import HolderChoice, PlacementCandida
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication._bypass import Bypass, LinkFailure
 from baftd.daemon.replication._census import MEMBERSHIP_TTL, REQUEST_TIMEOUT
+from baftd.daemon.replication._good_replicas import is_doubtful, wait_until_replaceable
 from baftd.daemon.runtime._fanout import ask_delegates, ask_node, ask_nodes, find_delegates
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
@@ -123,7 +124,7 @@ class Replicator:
             self.holders = ()
             self._expires_at = min(self._expires_at, self._assigned_at + MEMBERSHIP_TTL)
         try:
-            self.holders, problem = await self._place_or_bypass(checkpoint, command)
+            self.holders, problem = await self._replace_replicas(checkpoint, command)
         except Exception as error:  # report every error: all nodes wait until this one succeeds or aborts the step
             self._report_failure(checkpoint, command, error)
             if not isinstance(error, BaftError | OSError):
@@ -143,6 +144,17 @@ class Replicator:
         location |= job.planner.replication_schedule()
         for shard in shards:
             job.apply(job.machine.copied(shard.rank, checkpoint, location))
+
+    async def _replace_replicas(
+        self, checkpoint: CheckpointId, command: StartReplication
+    ) -> tuple[tuple[str, ...], str]:
+        """Return as `_place_or_bypass`, once the previous replicas may be freed."""
+        if was_doubtful := is_doubtful(self._job, checkpoint):
+            await wait_until_replaceable(self._job, checkpoint)
+        placed = await self._place_or_bypass(checkpoint, command)
+        if not was_doubtful and is_doubtful(self._job, checkpoint):
+            await wait_until_replaceable(self._job, checkpoint)
+        return placed
 
     async def _place_or_bypass(
         self, checkpoint: CheckpointId, command: StartReplication

@@ -1,11 +1,14 @@
 """The step before a run of overflows outlives the memory that holds it."""
 
 import signal
+from functools import partial
 
+from tests.site.hardware import Rates
 from tests.site.registry import scenario
 from tests.site.scenarios.faults import _preempt
 from tests.site.scenarios.membership import start, statuses
 from tests.site.scenarios.overflows import SCALED, VERDICT_SECONDS, resume_after_verdict
+from tests.site.scenarios.rollback import EVERY_STEP, FLOATS
 
 BAD = 12
 GOOD = BAD - 1
@@ -21,12 +24,111 @@ def durable_steps(site):
     return sorted({event.fields["step"] for event in site.log.find("durable")})
 
 
+def replicated_steps(site):
+    return sorted({event.fields["step"] for event in site.log.find("committed", tier="peer")})
+
+
 @scenario(nodes=[2], nnodes=(2, 2), **SCALED)
 def last_good_step_survives_a_lost_node(site):
     first, *_ = start(site)
     overflow(site, 6)
     site.lose(first)
     assert resume_after_verdict(site, within=VERDICT_SECONDS + 90) == GOOD
+
+
+def step_after_all_rollbacks(site):
+    """Return the step from which the job trains on, once it has left the spoiled steps behind."""
+    step = site.wait_for_resume().step
+    return step if step < BAD else resume_after_verdict(site, within=VERDICT_SECONDS + 90)
+
+
+def lose_node_during_overflows(site, count):
+    first, *_ = start(site)
+    site.wait_until(lambda: site.step >= BAD - 2, "the steps before the overflows")
+    overflow(site, count)
+    site.sleep(1)
+    replicated = max(step for step in replicated_steps(site) if step < BAD)
+    assert replicated >= GOOD - 1
+    site.lose(first)
+    assert step_after_all_rollbacks(site) >= replicated
+    if site.spec.steps < 100:  # Without a durable tier, the site cannot check an unfinished job.
+        assert set(statuses(site)) == {0}
+
+
+def settings(**changes):
+    return {"settings": EVERY_STEP | changes}
+
+
+LOSSES = {
+    "at_the_second_overflow": (2, {"full": False}),
+    "at_the_first_overflow": (1, {}),
+    "during_the_write_of_the_good_step": (5, {"rates": Rates(disk=0.02)}),
+    "during_overflows_without_a_durable_tier": (8, settings(durable_dir="off") | {"steps": 30}),
+    "during_overflows_with_three_slots": (2, settings(slots="3")),
+    "during_overflows_with_parity": (2, settings(redundancy="parity")),
+    "during_overflows_with_twins": (2, settings(redundancy="peer") | {"data_parallel": True}),
+}
+for name, (count, changes) in LOSSES.items():
+    spec = SCALED | {"nodes": [2], "nnodes": (2, 2), "full": True} | changes
+    scenario(name=f"node_lost_{name}", **spec)(partial(lose_node_during_overflows, count=count))
+
+
+@scenario(nodes=[2], nnodes=(2, 2), **SCALED, full=True)
+def node_lost_after_a_crash_during_overflows(site):
+    first, *_ = start(site)
+    overflow(site, 1)
+    site.send(signal.SIGKILL, site.ranks[0])
+    assert site.wait_for_resume().step > GOOD
+    site.sleep(1.5)
+    site.lose(first)
+    assert step_after_all_rollbacks(site) >= GOOD - 1
+
+
+@scenario(nodes=[2], nnodes=(2, 2), **SCALED, full=True)
+def node_drained_during_overflows(site):
+    first, *_ = start(site)
+    overflow(site, 1)
+    first.roster("drain", first.name)
+    assert step_after_all_rollbacks(site) >= GOOD - 1
+
+
+@scenario(nodes=[2], nnodes=(2, 2), **SCALED, full=True)
+def node_evicted_during_overflows(site):
+    first, *_ = start(site)
+    overflow(site, 1)
+    site.inject("ecc", first)
+    assert step_after_all_rollbacks(site) >= GOOD - 1
+
+
+@scenario(nodes=[2], nnodes=(2, 2), **FLOATS | {"settings": {"interval": "1 step"}}, rates=Rates(disk=0.02), full=True)
+def node_lost_while_the_last_finite_step_is_written(site):
+    first, *_ = start(site)
+    site.inject("nan", every=BAD, once=True)
+    site.wait_until(lambda: site.step >= BAD + 5, "steps that are not finite")
+    assert not durable_steps(site)
+    site.lose(first)
+    assert GOOD - 1 <= site.wait_for_resume().step <= GOOD
+
+
+def healthy_overflows_delay_replicas_briefly(site):
+    """The saved step needs a slot that the held replication occupies."""
+    assert set(statuses(site)) == {0}
+    assert durable_steps(site) == [21, 30]
+    assert {14, 15, 16} & set(replicated_steps(site))
+    assert not site.log.find("no_copies")
+
+
+for slots in ("2", "3", "5"):
+    spec = SCALED | settings(slots=slots) | {"bad_batches": (10, 11, 20, 21), "save_at": 21, "steps": 30}
+    scenario(name=f"healthy_overflows_with_{slots}_slots", nodes=[2], full=True, **spec)(
+        healthy_overflows_delay_replicas_briefly
+    )
+
+
+@scenario(nodes=[2], **SCALED | settings(durable_dir="off"), bad_batches=(10, 11, 12), steps=12, full=True)
+def job_without_a_durable_tier_ends_during_overflows(site):
+    assert set(statuses(site)) == {0}
+    site.wait_until(lambda: site.committed["peer"] == 12, "replicas of the last step", 20)
 
 
 @scenario(nodes=[1, 2], **SCALED, full=True)
