@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate, islice
+from functools import cached_property
+from itertools import accumulate, islice, pairwise
 from operator import or_
 
 from baftd.checkpoint.redundancy._holder_search import MAX_FULL_NODES, MAX_SUBSTITUTES
@@ -140,6 +141,14 @@ class ParityLayout:
     """If the groups have shrunk to cover the loss of a domain, the bytes per step that each node stores."""
     shortage: tuple[str, int] | None = None
     """If memory has prevented that, the node that lacks the most, and how many bytes per step."""
+
+    @cached_property
+    def next_groups(self) -> Mapping[str, tuple[str, ...]]:
+        """For each node, the group after its own in a ring of all groups. It is empty if there is only one."""
+        ring = list(dict.fromkeys(self.groups.values()))
+        if len(ring) == 1:
+            return {}
+        return {node: following for group, following in pairwise([*ring, ring[0]]) for node in group}
 
 
 def lay_out_parity(

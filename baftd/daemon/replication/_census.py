@@ -28,6 +28,8 @@ MEMBERSHIP_TTL = 10.0
 """The least seconds for which a census is used. Also the backoff after two consecutive failures."""
 MAX_NAMED_NODES = 4
 """The unresponsive nodes that an error names."""
+COMPARED_NODES = 3
+"""The nodes whose transfers a slow one is compared with."""
 
 
 @dataclass(frozen=True)
@@ -92,6 +94,12 @@ class Census:
     def _domain_sizes(self) -> Counter[str]:
         return Counter(member.domain for member in self.members.values())
 
+    @cached_property
+    def left_out(self) -> dict[str, float]:
+        """The nodes that stay out of parity groups, and for how many seconds. At least two nodes remain."""
+        leaving = sorted(node for node in self.present if self.replies[node].left_out_for)
+        return {node: self.replies[node].left_out_for for node in leaving[: max(0, len(self.present) - 2)]}
+
     def reply(self, request: PlacementRequest, valid_for: float) -> PlacementReply:
         """Tell a member where to place its shards. Raise `Degraded` if no other node qualifies."""
         domain = self.members[request.node].domain
@@ -107,10 +115,11 @@ class Census:
             if not has_others:
                 raise Degraded(f"node {request.node} has no parity group: no other node takes part in the job.")
             layout = self._lay_out_parity(request.parity_group)
-            reply.group = list(layout.groups[request.node])
+            reply.group = list(layout.groups.get(request.node, ()))
             reply.claim = layout.claims.get(request.node)
             reply.shortage = layout.shortage
-            peers = [self.members[node] for node in reply.group if node != request.node]
+            reply.stand_ins = list(layout.next_groups.get(request.node, ())[:COMPARED_NODES])
+            peers = [self.members[node] for node in (*reply.group, *reply.stand_ins) if node != request.node]
         else:
             choice = self.placement.choose(
                 request.node, request.copies, min_overlap=request.min_overlap, whole=request.whole
@@ -129,6 +138,6 @@ class Census:
         if size not in self._parity:
             shard_bytes = {node: reply.shard_bytes for node, reply in self.replies.items()}
             capacity = {node: reply.capacity for node, reply in self.replies.items()}
-            seats = [self.members[node] for node in self.present]
+            seats = [self.members[node] for node in self.present if node not in self.left_out]
             self._parity[size] = lay_out_parity(seats, size, shard_bytes, capacity)
         return self._parity[size]

@@ -89,8 +89,9 @@ class PlacementService:
         if last is None or now >= censuses.expires_at:
             return True
         is_described = request.node in last.present and last.members[request.node].domain == request.domain
+        is_still_seated = request.leaves_group and request.node not in last.left_out
         may_repeat = now - censuses.taken_at >= RETRY_ROUNDS * round_spacing(len(last.members))
-        return not is_described or (request.has_failed and may_repeat)
+        return not is_described or is_still_seated or (request.has_failed and may_repeat)
 
     async def _take_census(self, attempt: _Attempt, censuses: _Censuses, request: PlacementRequest) -> None:
         context, last = self._context, censuses.last
@@ -109,7 +110,8 @@ class PlacementService:
         if last is None or last.members != census.members or not is_complete:
             censuses.stable_since = now
         shortest = max(MEMBERSHIP_TTL, RETRY_ROUNDS * round_spacing(len(census.members)))
-        censuses.expires_at = now + min(max(now - censuses.stable_since, shortest), MAX_VALIDITY)
+        validity = min([now - censuses.stable_since, MAX_VALIDITY, *census.left_out.values()])
+        censuses.expires_at = now + max(validity, shortest)
 
 
 def _next_census(last: Census | None, probed: Probed) -> Census:

@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.redundancy._transfer_pace import Transfer
 from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
@@ -54,6 +55,10 @@ class _EncodeTask:
     """Rank -> bytes received."""
     allocated: int = 0
     """Bytes of a new buffer. They are reported as `reused`, which every version counts as progress."""
+    source: str = ""
+    """The member whose piece is being received."""
+    has_left: bool = False
+    """This node has canceled the encoding to leave the group."""
 
     def check(self, node: str, group: tuple[str, ...]) -> None:
         """Raise `TryAgain` if a member of the group that `node` proposes has proposed a different group."""
@@ -89,6 +94,9 @@ class ParityEncoder:
             raise ProtocolError(
                 f"invalid parity group for {node} and {context.node}: {', '.join(group)}", field="group"
             )
+        if message.cancel:
+            await self._cancel(job, checkpoint)
+            return ReplicateReply()
         job.replicas.placement.is_expected_in_group |= node != context.node
         existing = job.parity.get(checkpoint, message.token.epoch)
         if existing is not None:
@@ -116,13 +124,24 @@ class ParityEncoder:
             work.task = start_optional_task(self._admit_and_encode(job, group, work))
         task = work.task
         await asyncio.wait({task}, timeout=LONG_POLL_TIMEOUT)
+        if work.has_left:
+            raise Degraded(f"node {context.node} has left its parity group at step {checkpoint.step}.")
         if task.done():
             if self._tasks.get(job.name) is work:
                 del self._tasks[job.name]
             if task.cancelled():
                 raise TryAgain(f"node {context.node} was asked for the parity of another step.")
             task.result()
-        return ReplicateReply(complete=task.done(), fetched=sum(work.fetched.values()), reused=work.allocated)
+        fetched = sum(work.fetched.values())
+        return ReplicateReply(complete=task.done(), fetched=fetched, reused=work.allocated, source=work.source)
+
+    async def _cancel(self, job: LocalJob, checkpoint: CheckpointId) -> None:
+        """Stop encoding `checkpoint`."""
+        work = self._tasks.get(job.name)
+        if work is not None and work.checkpoint == checkpoint and work.task is not None:
+            work.has_left = True
+            work.task.cancel()
+            await asyncio.wait({work.task})
 
     async def _record_request(
         self, job: LocalJob, token: FencingToken, checkpoint: CheckpointId, request: _MemberRequest, node: str
@@ -138,6 +157,7 @@ class ParityEncoder:
         if (
             work is None
             or (work.token, work.checkpoint) != (token, checkpoint)
+            or (work.has_left and node == self._context.node)
             or work.requests.get(node, request).group != request.group
         ):
             old, work = work, _EncodeTask(token, checkpoint, self._context.clock())
@@ -197,8 +217,15 @@ class ParityEncoder:
             threads = context.workers.background_threads
             (accumulator,) = await run([lambda: job.parity.prepare_buffer(index, block.length, threads, on_allocated)])
             for node in others:  # The members' pieces overlap in the buffer, but the shards within a piece do not.
-                accumulator.begin(sum(chunks.length for chunks in block.pieces[node]))
+                nbytes = sum(chunks.length for chunks in block.pieces[node])
+                began = context.clock()
+                work.source = node
+                accumulator.begin(nbytes)
                 await run(partial(add, node, chunks) for chunks in block.pieces[node])
+                if node == others[0]:
+                    scaled = Transfer(nbytes * len(others), (context.clock() - began) * len(others))
+                    job.replicas.placement.sent = {work.checkpoint: scaled}
+            work.source = ""
             accumulator.end()
             await run([partial(job.parity.finish, index, block)])
             parity = block

@@ -73,6 +73,7 @@ class ReplicaReceiver:
             return reply
         checkpoint = head.checkpoint_at(message.step)
         reply.sent = placement.sent.get(checkpoint)
+        reply.left_out_for = max(0.0, placement.left_out_until - self._context.clock())
         if message.stride:
             own = job.replicas.local_shards(checkpoint)
             reply.has_step = bool(own)

@@ -29,7 +29,7 @@ from baftd.checkpoint.redundancy._transfer_pace import Transfer, TransferPace
 from baftd.checkpoint.redundancy.placement import HolderChoice, PlacementCandidate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication._bypass import Bypass, LinkFailure
-from baftd.daemon.replication._census import MEMBERSHIP_TTL, REQUEST_TIMEOUT
+from baftd.daemon.replication._census import COMPARED_NODES, MEMBERSHIP_TTL, REQUEST_TIMEOUT
 from baftd.daemon.replication._good_replicas import is_doubtful, wait_until_replaceable
 from baftd.daemon.runtime._fanout import ask_delegates, ask_node, ask_nodes, find_delegates
 from baftd.daemon.runtime.context import DaemonContext
@@ -58,11 +58,9 @@ PLACEMENT_TIMEOUT = 3 * REQUEST_TIMEOUT
 """Seconds for a delegate to take a census and reply."""
 MAX_MEMORY_BACKOFF = 60.0
 """The most seconds between rounds while replicas do not fit."""
-COMPARED_NODES = 3
-"""The nodes whose transfers a slow one is compared with."""
 
-OnProgress = Callable[[int], Awaitable[None]]
-"""Gets the bytes that an unfinished request has stored so far, and may raise to end it."""
+OnProgress = Callable[[ReplicateReply], Awaitable[None]]
+"""Gets the progress of an unfinished request, and may raise to end it."""
 
 
 class Replicator:
@@ -164,11 +162,12 @@ class Replicator:
             self._bypass = Bypass(self._job, command.token)
         bypass = self._bypass
         self._awaits_slow_holders = False
-        while bypass.begin_try(checkpoint):
+        while await self._begin_try(checkpoint, command):
             try:
                 placed = await self._place_replicas(command)
             except BaftError as error:
                 if await bypass.on_failure(checkpoint, error):
+                    await self._leave_round(command, error)
                     break
                 if not (isinstance(error, LinkFailure) and error.is_slow):
                     raise
@@ -178,6 +177,13 @@ class Replicator:
                 return placed
         await bypass.wait_until_covered(checkpoint)
         return (), f"node {self._context.node} is left out of replication: {bypass.reason}"
+
+    async def _begin_try(self, checkpoint: CheckpointId, command: StartReplication) -> bool:
+        """Return True if this node tries to place its shards in this round."""
+        return self._bypass.begin_try(checkpoint)
+
+    async def _leave_round(self, command: StartReplication, error: BaftError) -> None:
+        """Let the other nodes continue without this one, or raise if they need a new round for that."""
 
     def _report_failure(self, checkpoint: CheckpointId, command: StartReplication, error: Exception) -> None:
         """Abort the round on all nodes."""
@@ -314,19 +320,24 @@ class Replicator:
         self._job.spans.add("copy", started_ns, step=command.shards[0].step, bytes=reply.fetched)
 
     async def _stop_if_slow(
-        self, holder: str, message: ReplicateRequest, command: StartReplication, pace: TransferPace, done: int
+        self, holder: str, message: ReplicateRequest, command: StartReplication, pace: TransferPace, got: ReplicateReply
     ) -> None:
         """Cancel a transfer and raise `SlowHolder` if other nodes have sent the same step far faster."""
-        context, shard = self._context, command.shards[0]
+        context = self._context
         may_stop = self._has_bystanders() and not (message.light or self._awaits_slow_holders)
-        if not may_stop or not pace.is_suspect(done, context.clock()):
+        if not may_stop or not pace.is_suspect(got.fetched + got.reused, context.clock()):
             return
         present = [peer.node for peer in self._assignment.peers if peer.is_present and peer.node != holder]
-        probe = ReplicaProbeRequest(node=context.node, job=message.job, token=message.token, step=shard.step)
-        answers = await ask_nodes(context, [context.node, *present[:COMPARED_NODES]], probe, ReplicaProbeReply)
-        if pace.is_outpaced(Transfer(*reply.sent) for reply in answers.replies.values() if reply.sent is not None):
+        if pace.is_outpaced(await self._finished_transfers([context.node, *present[:COMPARED_NODES]], command)):
             await context.ask(holder, replace_fields(message, cancel=True), timeout=REQUEST_TIMEOUT)
             raise SlowHolder(f"the transfer ran at only {format_bytes(int(pace.rate))}/s.")
+
+    async def _finished_transfers(self, nodes: list[str], command: StartReplication) -> list[Transfer]:
+        """Return the transfers that `nodes` have finished in this round."""
+        token, step = wire_token(command.token), command.shards[0].step
+        probe = ReplicaProbeRequest(node=self._context.node, job=self._job.name, token=token, step=step)
+        answers = await ask_nodes(self._context, nodes, probe, ReplicaProbeReply)
+        return [Transfer(*reply.sent) for reply in answers.replies.values() if reply.sent is not None]
 
     # ------------------------------------------------------------------ membership
 
@@ -334,7 +345,7 @@ class Replicator:
         """Return the 64ths of this node's tensors that another must already hold to qualify as a replica holder."""
         return {"replicas": 1, "none": 64}.get(self._context.settings.redundancy, 0)
 
-    async def _assign(self, command: StartReplication) -> PlacementReply:
+    async def _assign(self, command: StartReplication, *, leaves_group: bool = False) -> PlacementReply:
         """Return where this node's shards belong. Raises `Degraded` if no other node qualifies."""
         context = self._context
         settings = context.settings
@@ -363,6 +374,7 @@ class Replicator:
             whole=settings.redundancy == "peer" and not command.aux_only,
             parity_group=settings.parity_group if settings.redundancy == "parity" and not command.aux_only else 0,
             has_failed=self._has_failed,
+            leaves_group=leaves_group,
         )
         self._has_failed = True  # until there is a usable reply
         assignment = await self._request_assignment(request)
@@ -443,4 +455,4 @@ async def poll_until_done(
                 f"node {node} has made no progress for {STALL_TIMEOUT:g} s while replicating or reconstructing shards."
             )
         if on_progress is not None:
-            await on_progress(fetched + reused)
+            await on_progress(replace_fields(reply, fetched=fetched, reused=reused))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
+from math import inf
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.redundancy._transfer_pace import Transfer
@@ -27,6 +28,8 @@ class Placement:
     """Its first finished transfer in the newest round that had one."""
     is_expected_in_group: bool = False
     """Another node has asked it for parity since its last round began, so it must not stay left out."""
+    left_out_until: float = -inf
+    """Until when it asks for no seat in a parity group, because its link is slow."""
     bypasses_twin: bool = False
     """The shards go to another domain, although a node of this one holds all of their tensors."""
     problem: str = ""

@@ -9,6 +9,7 @@ from tests.site.spec import JOB, REFERENCE_RATES, UNATTENDED
 TYPICAL = {"ranks_per_node": 1, "shard_gb": 11, "step_seconds": 6.0, "rates": REFERENCE_RATES}
 THREE = {"nodes": [3], "nnodes": (3, 3), "settings": UNATTENDED, **TYPICAL}
 PARITY = {"settings": UNATTENDED | {"redundancy": "parity"}}
+PAIRS = UNATTENDED | {"redundancy": "parity", "parity_group": "2"}
 OFTEN_DURABLE = {"settings": UNATTENDED | {"durable_every": "60s"}}
 FEW_STEPS = 6
 
@@ -95,6 +96,49 @@ def replication_around_a_slow_link(site):
 @scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4), "full": True})
 def parity_around_a_blocked_port(site):
     impaired_member(site, site.impair.block_port)
+
+
+@scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4), "full": True})
+def parity_around_a_slow_link(site):
+    impaired_member(site, site.impair.slow_link)
+
+
+@scenario(**THREE | PARITY)
+def node_lost_beside_a_slow_parity_member(site):
+    """The two others form a group, and hold each other's parity."""
+    settle(site, spares=1)
+    victim = site.members[1]
+    site.impair.slow_link(victim)
+    site.sleep(100)
+    expect_warning(site, f"node {victim.name} is left out")
+    assert steps_lost_with(site, site.members[0], within=90) <= FEW_STEPS
+    site.impair.end()
+
+
+@scenario(**THREE | {"nodes": [4], "nnodes": (4, 4), "settings": PAIRS, "full": True})
+def parity_pairs_around_a_slow_link(site):
+    """At first, neither node of the slow pair can tell whose link it is."""
+    settle(site)
+    victim = site.members[1]
+    site.impair.slow_link(victim)
+
+    def left_out():
+        return [node for node in site.members if node.service.jobs[JOB].replicas.placement.left_out_until > 0]
+
+    site.wait_until(lambda: left_out() == [victim], "the slow node alone to be left out", within=1200)
+    site.sleep(40)
+    assert site.step - site.committed["peer"] <= FEW_STEPS
+    site.impair.end()
+
+
+@scenario(**TYPICAL | PARITY | {"nodes": [3], "full": True})
+def parity_waits_if_all_links_are_slow(site):
+    for node in site.nodes:
+        site.impair.slow_link(node, 0.055)
+    site.wait_for_resume()
+    site.wait_for_commit("peer", within=600)
+    assert not site.log.find("left_out_of_replication")
+    site.impair.end()
 
 
 @scenario(**THREE | {"full": True})

@@ -33,6 +33,8 @@ class PlacementRequest(NodeMessage, tag="placement_request"):
     """The configured size of parity groups, or 0 to ask for replica holders."""
     has_failed: bool = False
     """The sender could not use the last reply."""
+    leaves_group: bool = False
+    """The sender has just begun to stay out of parity groups. See `ReplicaProbeReply.left_out_for`."""
 
 
 class PlacementPeer(Struct, frozen=True):
@@ -59,7 +61,9 @@ class PlacementReply(Message, tag="placement_reply"):
     distant: list[Name] = []
     balanced: list[Name] = []
     stand_ins: list[Name] = []
+    """With parity, a few nodes of another group, with which to compare the speed of transfers."""
     group: list[Name] = []
+    """It is empty for a node that stays out of parity groups."""
     claim: Count | None = None
     shortage: tuple[Name, Count] | None = None
 

@@ -36,7 +36,11 @@ class ReplicaProbeReply(Message, tag="keeper_reply"):
     ranks: Count = 0
     """The number of its shards at that step that this attempt has saved."""
     sent: tuple[Count, float] | None = None
-    """The bytes and the seconds of the first transfer of its shards at that step that has finished, if any."""
+    """The bytes and the seconds of the first transfer of its shards at that step that has finished, if any.
+    With parity, it is the first piece that the node has received, scaled to all of them.
+    """
+    left_out_for: Annotated[float, Meta(ge=0)] = 0.0
+    """The seconds for which it stays out of parity groups, because its link is slow."""
 
 
 class ParticipationRequest(NodeMessage, tag="participation_request"):
@@ -95,6 +99,8 @@ class EncodeParityRequest(NodeMessage, tag="encode"):
     """As in `ReplicateRequest`."""
     safe: tuple[Epoch, Count, Epoch] | None = None
     """As in `ReplicateRequest`."""
+    cancel: bool = False
+    """Stop encoding this step instead, because the sender leaves the group."""
 
 
 class ReplicateReply(Message, tag="kept"):
@@ -106,6 +112,8 @@ class ReplicateReply(Message, tag="kept"):
     """Bytes received so far. The rest was already present or is still pending."""
     reused: Count = 0
     """Bytes taken from earlier replicas so far, instead of being received."""
+    source: Text = ""
+    """The member whose piece of the parity is being received."""
     away: Text = ""
     """The node that blocks the rebuild by not sending its data. `why` has the details."""
     why: Text = ""
