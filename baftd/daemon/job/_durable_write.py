@@ -384,7 +384,10 @@ class DurableWriter:
         work = context.workers.create_work("durable", shard.image_length, within=self._durable_period())
         # A device rank has no slot for the write, so it should end while the step is still held for its replication.
         is_awaited = self._is_awaited or (context.replicates and job.has_device(command.rank))
-        if is_awaited or shard.image_length <= UNTHROTTLED_BYTES:
+        # Replication pauses until the step before a run of overflows is written.
+        overflows = job.divergence.overflows
+        is_last_good = overflows.is_overflowing and not overflows.casts_doubt_on(shard.checkpoint)
+        if is_awaited or is_last_good or shard.image_length <= UNTHROTTLED_BYTES:
             work.expedite()
         if all(checkpoint != shard.checkpoint for checkpoint, _ in self.writes):
             self.meter.begin(shard.checkpoint, context.clock())
