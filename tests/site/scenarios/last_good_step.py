@@ -5,6 +5,7 @@ from functools import partial
 
 from tests.site.hardware import Rates
 from tests.site.registry import scenario
+from tests.site.scenarios.around import read_status
 from tests.site.scenarios.faults import _preempt
 from tests.site.scenarios.membership import start, statuses
 from tests.site.scenarios.overflows import SCALED, VERDICT_SECONDS, resume_after_verdict
@@ -123,6 +124,18 @@ for slots in ("2", "3", "5"):
     scenario(name=f"healthy_overflows_with_{slots}_slots", nodes=[2], full=True, **spec)(
         healthy_overflows_delay_replicas_briefly
     )
+
+
+@scenario(nodes=[2], **SCALED, bad_batches=(10, 11, 12), full=True)
+def long_evaluation_during_overflows(site):
+    """The job stays healthy. Replication continues once the good step is written."""
+    site.inject("paused_evaluation", every=12, seconds=100)
+    site.wait_until(lambda: site.step == 11, "the overflows")
+    for _ in range(9):
+        site.sleep(10)
+        assert read_status(site.nodes[0])[0] == "healthy", read_status(site.nodes[0])
+    assert durable_steps(site) == [8]
+    assert site.committed["peer"] == site.committed["memory"]
 
 
 @scenario(nodes=[2], **SCALED | settings(durable_dir="off"), bad_batches=(10, 11, 12), steps=12, full=True)
