@@ -17,7 +17,7 @@ from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlo
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication._capacity import admit_parity
-from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT, validate_shards
+from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT, cancel_if_abandoned, validate_shards
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.slots.fetch import ShardTransfer, run_transfers, run_until_stopped
@@ -122,6 +122,7 @@ class ParityEncoder:
         work.check(node, group)  # this node may have agreed on another group meanwhile
         if work.task is None:
             work.task = start_optional_task(self._admit_and_encode(job, group, work))
+            cancel_if_abandoned(job, checkpoint, work.task)
         task = work.task
         await asyncio.wait({task}, timeout=LONG_POLL_TIMEOUT)
         if work.has_left:
