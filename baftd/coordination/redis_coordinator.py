@@ -35,7 +35,7 @@ from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint, is_job_name
 from baftd.checkpoint.model.membership import NodeInfo, describe_settings_mismatch
-from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.metadata import RunningCopies, ShardInventory
 from baftd.checkpoint.model.records import Record, checkpoint_from_record
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, Verdict
 from baftd.checkpoint.model.view import JobView
@@ -275,6 +275,8 @@ class RedisCoordinator:
                 await self._update_history(job, lambda history: _merge_inventory(history, inventory))
                 if inventory.copied is not None:
                     await self._report_replicated(job, inventory.copied)
+                if inventory.running is not None:
+                    await self._continue_copies(job, inventory.running)
             await self._claim_ownership(job)
         return NodeJoined(node.name, node.incarnation, bool(accepted), self._jobs.view(job))
 
@@ -524,6 +526,18 @@ class RedisCoordinator:
             }
             if await self._call(job, "teach", **arguments, lineage=max(known.lineage, 0)) != b"conflict":
                 return
+
+    async def _continue_copies(self, job: str, running: RunningCopies) -> None:
+        """Name the durable write and the replication in which this node takes part, in case the store is new."""
+        await self._call(
+            job,
+            "continue_copies",
+            epoch=running.token.epoch,
+            start=running.token.incarnation,
+            store=running.store,
+            persisting=running.persisting and wire.format_checkpoint(running.persisting),
+            replicating=running.replicating and wire.format_checkpoint(running.replicating),
+        )
 
     async def _update_history(
         self, job: str, change: Change, *, unbegun: bool = False, events: Sequence[Sequence[Any]] = (), **more: Any

@@ -37,7 +37,7 @@ from baftd.checkpoint.model.dedup_groups import node_plan_id
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata
+from baftd.checkpoint.model.metadata import RunningCopies, ShardInventory, ShardMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, SkipReport
 from baftd.checkpoint.model.view import JobView
@@ -310,6 +310,18 @@ class CoordinatorPair:
             lambda: self.remote.join(self.job, known),
         )
 
+    async def _carry(self, a: int, b: int, c: int) -> None:
+        """Rejoin a node that names the write and the replication of a previous coordinator, or of this one."""
+        node = f"n{a % 3}"
+        steps = [None, CheckpointId(self.token.epoch, 1), CheckpointId(self.token.epoch, 2)]
+        running = RunningCopies(self._token(c), self.core.store if c == 6 else "", steps[b % 3], steps[b // 3])
+        known = ShardInventory(node, self.instance_ids[node], (), running=running)
+        self.remote.act_as(node, self.instance_ids[node])
+        await self.call_both(
+            lambda: self.core.join(node, self.instance_ids[node], known, self.now),
+            lambda: self.remote.join(self.job, known),
+        )
+
     async def _lose(self, a: int, b: int, c: int) -> None:
         node = f"n{a % 3}"
         await self.call_both(
@@ -475,7 +487,7 @@ def content(view: JobView) -> JobView:
 
 KINDS = ("step",) * 8 + ("seal",) * 4 + ("again", "again", "skip", "join", "lose", "open", "load", "load", "load")
 KINDS += ("reparent", "quarantine", "propose", "want", "write", "write", "write", "fail", "finish", "wait")
-KINDS += ("copy",) * 3 + ("teach", "older")
+KINDS += ("copy",) * 3 + ("teach", "older", "carry")
 SMALL = st.integers(0, 8)
 _ADVANCE = [("wait", 8, 0, 0), ("step", 0, 0, 0), ("step", 0, 0, 0)]
 DURABLE: list[Event] = [*_ADVANCE, ("write", 0, 0, 3), *_ADVANCE, ("fail", 0, 0, 0)]
@@ -495,6 +507,11 @@ RESUMED += [("want", 0, 0, 0), ("write", 0, 0, 3), ("want", 0, 0, 0), ("step", 0
 OLDER: list[Event] = [("step", 0, 0, 0), *RESUMED[:6], ("older", 1, 1, 0), ("fail", 0, 0, 0), ("older", 1, 1, 0)]
 OLDER += [("older", 1, 0, 0), ("fail", 0, 0, 0), ("older", 1, 1, 0), ("write", 0, 0, 3), ("write", 0, 0, 3)]
 """The write of a step before the restored checkpoint fails as an optional and as a required one, and then succeeds."""
+CONTINUED: list[Event] = [("carry", 0, 8, 6), *(("carry", node, 4, 0) for node in range(3)), ("step", 0, 0, 0)]
+CONTINUED += [("carry", 0, 0, 0), ("step", 0, 0, 0), ("copy", 0, 1, 0), ("write", 0, 0, 3), *_ADVANCE]
+"""All nodes name the same write and replication, which then complete."""
+DISPUTED: list[Event] = [("carry", 0, 4, 0), ("carry", 1, 5, 0), ("carry", 2, 1, 0), ("carry", 0, 4, 0), *_ADVANCE[1:]]
+"""One node names another write, and one no replication."""
 ENDED: list[Event] = [("step", 0, 0, 0), ("open", 0, 1, 0), ("finish", 0, 0, 1), ("load", 0, 0, 0)]
 """All ranks finish before the restored checkpoint is known to be complete."""
 INVALID_FROM_STALE_NODE: list[Event] = [("join", 2, 0, 1), ("lose", 2, 0, 0), ("propose", 2, 0, 0)]
@@ -547,6 +564,9 @@ def test_redis_and_the_state_machine_make_the_same_decisions(
         @example(UNREACHABLE)
         @example(RESUMED)
         @example(OLDER)
+        @example(CONTINUED)
+        @example(DISPUTED)
+        @example([("carry", 0, 3, 0), ("step", 0, 0, 3), ("teach", 0, 0, 0)])  # continued, and then quarantined
         @example(ENDED)
         @example(INVALID_FROM_STALE_NODE)
         @example(INVALID_WITH_STALE_TOKEN)

@@ -23,6 +23,9 @@ def test_a_node_that_missed_the_abort_reports_its_shard_again():
 
 
 def test_a_canceled_write_starts_again_if_a_new_coordinator_selects_its_step_before_it_has_stopped():
-    output = play("cluster ranks=0/1 durable=9; start; step 1; save 1; wipe; back; save 1; persist fail=n1; persist")
+    output = play(
+        "cluster ranks=0/1 durable=9; start; step 1; drop n0; save 1; stop; deliver n0; back; save 1; "
+        "persist fail=n1; persist"
+    )
     assert output.count("n1: writes rank 1 step 1") == 2
     assert "step-1.e1 is committed (durable)" in output

@@ -33,6 +33,8 @@ class DurableWrite:
     complete: bool = False
     is_optional: bool = False
     """See `WantOlder`."""
+    is_continued: bool = False
+    """A previous coordinator has selected it."""
 
 
 class DurableCommitTracker:
@@ -115,6 +117,23 @@ class DurableCommitTracker:
         if self.requested_older is None or self.pending is not None:
             return False
         self.pending, self.requested_older = self.requested_older, None
+        return True
+
+    def continue_write(self, checkpoint: CheckpointId | None) -> bool:
+        """Select the write that a previous coordinator has begun, if there is one. Return True if it was selected."""
+        if not self._policy.durable or checkpoint is None or checkpoint == self.latest or self.pending is not None:
+            return False
+        self.pending = DurableWrite(checkpoint, is_continued=True)
+        self.selected_step = max(self.selected_step, checkpoint.step)
+        return True
+
+    def drop_unless(self, named: CheckpointId | None) -> bool:
+        """Replace a continued write with a request, unless a node has `named` it too. Return True if it was dropped."""
+        pending = self.pending
+        if pending is None or not pending.is_continued or pending.complete or pending.checkpoint == named:
+            return False
+        self.pending = None
+        self.request(pending.checkpoint.step)
         return True
 
     def _is_scheduled(self, step: int, now: float) -> bool:

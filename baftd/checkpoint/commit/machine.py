@@ -8,7 +8,10 @@ A memory commit requires a verified shard of every rank under the current token,
 node. It supersedes all older steps. A step is aborted as soon as a rank has passed it without holding it, or if ranks
 that share a deduplication plan saved it under different ones, which could leave ranges unsaved.
 
-`PeerCommitTracker` and `DurableCommitTracker` select committed steps for the other two tiers.
+`PeerCommitTracker` and `DurableCommitTracker` select committed steps for the other two tiers. A new coordinator
+continues its predecessor's durable write and replication, which the nodes name as they join. It selects what the first
+node names, and drops it if a later one names something else: that node has seen the copy end, or not seen it begin, so
+the others' results may be outdated. A node reports only after its join, so no copy completes unless all have named it.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.dedup_groups import job_plan
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, is_newer_incarnation
-from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.metadata import RunningCopies, ShardInventory
 from baftd.checkpoint.model.records import (
     Effects,
     Record,
@@ -148,6 +151,8 @@ class JobCoordinator:
         """Whether `_committed_shard_nodes` equals `_loaded` for the resume checkpoint, or None after a change."""
         self._finishing: dict[int, int] = {}
         self._final_write_failed = False
+        self._may_continue = True
+        """No node has named its `RunningCopies` yet."""
         self._peer.begin_epoch(now)
         self._durable.begin_epoch()
         self._invalidate_view()
@@ -268,8 +273,22 @@ class JobCoordinator:
         self._nodes[node] = incarnation
         if inventory is not None:
             records += self._learn(inventory, now)
+            if inventory.running is not None:
+                self._continue_copies(inventory.running)
         publish = () if self._view is not None else (PublishView(self.view),)
         return Effects(records, (*events, NodeJoined(node, incarnation, True, self.view), *publish))
+
+    def _continue_copies(self, running: RunningCopies) -> None:
+        """Continue the copies that the first node names, for as long as the other nodes name the same."""
+        if running.token != self.token or running.store == self.store or self._committed is not None:
+            return
+        if self._may_continue:
+            self._may_continue = False
+            changes = (self._durable.continue_write(running.persisting), self._peer.continue_round(running.replicating))
+        else:
+            changes = (self._durable.drop_unless(running.persisting), self._peer.drop_unless(running.replicating))
+        if any(changes):
+            self._invalidate_view()
 
     def poll(self, node: str, incarnation: str) -> Effects[CoordinatorEvent]:
         """Reply to a node's heartbeat with the current view, or with a request to rejoin."""
@@ -773,6 +792,7 @@ class JobCoordinator:
     ) -> tuple[Record, ...]:
         records = self.history.quarantine(checkpoint, reason)
         self._steps.pop(checkpoint.step, None)
+        self._peer.drop_quarantined()
         events.append(CheckpointQuarantined(checkpoint, reason, tuple((p.shard.rank, p.node) for p in parts)))
         self._invalidate_view()
         return records

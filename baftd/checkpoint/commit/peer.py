@@ -123,6 +123,25 @@ class PeerCommitTracker:
             self._started_at = now
         self.reporters.clear()
 
+    def continue_round(self, checkpoint: CheckpointId | None) -> bool:
+        """Select the round that a previous coordinator has begun, if there is one. Return True if it was selected."""
+        if not self._policy.copies or checkpoint is None or checkpoint in self._history.quarantined:
+            return False
+        if not ReplicatedCheckpoint(checkpoint, self._history.epoch).is_newer_than(self.latest):
+            return False
+        self.in_progress = checkpoint
+        return True
+
+    def drop_unless(self, named: CheckpointId | None) -> bool:
+        """Drop a continued round, unless a node has `named` it too. Return True if it was dropped.
+
+        Call it only before the first commit, when there can be no other round.
+        """
+        if self.in_progress in (None, named):
+            return False
+        self.in_progress = None
+        return True
+
     def add_report(self, report: ShardReport, world: int) -> bool:
         """Count a report for `in_progress`. Return True, and end the round, once all `world` ranks have reported."""
         self.reporters[report.shard.rank] = (report.node, report.incarnation)

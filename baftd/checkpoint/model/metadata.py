@@ -18,7 +18,15 @@ from baftd.checkpoint.model.records import (
 )
 from baftd.errors import FormatError
 
-__all__ = ["EpochMetadata", "ShardAddress", "ShardInventory", "ShardMetadata", "StoredShard", "TierName"]
+__all__ = [
+    "EpochMetadata",
+    "RunningCopies",
+    "ShardAddress",
+    "ShardInventory",
+    "ShardMetadata",
+    "StoredShard",
+    "TierName",
+]
 
 TierName: TypeAlias = Literal["memory", "peer", "durable"]
 
@@ -224,6 +232,17 @@ class StoredShard:
 
 
 @dataclass(frozen=True)
+class RunningCopies:
+    """The durable write and the replication in which a node of the attempt `token` takes part."""
+
+    token: FencingToken
+    store: str = ""
+    """The coordinator that has selected them, or "" if the node's daemon has restarted and does not know."""
+    persisting: CheckpointId | None = None
+    replicating: CheckpointId | None = None
+
+
+@dataclass(frozen=True)
 class ShardInventory:
     """The shards and history found in one node's memory or in one durable directory.
 
@@ -246,3 +265,5 @@ class ShardInventory:
     """(checkpoint, reason) for those that could not be read and may be intact, so that a restore does not skip them."""
     unread: tuple[CheckpointId, ...] = ()
     """The durable checkpoints that exist, but whose shards were not asked for."""
+    running: RunningCopies | None = None
+    """What a new coordinator may continue. Only a node with ranks sets it, and only for a join."""

@@ -53,6 +53,7 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.durable import NodeDurableWrites
+from baftd.checkpoint.node.handover import Handover
 from baftd.checkpoint.node.leftovers import LeftoverPolicy
 from baftd.checkpoint.node.replication import NodeReplication
 from baftd.checkpoint.node.reporter import NodeReporter
@@ -96,6 +97,7 @@ class NodeStateMachine:
         self.leftovers = self.leftover_class(state, self._reporter)
         self._replication = self.replication_class(state, self._reporter)
         self._durable = NodeDurableWrites(state, self._reporter)
+        self._handover = Handover()
 
     @classmethod
     def rebuild(
@@ -207,6 +209,8 @@ class NodeStateMachine:
             for slot in table.verified_slots()
             if slot.shard is not None
         )
+        token = self.token
+        is_member = token is not None and (bool(self._state.trainers) or self.participates_in(token))
         return ShardInventory(
             self.node,
             self.incarnation,
@@ -222,6 +226,7 @@ class NodeStateMachine:
                 for slot in table
                 if slot.state is SlotState.SEALED and slot.shard is not None and slot.unreadable
             ),
+            running=self._handover.running(token, self._state.view) if token and is_member else None,
         )
 
     def participates_in(self, token: FencingToken) -> bool:
@@ -660,6 +665,7 @@ class NodeStateMachine:
         epoch = view.token.epoch if view.token is not None else 0
         # Ignore a late reply from a replaced coordinator, or from one that does not know our newest epoch yet.
         if view.store == self._reporter.store and epoch >= self.history.epoch:
+            self._end_handover(out)
             self._reporter.joined = True
             self._reset_acks()  # Late acknowledgments predate the loss of this node's lease.
             self._send_unacked(out)
@@ -737,7 +743,7 @@ class NodeStateMachine:
         if view.committed is not None:  # Even on a node without ranks: all other nodes that know the step may be lost.
             out.records += self.history.observe_step(view.committed.step)
         self._replication.learn(view.replicated, out)
-        view = self._state.view = self._replication.merge_into(view)
+        view = self._state.view = self._handover.merge_into(self._replication.merge_into(view), previous)
         if self.token != old_token:
             self._change_token(out)
             if previous is not None:
@@ -753,6 +759,13 @@ class NodeStateMachine:
             if previous is None or previous.cadence != view.cadence:
                 out.actions.append(NotifyCadence(rank, trainer.writer, trainer.token, view.cadence))
         return True
+
+    def _end_handover(self, out: EffectsBuilder) -> None:
+        """Stop the durable write and the replication that the new coordinator does not continue."""
+        if (view := self._handover.end(self._state.view)) is not None:
+            self._state.view = view
+            self._durable.apply_view(view, out)
+            self._replication.apply_view(view, out)
 
     def _reset_acks(self) -> None:
         self._reporter.reset_acks()

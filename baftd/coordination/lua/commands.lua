@@ -27,6 +27,20 @@ function command.join()
   return true
 end
 
+-- Continue the copies of a previous coordinator that the first node names, for as long as the others name the same.
+function command.continue_copies()
+  if is_fenced() or args.store == state.store or state.committed then
+    return
+  elseif not state.copies_named then
+    put('copies_named', 1)
+    continue_write(args.persisting)
+    continue_round(args.replicating)
+  else
+    drop_write_unless(args.persisting)
+    drop_round_unless(args.replicating)
+  end
+end
+
 -- Remove nodes whose leases expired, given as {name, instance ID, reason}.
 function command.lost()
   for _, item in ipairs(args.nodes) do

@@ -86,6 +86,25 @@ local function choose_replication()
   return true
 end
 
+-- Select the round that a previous coordinator has begun, if there is one.
+local function continue_round(checkpoint)
+  if caller.copies and checkpoint and not quarantined(checkpoint) and is_newer_replica(checkpoint, number('epoch')) then
+    put('copying', checkpoint)
+    put('leaving_out', nil)
+    touch()
+    publish()
+  end
+end
+
+-- Drop a continued round, unless a node has named it too. Before the first commit, there can be no other round.
+local function drop_round_unless(named)
+  if state.copying and state.copying ~= named then
+    put('copying', nil)
+    touch()
+    publish()
+  end
+end
+
 -- Handle a report that a rank's shard has been replicated.
 local function on_peer_report(report)
   local checkpoint = checkpoint_at(report.step)

@@ -77,9 +77,29 @@ local function drop_pending()
   call('UNLINK', key('written:' .. state.pending))
   put('pending', nil)
   put('pending_optional', nil)
+  put('pending_continued', nil)
   put('complete', nil)
   touch()
   publish()
+end
+
+-- Select the write that a previous coordinator has begun, if there is one.
+local function continue_write(checkpoint)
+  if caller.durable and checkpoint and checkpoint ~= state.durable and not state.pending then
+    put('pending', checkpoint)
+    put('pending_continued', 1)
+    put('decided_step', math.max(number('decided_step'), (select(2, parse(checkpoint)))))
+    touch()
+    publish()
+  end
+end
+
+-- Replace a continued write with a request, unless a node has named it too.
+local function drop_write_unless(named)
+  if state.pending_continued and not state.complete and state.pending ~= named then
+    put('wanted', math.max(number('wanted'), (select(2, parse(state.pending)))))
+    drop_pending()
+  end
 end
 
 -- Finish the job once all ranks have finished and nothing is in progress.

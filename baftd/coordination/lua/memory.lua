@@ -232,6 +232,9 @@ local function quarantine(checkpoint, reason, ranks)
   if state.peer == checkpoint then  -- A node had reported it as replicated.
     put('peer', nil)
   end
+  if state.copying == checkpoint then -- Its round was continued from a previous coordinator.
+    put('copying', nil)
+  end
   emit('quarantined', checkpoint, reason, ranks)
   touch()
   return 'quarantined', reason

@@ -15,7 +15,7 @@ local function reset_epoch()
   for _, name in ipairs({
     'committed', 'withdrawn', 'pending', 'complete', 'wanted', 'gave_up', 'copying', 'copy_begun', 'copy_heavy',
     'copy_again', 'not_copied', 'copy_spacing', 'copy_idle', 'copy_newest', 'copy_newest_at', 'wanted_older',
-    'older_wanted_in', 'older_optional', 'pending_optional', 'left_out',
+    'older_wanted_in', 'older_optional', 'pending_optional', 'left_out', 'pending_continued', 'copies_named',
   }) do
     put(name, nil)
   end

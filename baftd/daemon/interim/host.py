@@ -43,8 +43,6 @@ MAX_REPEATED_INVITATIONS = 4
 """The silent members that are invited in one timer interval. Each gets the addresses of all members."""
 RETURN_DELAY = 2.0
 """Seconds for which all members must have reached Redis before they return to it."""
-MAX_RETURN_DELAY = 60.0
-"""Seconds for which a running durable write, which the return would restart, can delay it."""
 
 
 def seed_coordinator(
@@ -219,7 +217,7 @@ class InterimHost:
                 self._events.popleft()
             if not all(member.has_redis for member in live):
                 needed_at = now
-            elif now - needed_at >= (MAX_RETURN_DELAY if machine.view.persist else RETURN_DELAY):
+            elif now - needed_at >= RETURN_DELAY:
                 self.end()
             await asyncio.sleep(TIMER_INTERVAL)
 

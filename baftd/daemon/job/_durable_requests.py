@@ -141,7 +141,7 @@ class DurableRequests:
         self._view, previous = view, self._view
         if view and previous and view.store != previous.store and previous.token == token:
             dropped = (checkpoint.step for checkpoint in previous.persisting if checkpoint != previous.durable)
-            self._wanted = max([self._wanted, *dropped])  # A new coordinator continues no write.
+            self._wanted = max([self._wanted, *dropped])  # The new coordinator may not continue the write.
         commands: list[Answer | Repeat | Check] = []
         if token and view and view.store != self._store and joined and not (self.is_moving or self._is_repeating):
             self._store = view.store

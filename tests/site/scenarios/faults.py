@@ -442,7 +442,7 @@ def save_outlasts_a_takeover(site):
 
 @scenario(device=False, rates=Rates(disk=0.05), settings={"exit_wait": "200 s"})
 def last_write_outlasts_a_takeover(site):
-    """The interim coordinator cancels the write and starts another, which the trainers must wait for."""
+    """The trainers must wait for the write while the interim coordinator takes it over."""
     _warm_up(site)
     kernel.call_later(10, site.redis.kill)
     _preempt(site, grace=200)

@@ -11,10 +11,10 @@ from tests.site.spec import REFERENCE_RATES, UNATTENDED
 SHORT_STEPS = SMALL | {"step_seconds": 0.5, "rates": REFERENCE_RATES, "settings": UNATTENDED}
 
 
-def _restart_redis(site, *, empty):
+def _restart_redis(site, *, empty, seconds=0.5):
     site.log.add("FAULT", redis="restarts", empty=empty)
     site.redis.kill()
-    site.sleep(0.5)
+    site.sleep(seconds)
     site.redis.start(empty=empty)
 
 
@@ -37,12 +37,74 @@ def writes_keep_their_pace_while_redis_restarts(site):
     _expect_writes_despite_restarts(site, empty=False)
 
 
-@scenario(**SMALL, settings={"durable_every": "60 s"}, rates=Rates(disk=0.1), full=True)
-def write_that_a_restart_of_redis_ends_is_repeated(site):
-    site.sleep(65)
-    assert site.nodes[0].service.jobs["job"].view.persist
+def _commits(site, tier):
+    events = site.log.find("durable") if tier == "durable" else site.log.find("committed", tier=tier)
+    return len({event.fields["step"] for event in events})
+
+
+def _expect_long_copies_to_end(site, tier, *, outage=0.5, empty=True):
+    """Each copy takes 20 to 30 s, and Redis works for 8 s at a time."""
+    site.wait_for_commit("memory")
+    before = _commits(site, tier)
+    end = kernel.now + 80
+    while kernel.now < end:
+        _restart_redis(site, empty=empty, seconds=outage)
+        site.sleep(8)
+    assert _commits(site, tier) >= before + 2, f"{_commits(site, tier) - before} commits in the {tier} tier"
+    assert not site.log.find("durable_write_canceled")
+    assert not site.log.find("durable_write_failed")
+
+
+SLOW_WRITES = SMALL | {"settings": {"durable_every": "15 s"}, "rates": Rates(disk=0.04)}
+SLOW_REPLICATION = SMALL | {"rates": Rates(network=0.04, node_network=0.04)}
+
+
+@scenario(**SLOW_WRITES)
+def long_writes_end_while_redis_is_emptied(site):
+    _expect_long_copies_to_end(site, "durable")
+
+
+@scenario(nodes=[3], **SLOW_WRITES, full=True)
+def long_writes_end_while_redis_restarts(site):
+    _expect_long_copies_to_end(site, "durable", empty=False)
+
+
+@scenario(nodes=[3], **SLOW_WRITES, full=True)
+def long_writes_end_while_an_interim_coordinator_comes_and_goes(site):
+    _expect_long_copies_to_end(site, "durable", outage=5)
+    assert site.log.find("interim_ended")
+
+
+@scenario(**SLOW_REPLICATION)
+def long_replications_end_while_redis_is_emptied(site):
+    _expect_long_copies_to_end(site, "peer")
+
+
+@scenario(nodes=[3], **SLOW_REPLICATION, settings={"redundancy": "parity"}, full=True)
+def long_rounds_of_parity_end_while_redis_restarts(site):
+    _expect_long_copies_to_end(site, "peer", empty=False)
+    replicated = site.committed["peer"]
+    site.lose(site.nodes[1])
+    site.boot()
+    assert site.wait_for_resume().step >= replicated
+
+
+@scenario(nodes=[3], **SLOW_REPLICATION, full=True)
+def long_replications_end_while_an_interim_coordinator_comes_and_goes(site):
+    _expect_long_copies_to_end(site, "peer", outage=5)
+    assert site.log.find("interim_ended")
+
+
+@scenario(**SLOW_WRITES | {"settings": {"durable_every": "60 s"}}, full=True)
+def write_that_a_restarted_daemon_has_forgotten_is_repeated(site):
+    node = site.nodes[1]
+    site.wait_for_commit("memory")
+    site.wait_until(lambda: node.service.jobs["job"].view.persist, "a durable write")
+    site.sleep(5)
+    site.send(signal.SIGKILL, node.daemon)
     _restart_redis(site, empty=True)
-    site.wait_until(lambda: site.committed["durable"], "a durable checkpoint", 25)
+    node.start_daemon()
+    site.wait_until(lambda: site.committed["durable"], "a durable checkpoint", 40)
 
 
 @scenario(nnodes=(2, 2), **SMALL, full=True)
