@@ -111,7 +111,8 @@ async def time_interim_host(nodes: int, steps: int) -> tuple[float, float]:
         ask=ask,
     )
     began = time.process_time()
-    host = InterimHost(cast(DaemonContext, context), machine, [member.name for member in members], lambda: infos)
+    names = [member.name for member in members]
+    host = InterimHost(cast(DaemonContext, context), machine, names, lambda: infos, may_return=lambda: True)
     for member in members:
         await host.invite(member.name)
         tasks += [asyncio.create_task(member.train(host)), asyncio.create_task(member.poll(host))]

@@ -43,7 +43,7 @@ class Cluster:
             tasks=SimpleNamespace(start=lambda work, name: self._pending.append(work)),
             ask=self._ask,
         )
-        self.host = InterimHost(context, machine, self.names, self._known_nodes)
+        self.host = InterimHost(context, machine, self.names, self._known_nodes, may_return=lambda: True)
         self._pending.pop().close()
 
     def _known_nodes(self) -> list[NodeInfo]:

@@ -23,7 +23,7 @@ from baftd.coordination.calls import Finish, Join, Submission, WantDurable, not_
 from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.interface import OUTAGE_TIMEOUT, Health, Listener
 from baftd.daemon.interim.membership import InterimMembership
-from baftd.daemon.interim.takeover import MAX_TAKEOVER_DELAY, TakeoverDelay
+from baftd.daemon.interim.takeover import MIN_HANG_DELAY, Takeovers, takeover_delay
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
@@ -36,8 +36,8 @@ __all__ = ["ClusterCoordinator"]
 RETRY_DELAY = 3.0
 """Seconds before a failed move is repeated."""
 CHECK_INTERVAL = 1.0
-WAIT_SLICES = 4
-"""The parts in which a wait for Redis is timed. A stall of this daemon then uses up only one of them."""
+WAIT_SLICE = MIN_HANG_DELAY / 4
+"""A wait for Redis is timed in parts of these seconds. A stall of this daemon then uses up only one of them."""
 SETTLE_TIMEOUT = 3.0
 """Seconds after a move within which the nodes are expected to have reported their newest steps again."""
 
@@ -56,7 +56,7 @@ class _Attempt:
     problem: str = ""
     """Why the last move failed."""
     check: asyncio.Task[None] | None = None
-    takeover: TakeoverDelay = field(default_factory=TakeoverDelay)
+    takeovers: Takeovers = field(default_factory=Takeovers)
     unanswered_since: float | None = None
     """When the first of the reports that Redis has failed to answer was sent."""
 
@@ -79,6 +79,7 @@ class ClusterCoordinator:
             deliver=self._deliver,
             on_move=self._on_move,
             last_write=lambda job: self._attempt(job.name).written_at,
+            may_return=lambda name: self._attempt(name).takeovers.may_return(context.clock()),
         )
         self._sessions = self.interim.sessions
 
@@ -175,7 +176,7 @@ class ClusterCoordinator:
             return await session.call(*messages)
         attempt, sent_at = self._attempt(job), self._context.clock()
         try:
-            replies = await self._report_within(job, messages, self._takeover_delay(job))
+            replies = await self._report_to_redis(job, messages)
         except Unreachable:
             if (session := self._sessions.get(job)) is not None:  # An error would hold up its first commit.
                 return await session.call(*messages)
@@ -186,24 +187,22 @@ class ClusterCoordinator:
         attempt.unanswered_since = None
         return replies
 
-    async def _report_within(
-        self, job: str, messages: Sequence[RankMessage], timeout: float
-    ) -> Sequence[CoordinatorReply]:
-        """Report to Redis, which counts as hung after `timeout` seconds, or once the attempt has moved without it."""
-        if timeout >= MAX_TAKEOVER_DELAY:
-            return await self._redis.report(job, messages)
+    async def _report_to_redis(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
+        """Report to Redis, which counts as hung after the takeover delay, or once the attempt has moved without it."""
         call = asyncio.ensure_future(self._redis.report(job, messages))
-        slices = 0
+        waited = 0.0
         try:
-            while slices < WAIT_SLICES and job not in self._sessions:
-                await asyncio.wait([call], timeout=timeout / WAIT_SLICES)
+            while job not in self._sessions and (left := self._takeover_delay(job, is_silent=True) - waited) > 0:
+                timeout = min(left, WAIT_SLICE)
+                await asyncio.wait([call], timeout=timeout)
                 if call.done():
                     return call.result()
-                slices += 1
+                waited += timeout
         finally:
             if not call.done():
                 await cancel_and_wait(call)
-        raise self._redis.declare_hung(timeout * slices / WAIT_SLICES)
+        self._attempt(job).takeovers.on_stall(self._context.clock())
+        raise self._redis.declare_hung(waited)
 
     async def submit(self, job: str, call: Submission) -> None:
         """See `Coordinator.submit`."""
@@ -262,7 +261,7 @@ class ClusterCoordinator:
         attempt.moved_at, attempt.problem = self._context.clock(), ""
         attempt.unanswered_since = None
         if name in self._sessions:
-            attempt.takeover.on_takeover(attempt.moved_at)
+            attempt.takeovers.on_takeover(attempt.moved_at)
         if name in self._jobs:
             self._jobs[name].durable.requests.on_move(last)
         self._wake.set()
@@ -340,18 +339,19 @@ class ClusterCoordinator:
         except BaftError as error:  # repeated with the next check
             job.log.debug("coordinator_unclear", why=str(error))
 
-    def _takeover_delay(self, name: str) -> float:
+    def _takeover_delay(self, name: str, *, is_silent: bool) -> float:
         """Return the seconds that an outage must last before the attempt moves, unless someone waits for a write."""
         job = self._jobs.get(name)
         interval = job.progress.interval_seconds(job.view.cadence.every) if job and job.view else 0.0
-        return self._attempt(name).takeover.seconds(interval, self.interim.nodes.count, self._context.clock())
+        return takeover_delay(interval, self.interim.nodes.count, is_silent=is_silent)
 
     def _outage_seconds(self, name: str) -> float:
         since = self._attempt(name).unanswered_since
         return max(self._redis.health().away, 0.0 if since is None else self._context.clock() - since)
 
     async def _move_if_due(self, job: LocalJob) -> None:
-        left = self._takeover_delay(job.name) - self._outage_seconds(job.name)
+        is_silent = self._redis.health().kind == "hung"
+        left = self._takeover_delay(job.name, is_silent=is_silent) - self._outage_seconds(job.name)
         if left > CHECK_INTERVAL:
             return
         await asyncio.sleep(max(left, 0.0))

@@ -88,6 +88,7 @@ class InterimHost:
         machine: JobCoordinator,
         members: Collection[str],
         known_nodes: Callable[[], Sequence[NodeInfo]],
+        may_return: Callable[[], bool],
     ) -> None:
         """Start the host's timers. `members` are the nodes that have the attempt's ranks, including this one."""
         assert machine.token is not None
@@ -96,6 +97,7 @@ class InterimHost:
         self._context = context
         self._machine = machine
         self._known_nodes = known_nodes
+        self._may_return = may_return
         self._members = {name: _Member(context.clock()) for name in sorted(members)}
         self._lost: set[str] = set()
         self._poll_timeout = poll_timeout(len(members), context.settings.node_lease)
@@ -217,7 +219,7 @@ class InterimHost:
                 self._events.popleft()
             if not all(member.has_redis for member in live):
                 needed_at = now
-            elif now - needed_at >= RETURN_DELAY:
+            elif now - needed_at >= RETURN_DELAY and self._may_return():
                 self.end()
             await asyncio.sleep(TIMER_INTERVAL)
 

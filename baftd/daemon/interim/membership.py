@@ -68,6 +68,7 @@ class InterimMembership:
         deliver: Listener,
         on_move: Callable[[str, JobView | None], None],
         last_write: Callable[[LocalJob], float],
+        may_return: Callable[[str], bool],
     ) -> None:
         """Create the membership.
 
@@ -75,6 +76,7 @@ class InterimMembership:
             deliver: Receives the events of interim coordinators.
             on_move: Receives a job that changes its coordinator, and the last view from the previous one.
             last_write: Returns the time at which a job's last durable write was selected.
+            may_return: Returns False while a job should stay with its interim coordinator although Redis works.
         """
         self.sessions: dict[str, InterimSession] = {}
         self.nodes = KnownNodes()
@@ -87,6 +89,7 @@ class InterimMembership:
         self._deliver = deliver
         self._on_move = on_move
         self._last_write = last_write
+        self._may_return = may_return
         self._hosts: dict[str, InterimHost] = {}
         self._starting: dict[str, asyncio.Task[None]] = {}
         self._locations: dict[str, _HostLocation] = {}
@@ -188,7 +191,8 @@ class InterimMembership:
         machine = seed_coordinator(job.name, policy, job.machine.history, views, bits, written_at)
         if job.name in self._hosts:
             self._hosts[job.name].end()
-        host = self._hosts[job.name] = InterimHost(context, machine, replies.keys(), self.nodes.infos)
+        may_return = partial(self._may_return, job.name)
+        host = self._hosts[job.name] = InterimHost(context, machine, replies.keys(), self.nodes.infos, may_return)
         await asyncio.gather(*(host.invite(node) for node in host.members))
 
     def _is_restoring(self, name: str) -> bool:

@@ -131,12 +131,14 @@ def _steps_lost_in_crash(site, begin_outage=None, after=0.0):
     return trained - site.wait_for_resume().step
 
 
-def _expect_small_losses(site, begin_outage, delays):
+def _expect_small_losses(site, begin_outage, delays, allowed=2):
     site.wait_for_resume()
     usual = _steps_lost_in_crash(site)
     lost = {delay: _steps_lost_in_crash(site, begin_outage, delay) for delay in delays}
     site.log.add("steps_lost", usual=usual, in_outage=lost)
-    assert max(lost.values()) <= usual + 2, f"{usual} steps are lost without an outage, and after these seconds: {lost}"
+    assert max(lost.values()) <= usual + allowed, (
+        f"{usual} steps are lost without an outage, and after these seconds: {lost}"
+    )
 
 
 @scenario(**SHORT_STEPS)
@@ -165,6 +167,63 @@ def crash_at_any_time_in_a_hang_of_redis(site):
 @scenario(**SHORT_STEPS | {"step_seconds": 2}, full=True)
 def crash_in_a_hang_of_redis_with_longer_steps(site):
     _expect_small_losses(site, site.impair.hang_redis, (2, 4, 6, 8, 11))
+
+
+def _expect_small_losses_in_repeated_outages(site, begin_outage, pause):
+    """All outages hit one attempt, and the rank crashes 3 s into the last one."""
+
+    def begin_last_outage():
+        for _ in range(3):
+            begin_outage()
+            site.sleep(9)
+            site.impair.end()
+            site.redis.start()
+            site.sleep(pause)
+        begin_outage()
+
+    _expect_small_losses(site, begin_last_outage, [3])
+
+
+@scenario(**SHORT_STEPS, full=True)
+def crash_in_repeated_outages(site):
+    _expect_small_losses_in_repeated_outages(site, site.redis.kill, 6)
+
+
+@scenario(**SHORT_STEPS, full=True)
+def crash_in_repeated_hangs_of_redis(site):
+    """The pauses are long enough for the job to return to Redis."""
+    _expect_small_losses_in_repeated_outages(site, site.impair.hang_redis, 60)
+    assert len(site.log.find("interim_coordinator")) == 4 * site.spec.nodes
+
+
+VERY_SHORT_STEPS = SHORT_STEPS | {"step_seconds": 0.1, "skew": 0.005, "shard_gb": 0.05}
+STEPS_OF_A_HANG = 0.75 / 0.1
+"""Until then, a hang cannot be told from a lost packet."""
+
+
+@scenario(**VERY_SHORT_STEPS, full=True)
+def crash_early_in_an_outage_with_very_short_steps(site):
+    _expect_small_losses(site, site.redis.kill, (0.1, 0.2, 0.3, 0.5, 0.7, 1.5))
+
+
+@scenario(**VERY_SHORT_STEPS, full=True)
+def crash_early_in_a_hang_with_very_short_steps(site):
+    _expect_small_losses(site, site.impair.hang_redis, (0.5, 0.7, 0.9, 1.5), allowed=2 + STEPS_OF_A_HANG)
+
+
+@scenario(**VERY_SHORT_STEPS, full=True)
+def crash_in_a_hang_that_begins_before_the_first_step(site):
+    """The step time is not known yet when the first report is sent."""
+    site.wait_for_resume()
+    site.impair.hang_redis()
+    site.sleep(1.9)
+    site.send(signal.SIGKILL, site.ranks[1])
+    site.sleep(3)
+    trained = site.step
+    site.impair.end()
+    lost = trained - site.wait_for_resume().step
+    usual = _steps_lost_in_crash(site)
+    assert lost <= usual + 2 + STEPS_OF_A_HANG, f"{lost} steps are lost, and {usual} without an outage"
 
 
 @scenario(**SHORT_STEPS, full=True)
