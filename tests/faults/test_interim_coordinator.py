@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from baftd.daemon.interim.takeover import MAX_TAKEOVER_DELAY
+from baftd.daemon.interim.takeover import MAX_TAKEOVER_DELAY, MIN_STAY
 from scripts.harness.cluster import DEFAULT_TIMEOUT, Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.redis_server import free_port
@@ -75,7 +75,8 @@ def wait_for(cluster: Cluster, tier: str, step: int, names: list[str] = NODE_NAM
 
 
 def wait_for_log(cluster: Cluster, event: str, names: list[str] = NODE_NAMES) -> None:
-    wait_until(lambda: all(f"event={event}" in cluster[name].daemon.log for name in names), event, timeout=60)
+    timeout = DEFAULT_TIMEOUT + (MIN_STAY if event == "interim_ended" else 0.0)
+    wait_until(lambda: all(f"event={event}" in cluster[name].daemon.log for name in names), event, timeout=timeout)
 
 
 def stored_steps(cluster: Cluster, name: str) -> list[int]:
