@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 
 from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.commit.machine import JobCoordinator
-from baftd.checkpoint.model.ids import next_incarnation
+from baftd.checkpoint.model.ids import CheckpointId, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.daemon.interim import host as host_module
@@ -70,6 +71,15 @@ def run(test: Callable[[Cluster], Awaitable[None]], nodes: int) -> None:
         await asyncio.wait_for(test(Cluster(nodes)), 60)
 
     asyncio.run(main())
+
+
+def test_a_damaged_durable_checkpoint_stays_damaged_in_an_outage() -> None:
+    machine = JobCoordinator("job", store=STORE, policy=CommitPolicy())
+    machine.open_epoch("a" * 32, plan_restore(machine.history, []), world=2, expected=0, now=0.0)
+    damaged = (CheckpointId(1, 6),)
+    view = replace(machine.view, damaged_durable=damaged)
+    interim = host_module.seed_coordinator("job", CommitPolicy(), machine.history, [view], 1, 0.0)
+    assert interim.view.damaged_durable == damaged
 
 
 def test_first_invitations_do_not_list_the_nodes_for_each_member() -> None:

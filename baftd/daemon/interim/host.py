@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from baftd.checkpoint.commit.cadence import CadenceAgreement
 from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeNotJoined, WriteManifest
 from baftd.checkpoint.commit.machine import JobCoordinator
-from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.records import Effects, checkpoint_record
@@ -58,6 +58,8 @@ def seed_coordinator(
     cadences.cadence = newest.cadence
     durable = max((view.durable for view in views if view.durable is not None), default=None)
     records = [*history.to_records(), cadences.record(), {"k": "durable", "checkpoint": checkpoint_record(durable)}]
+    for checkpoint in newest.damaged_durable:  # A node's history lacks these, and the view does not say which rank.
+        records.append(BadSource(checkpoint, 0, "durable", "", "one of its shards is damaged").to_record("bad_source"))
     # Skip the ID that Redis takes when it restarts, so that the host decides when the members return.
     store = next_incarnation(next_incarnation(newest.store, 0), random_bits)
     return JobCoordinator.replay(job, records, store=store, policy=policy, now=selected_at)
