@@ -17,7 +17,7 @@ from baftd.checkpoint.health.node_loss import shares_one_store
 from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.daemon.job.local_job import LocalJob
-from baftd.errors import BaftError, Degraded, NoRoom
+from baftd.errors import BaftError, Degraded, NoRoom, Unreachable
 
 MIN_FAILING_SECONDS = 10.0
 """How long links must have failed while training went on. A node that is lost stops that."""
@@ -78,6 +78,17 @@ class Bypass:
         self.reason = ""
         self.failed_retries = 0
         self._trying_since = None
+
+    async def on_slow_transfer(self, checkpoint: CheckpointId) -> None:
+        """Request the job's first durable write. Without one, a restore would have to wait for the slow link."""
+        job = self._job
+        if self.token is None or job.view is None or job.view.durable is not None or job.view.persist:
+            return
+        try:
+            if await self._can_be_covered(checkpoint):
+                await job.durable.request(self.token, checkpoint.step)
+        except Unreachable as error:  # The next slow transfer asks again.
+            job.log.debug("coordinator_away", why=str(error))
 
     async def on_failure(self, checkpoint: CheckpointId, error: BaftError) -> bool:
         """Record a failed try. Return True if the node is to be left out, which takes `wait_until_covered`."""

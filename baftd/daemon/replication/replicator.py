@@ -329,6 +329,7 @@ class Replicator:
             return
         present = [peer.node for peer in self._assignment.peers if peer.is_present and peer.node != holder]
         if pace.is_outpaced(await self._finished_transfers([context.node, *present[:COMPARED_NODES]], command)):
+            await self._bypass.on_slow_transfer(command.shards[0].checkpoint)
             await context.ask(holder, replace_fields(message, cancel=True), timeout=REQUEST_TIMEOUT)
             raise SlowHolder(f"the transfer ran at only {format_bytes(int(pace.rate))}/s.")
 

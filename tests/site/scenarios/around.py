@@ -233,6 +233,21 @@ def restore_redoes_steps_instead_of_a_slow_transfer(site):
     site.impair.end()
 
 
+@scenario(**THREE)
+def first_slow_transfer_makes_a_step_durable(site):
+    """Otherwise the lost node's shards would have to cross the slow link, since a restore never starts over."""
+    settle(site, spares=1)
+    victim = site.members[1]
+    sender = sender_to(site, victim)
+    site.impair.slow_link(victim)
+    site.wait_until(lambda: site.log.find("not_sent"), "a canceled transfer", within=60)
+    site.wait_until(lambda: site.committed["durable"], "a durable step", within=20)
+    assert not site.log.find("left_out_of_replication"), "the write has waited for the second holder"
+    site.lose(sender)
+    site.wait_for_resume(within=120)
+    site.impair.end()
+
+
 @scenario(**THREE | {"shard_gb": 1, "full": True})
 def abandoned_step_leaves_a_slow_link_to_the_restore(site):
     """Nothing is durable yet. A shard takes 80 s, and twice as long if the slow node still sends its own."""
