@@ -102,7 +102,7 @@ class Restorer(Surveyor):
             return plan
         if plan.incomplete and not spec.is_manual and spec.at_most is None:
             plan = await self._omit_uncommitted(job.name, survey, plan)
-        notes = await self._describe_unqueried_nodes(survey, plan)
+        notes = await self._describe_unqueried_nodes(job.name, survey, plan)
         return replace(plan, passed_over=(*plan.passed_over, *notes, *durable_errors))
 
     async def _start_over_or_raise(
@@ -141,10 +141,10 @@ class Restorer(Surveyor):
         lost = {lease.info.name for lease in leases if not lease.alive}
         return bool(survey.unreachable or lost - await find_bystanders(self._context, name, leases, reporters=lost))
 
-    async def _describe_unqueried_nodes(self, survey: JobSurvey, plan: RestorePlan) -> list[str]:
+    async def _describe_unqueried_nodes(self, name: str, survey: JobSurvey, plan: RestorePlan) -> list[str]:
         """Return notes on the nodes whose shards `plan` could not consider."""
         notes = [f"node {node} could not be queried for its shards: {why}" for node, why in survey.unreachable.items()]
-        if survey.replaced:
+        if survey.replaced and not await self._has_newest_commit(name, survey):
             notes.append(f"the shards on evicted nodes were unreachable: {join_limited(sorted(survey.replaced))}")
         skips_wanted_step = not plan.abandoned.issuperset(plan.passed_over)
         if skips_wanted_step and (lost := await self.unreachable_nodes(replace(survey, unreachable={}))):
@@ -154,10 +154,13 @@ class Restorer(Surveyor):
             )
         return notes
 
+    async def _has_newest_commit(self, name: str, survey: JobSurvey) -> bool:
+        coordinator = self._context.coordinator
+        return has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories)
+
     async def _omit_uncommitted(self, name: str, survey: JobSurvey, plan: RestorePlan) -> RestorePlan:
         """Do not report the snapshots that a failure interrupted as skipped checkpoints, unless a commit was lost."""
-        coordinator = self._context.coordinator
-        if not has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories):
+        if not await self._has_newest_commit(name, survey):
             return plan
         return replace(plan, passed_over=tuple(text for text in plan.passed_over if text not in plan.incomplete))
 

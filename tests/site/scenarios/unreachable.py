@@ -228,6 +228,7 @@ def unreachable_member_is_replaced(site, how, role, _):
     resume_within(site, 3)
     if how != "stalling":
         assert site.oracle.resumes[site.attempt].step >= committed, "the victim's shards could have been written"
+        assert not site.log.find("passed_over"), "a rank has warned although no step was lost"
     is_tolerated = how == "stalling" and victim in site.members  # A restore may fit between two stalls.
     expect_out(site, *[] if is_tolerated else [victim.name])
     assert blamed(site) <= {victim.name}
