@@ -38,6 +38,21 @@ def test_a_blocked_bystander_does_not_block_the_recovery_from_a_node_loss(node_z
         assert again.source == "peer"
 
 
+@pytest.mark.parametrize(
+    "ports",
+    [pytest.param(PORTS, marks=pytest.mark.slow), pytest.param(PORTS[1:], marks=pytest.mark.full)],
+    ids=["both", "bulk"],
+)
+def test_doctor_fails_on_a_node_whose_ports_are_blocked(node_zygote: Zygote, ports: tuple[int, ...]) -> None:
+    with Cluster(1, zygote=node_zygote, network=True) as cluster:
+        blocked = cluster.add()
+        cluster.network.block_ports(blocked.name, *ports)
+        blocked.daemon.start()
+        result = blocked.baftd("doctor")
+        assert result.code == 5, result.output
+        assert "node-a: cannot reach this node" in result.output
+
+
 @pytest.mark.full
 def test_a_blocked_member_is_replaced(node_zygote: Zygote) -> None:
     with Cluster(3, zygote=node_zygote, network=True, durable_every="1 h") as cluster:

@@ -21,6 +21,7 @@ from baftd.daemon.replication.parity_decoder import ParityDecoder
 from baftd.daemon.replication.parity_encoder import ParityEncoder
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard
+from baftd.daemon.runtime._node_probe import call_back
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
@@ -177,8 +178,10 @@ class PeerHandler:
         return DigestReply(None if job is None else job.equality.answer(message.query))
 
     async def capacity(self, message: CapacityRequest) -> CapacityReply:
-        """Measure the memory that is available for slots and replicas."""
-        return CapacityReply(free=await self._context.workers.urgent(available_memory, self._context))
+        """Measure the memory that is available for slots and replicas, and call the sender back if it asks."""
+        free = await self._context.workers.urgent(available_memory, self._context)
+        problem = await call_back(self._context, message.node) if message.wants_call_back else ""
+        return CapacityReply(free=free, call_back_problem=problem)
 
     def evidence(self, message: EvidenceRequest) -> EvidenceReply:
         """Report what this node's `baftd run` has seen of a failure."""

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
 from collections.abc import Sequence
 
 from baftd.checkpoint.health.node_loss import Pace, node_loss_cost, shares_one_store
 from baftd.checkpoint.model._node_view import NodeView
-from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import recovery_points
 from baftd.daemon.job.local_job import LocalJob
@@ -17,8 +15,6 @@ from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.status._job_summary import resumable_view
 from baftd.errors import BaftError
-from baftd.settings.addresses import parse_address
-from baftd.wire.messages.nodes.status import CapacityReply, CapacityRequest
 from baftd.wire.messages.operator import IncompleteStatus, NodeLossStatus
 from baftd.wire.messages.progress import PlacementReport
 
@@ -26,13 +22,9 @@ __all__ = [
     "available_memory",
     "incomplete_status",
     "node_loss_status",
-    "probe_nodes",
     "recoverable_state",
     "sending_seconds",
 ]
-
-PROBE_TIMEOUT = 5.0
-"""Seconds for another node to answer."""
 
 
 async def recoverable_state(
@@ -175,27 +167,3 @@ def available_memory(context: DaemonContext) -> int:
         return context.memory.available()
     except OSError:
         return 0
-
-
-async def probe_nodes(context: DaemonContext, nodes: Sequence[NodeLease]) -> dict[str, tuple[int | None, str]]:
-    """Return, for each other live node, its free bytes for replicas and any problem in reaching it."""
-    others = [lease.info for lease in nodes if lease.alive and lease.info.name != context.node]
-    found = await asyncio.gather(*(_probe_node(context, one) for one in others))
-    return dict(zip((one.name for one in others), found, strict=True))
-
-
-async def _probe_node(context: DaemonContext, node: NodeInfo) -> tuple[int | None, str]:
-    """Query a node's free memory, and test the connection to its bulk transfer port."""
-    try:
-        answer = await context.ask(node.name, CapacityRequest(node=context.node), timeout=PROBE_TIMEOUT)
-    except BaftError as error:
-        return None, error.message
-    free = answer.free if isinstance(answer, CapacityReply) else None
-    try:
-        host, port = parse_address(node.bulk)
-        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), PROBE_TIMEOUT)
-        writer.close()
-    except (OSError, ValueError, asyncio.TimeoutError) as error:
-        why = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else "no response"
-        return free, f"cannot connect to {node.bulk or 'its bulk transfer port'} from {context.node}: {why}"
-    return free, ""

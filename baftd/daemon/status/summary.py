@@ -24,6 +24,7 @@ from baftd.daemon.job.adaptation import recorded_adaptation
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.replication.replicator import Replicator
+from baftd.daemon.runtime._node_probe import probe_nodes
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.versions import list_mismatches
@@ -31,7 +32,7 @@ from baftd.daemon.status._final_save import final_save_status
 from baftd.daemon.status._job_summary import limit_to_surveyed
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
-from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
+from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, recoverable_state
 from baftd.daemon.status.peers import REPORT_TIMEOUT
 from baftd.daemon.status.progress import summarize_job
 from baftd.daemon.status.ranks import notable_ranks, rank_progress

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.wire.messages.common import Count, Message
+from baftd.wire.messages.common import Count, Message, Text
 from baftd.wire.messages.nodes.base import NodeMessage
 from baftd.wire.messages.operator import HostFault
 from baftd.wire.messages.progress import JobReport
@@ -11,12 +11,17 @@ from baftd.wire.messages.progress import JobReport
 class CapacityRequest(NodeMessage, tag="capacity_request"):
     """Ask how much memory a node has available for replicas. Reply: `CapacityReply`."""
 
+    wants_call_back: bool = False
+    """Whether the receiver should also test its own connections to the sender."""
+
 
 class CapacityReply(Message, tag="capacity_reply"):
     """Reply to `CapacityRequest`."""
 
     free: Count
     """Bytes of shared memory available for slots and replicas."""
+    call_back_problem: Text = ""
+    """Why those connections have failed."""
 
 
 class NodeStatusRequest(NodeMessage, tag="node_status_request"):
