@@ -11,7 +11,6 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -20,7 +19,7 @@ from baftd.cli.doctor import durable_tier, file_systems
 from baftd.cli.doctor.child_process import run_in_child
 from baftd.daemon import service
 from baftd.daemon.runtime.workers import WorkerPools
-from baftd.daemon.service import Service, ServiceHooks
+from baftd.daemon.service import ServiceHooks
 from baftd.errors import Degraded, Unreachable
 from baftd.memory import preflight
 from baftd.storage.io.file_ops import OsFiles, with_heartbeat
@@ -125,10 +124,7 @@ class FullDisk(OsFiles):
 def test_who_stops_a_daemon_hears_what_lies_in_memory_alone(run_dirs: RunDirs, cli: Cli) -> None:
     """The machine may be switched off next."""
     settings = run_dirs.settings(durable_dir=str(run_dirs.durable), durable_every="1 steps")
-    running = Service(settings, ServiceHooks(storage_ops=FullDisk()))
-    with ThreadPoolExecutor(1) as pool:
-        ended = pool.submit(lambda: asyncio.run(running.serve()))
-        wait_until(run_dirs.socket.exists, "the daemon begins")
+    with own_daemon(settings, ServiceHooks(storage_ops=FullDisk())) as (_, ended):
         with start_of(run_dirs, 1, "1" * 32) as ranks:
             train(ranks, 1, 1)
             wait_until(lambda: "  not durable: " in cli("status")[1], "the write fails")
