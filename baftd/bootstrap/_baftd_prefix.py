@@ -28,6 +28,7 @@ else:
 if TYPE_CHECKING or __package__:
     from baftd.bootstrap import _baftd_calls as calls
     from baftd.bootstrap import _baftd_fork as fork
+    from baftd.bootstrap import _baftd_obstacles as obstacles
     from baftd.bootstrap import _baftd_rehearsal as rehearsal
     from baftd.bootstrap import _baftd_sources as sources
     from baftd.bootstrap import _baftd_template as template
@@ -36,6 +37,7 @@ if TYPE_CHECKING or __package__:
 else:
     import _baftd_calls as calls
     import _baftd_fork as fork
+    import _baftd_obstacles as obstacles
     import _baftd_rehearsal as rehearsal
     import _baftd_sources as sources
     import _baftd_template as template
@@ -81,6 +83,7 @@ class _Prefix:
         self._importing: list[str] = []
         self._is_over = False
         self._sources = sources.Sources(program)
+        self._obstacles = obstacles.ObstacleWatch()
         self._forker = fork.Forker()
         self._calls = calls.CallWatch(self)
         self._variables = variables.VariableWatch(mode != "attempt", self.on_end, self._is_importing)
@@ -100,7 +103,7 @@ class _Prefix:
         self._is_over = True
         self._calls.close()
         self._variables.close()
-        self._forker.close()
+        self._obstacles.close()
         self._collector.resume()
         for name, hook in self._hooks.items():
             if getattr(_importlib, name) is hook:
@@ -164,6 +167,7 @@ class _Prefix:
 
     def _after_load(self, spec: ModuleSpec) -> None:
         if self._is_followed:
+            self._obstacles.on_loaded(spec.name)
             self._forker.on_loaded(spec.name)
             is_whole_package = "." not in spec.name
             if is_whole_package:
@@ -218,9 +222,9 @@ class _Prefix:
             return False
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
         try:
-            self._forker.check()
+            self._obstacles.check()
             is_copy = self._forker.fork()
-        except fork.CannotFork as error:
+        except obstacles.CannotFork as error:
             is_copy, self._obstacle = False, self._obstacle or f"an import up to {self._describe_line()} {error}"
         except Exception as error:  # noqa: BLE001  it would surface in the script
             is_copy, self._obstacle = False, f"it could not be copied ({error!r})"
@@ -244,7 +248,7 @@ class _Prefix:
     def _become_template(self, seconds: float) -> None:
         """Sleep, and return in a later attempt."""
         self._uninstall()
-        inherited = sorted(self._forker.inherited)
+        inherited = sorted(self._obstacles.inherited)
         warm.discard_descriptors(inherited)
         channel = warm.connect(self._address)
         warm.send(channel, "template", self._role, seconds)
@@ -258,7 +262,7 @@ class _Prefix:
 
     def _find_conflict(self, changes: list[str]) -> str:
         conflict = self._variables.find_conflict(changes)
-        return conflict or self._sources.find_change() or self._calls.find_change() or self._forker.find_change()
+        return conflict or self._sources.find_change() or self._calls.find_change() or self._obstacles.find_change()
 
 
 class _Collector:

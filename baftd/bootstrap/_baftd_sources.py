@@ -6,6 +6,12 @@ import os
 import sys
 from _frozen_importlib_external import FileFinder
 
+TYPE_CHECKING = False
+if TYPE_CHECKING or __package__:
+    from baftd.bootstrap import _baftd_proc as proc
+else:
+    import _baftd_proc as proc
+
 _BAFTD_PACKAGES = ("baftd", "baft_client", "baft_torch", "baft_mindspore", "baft_jax")  # even in a source checkout
 _STANDARD_DIRECTORY = os.path.dirname(os.__file__) + "/"
 _INSTALL_DIRECTORIES = ("/site-packages/", "/dist-packages/")
@@ -48,11 +54,9 @@ class Sources:
 
     def add_native_libraries(self) -> None:
         """Record the shared libraries that the imports have loaded."""
-        with open("/proc/self/maps", "rb") as maps:
-            lines = [line.split(None, 5) for line in maps]
-        for path in {fields[5].rstrip(b"\n") for fields in lines if len(fields) == 6 and b"x" in fields[1]}:
-            if path.startswith(b"/"):
-                self.add(os.fsdecode(path))
+        for permissions, file in proc.mappings():
+            if "x" in permissions and file.startswith("/"):
+                self.add(file)
 
     def is_own(self, module: str, file: str) -> bool:
         """Return whether a Python module belongs to the user's project, which may read its inputs as it is imported."""

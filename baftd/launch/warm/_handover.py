@@ -75,7 +75,7 @@ class Handover:
             if kind != "accept":  # it has given up waiting
                 self._has_left = True
             elif role.template is None:
-                self.refusal = role.ending or TEMPLATE_KILLED
+                self.refusal = role.obstacle or TEMPLATE_KILLED
             else:
                 self._reply, remote = socket.socketpair(type=socket.SOCK_SEQPACKET)
                 fields = [self.profile.name, self.stand_in.pid, *role.profile.changes_to(self.profile)]

@@ -48,7 +48,7 @@ class Role:
         profile: The process that has started cold, and that the template is a copy of.
         process: The process that has had this role last.
         attempt: The number of that process's attempt.
-        ending: Why its prefix has ended or its template is gone, or "" while the prefix lasts.
+        obstacle: What keeps it from having a template, or a later one. It is "" while the prefix lasts.
         ancestors: The PIDs above the cold process.
         is_notable: Whether a cold start is worth a message, because it is a trainer or has lost its template.
         key: Identifies the role in the messages of the cold process.
@@ -58,7 +58,7 @@ class Role:
     process: Process
     attempt: int
     template: Template | None = None
-    ending: str = ""
+    obstacle: str = ""
     ancestors: Collection[int] = ()
     is_notable: bool = False
     key: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -66,14 +66,14 @@ class Role:
     @property
     def saving(self) -> Saving:
         """What its template saves."""
-        return Saving(self.profile, self.template.seconds if self.template else None, self.ending)
+        return Saving(self.profile, self.template.seconds if self.template else None, self.obstacle)
 
     def drop_template(self, reason: str) -> None:
         """End the template, if there is one."""
         if self.template is not None:
             self.template.close()
             self.template = None
-            self.ending = reason
+            self.obstacle = reason
             self.is_notable = True
 
 

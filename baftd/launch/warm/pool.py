@@ -262,7 +262,7 @@ class WarmPool:
         role = next((role for role in self._roles if [role.key] == fields[:1]), None)
         is_kept = False
         if kind == "ended" and role is not None:
-            role.ending = role.ending or fields[1]
+            role.obstacle = role.obstacle or fields[1]
         elif kind == "template" and process is not None and attempt is not None:
             is_kept = self._keep_template(attempt, role, process, caller, float(fields[1]))
         elif kind == "hello" and process is not None and attempt is not None:
@@ -323,7 +323,7 @@ class WarmPool:
         if observer := find_observer(profile, ancestors):
             if role is not None:
                 self._drop(role)
-            self._roles.append(Role(profile, process, self._number, ending=f"it runs under {observer}"))
+            self._roles.append(Role(profile, process, self._number, obstacle=f"it runs under {observer}"))
             return False
         if role is None:
             self._start_cold(process, profile, caller)
@@ -353,7 +353,7 @@ class WarmPool:
 
     def _restart_cold(self, previous: Role, process: Process, profile: Profile, caller: socket.socket) -> None:
         if previous.is_notable:
-            self._reporter.note_start(Saving(profile, None, previous.ending))
+            self._reporter.note_start(Saving(profile, None, previous.obstacle))
         self._drop(previous)
         self._start_cold(process, profile, caller)
 
@@ -387,7 +387,7 @@ class WarmPool:
             self._reporter.note_start(role.saving)
         elif handover.refusal:
             role.drop_template(handover.refusal)
-            role.ending = handover.refusal
+            role.obstacle = handover.refusal
             self._restart_cold(role, handover.stand_in, handover.profile, handover.caller)
         self._handovers.remove(handover)
         handover.close()
