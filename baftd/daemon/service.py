@@ -51,6 +51,7 @@ from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery._spare import Spare
+from baftd.daemon.recovery._stranded import StrandedReplicas
 from baftd.daemon.recovery.leader import RendezvousLeader
 from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
@@ -328,6 +329,7 @@ class Service:
         self.trainers = trainers = TrainerHandler(context, clients, jobs, self.job, rank_failures, requester, manager)
         local_runs = LocalRuns(context, clients, jobs)
         self.rosters = RosterHandler(context, clients, local_runs)
+        self._stranded_replicas = StrandedReplicas()
         self.rosters.listeners.append(self._on_roster)
         self.garbage_collector = GarbageCollector(context, clients, jobs, self.release)
         http_url = self.http.url if self.http is not None else ""
@@ -647,6 +649,7 @@ class Service:
         shards.spares[name].update()
         if name in self.jobs:
             shards.early_verifier.on_roster(self.jobs[name], roster)
+            self._stranded_replicas.on_roster(self.jobs[name], roster)
         return name in self.jobs and self.trainers.terminations.delays_end(self.jobs[name])
 
     def _handle_prefetch(self, message: PrefetchRequest) -> Ack:

@@ -134,9 +134,12 @@ class CrashFlusher:
 async def flush_before_eviction(job: LocalJob) -> None:
     """Persist the newest step at once, because a node that others cannot reach may be evicted with its shards.
 
-    A durable write needs no connection between daemons, so that node can still write its part.
+    A durable write needs no connection between daemons, so that node can still write its part. For a step that has
+    also lost a node, see `baftd.daemon.recovery._stranded`.
     """
     token, newest = job.token, newest_persistable(job)
+    if job.end.has_lost_node:
+        return
     if token is not None and newest is not None and job.view is not None and newest != job.view.durable:
         await _request_write(job, token, newest, log=True)
 

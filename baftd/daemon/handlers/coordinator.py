@@ -88,7 +88,7 @@ class CoordinatorHandler:
             job.equality.on_quarantined(event)
             job.durable.advance()
         elif isinstance(event, CommitWithdrawn):
-            job.end.has_lost_node = True
+            job.end.lost_shards = event.ranks
             job.log.warning("withdrawn", step=event.checkpoint.step, ranks=list(event.ranks), why=event.reason)
         elif isinstance(event, WriteManifest) and self._context.tier is not None:
             job.durable.write_manifest(event)
@@ -117,7 +117,7 @@ class CoordinatorHandler:
         job.recorder.on_commit(event.tier, event.checkpoint)
         job.equality.on_committed(event)
         if event.tier != "durable":
-            job.end.has_lost_node = False  # a commit needs every rank, so the node is back
+            job.end.lost_shards = ()  # a commit needs every rank, so the node is back
         if event.tier == "memory":
             job.incomplete.on_committed(event.checkpoint)
             job.verifier.reports.on_commit(event.checkpoint)

@@ -59,8 +59,8 @@ class AttemptEnd:
     """The strongest evidence, from any node, that the attempt cannot continue."""
     looked_for_at: float = -inf
     """When the coordinator was last asked for such evidence."""
-    has_lost_node: bool = False
-    """Whether nothing was committed since the loss of a node that the last committed step needs."""
+    lost_shards: tuple[int, ...] = ()
+    """The ranks whose shards of the last committed step were lost with their node. The next commit empties it."""
     is_signaled: bool = False
     """Whether a trainer on this node has received SIGTERM."""
     expects_restart: bool = False
@@ -69,6 +69,11 @@ class AttemptEnd:
     """The step that a drain waits for, and until when."""
     idle_since: float = inf
     """When the attempt was first seen without a live trainer on this node."""
+
+    @property
+    def has_lost_node(self) -> bool:
+        """Whether nothing was committed since the loss of a node that the last committed step needs."""
+        return bool(self.lost_shards)
 
     def on_failure(self, failure: RankFailure) -> bool:
         """Keep `failure` and return True if it is stronger evidence than what is known."""

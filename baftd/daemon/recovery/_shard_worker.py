@@ -101,7 +101,7 @@ class ShardWorker:
             job = self._require(job, request.job)
             job.durable.writing_operations.add(request.operation)
             await job.durable.refresh_view()
-            process = partial(self._write, job, read_token(request.write_as), stop)
+            process = partial(write_from_memory, job, read_token(request.write_as), stop)
         results = await asyncio.gather(
             *(process(held, partial(operation.done.__setitem__, rank)) for rank, held in sources.items()),
             return_exceptions=True,
@@ -126,16 +126,6 @@ class ShardWorker:
             raise Degraded(f"node {self._context.node} has no data of job {name} in memory.")
         return job
 
-    def _hold_slot(self, job: LocalJob, held: StoredShard, holds: ExitStack) -> tuple[int, ShardMetadata] | None:
-        """Hold the slot that is the source, and return its index and shard. Return None for any other source."""
-        if (held.source.tier, held.source.node) != ("memory", self._context.node):
-            return None
-        shard = held.shard
-        slot = holds.enter_context(held_slot(job, shard.rank, shard.checkpoint, preemptible=False))
-        if slot is None:
-            raise Degraded(f"node {self._context.node} no longer holds rank {shard.rank} of step {shard.step}.")
-        return slot
-
     async def _verify(
         self, name: str, job: LocalJob | None, stop: threading.Event, held: StoredShard, progress: Callable[[int], None]
     ) -> None:
@@ -147,7 +137,7 @@ class ShardWorker:
             return
         job = self._require(job, name)
         with ExitStack() as holds:
-            slot = self._hold_slot(job, held, holds)
+            slot = _hold_slot(job, held, holds)
             if slot is None:
                 stream = open_stream(job, held, stop, holds)
                 # A rebuild waits for work in the fetch pool, so it must not occupy that pool.
@@ -163,21 +153,33 @@ class ShardWorker:
             raise VerificationFailed(f"{path} no longer holds the data that was verified when it was sealed.")
         progress(shard.image_length)
 
-    async def _write(
-        self,
-        job: LocalJob,
-        token: FencingToken,
-        stop: threading.Event,
-        held: StoredShard,
-        progress: Callable[[int], None],
-    ) -> ShardRecord:
-        with ExitStack() as holds:
-            slot = self._hold_slot(job, held, holds)
-            if slot is None:
-                source = partial(_streamed_write, job, open_stream(job, held, stop, holds))
-            else:
-                source = partial(_slot_write, job, *slot)
-            return await job.durable.write_in_place(held.shard, source, token, stop, progress)
+
+async def write_from_memory(
+    job: LocalJob,
+    token: FencingToken,
+    stop: threading.Event,
+    held: StoredShard,
+    progress: Callable[[int], None],
+) -> ShardRecord:
+    """Write a shard to the durable tier from a slot, a replica or parity. Raises as `Tier.write_shard`."""
+    with ExitStack() as holds:
+        slot = _hold_slot(job, held, holds)
+        if slot is None:
+            source = partial(_streamed_write, job, open_stream(job, held, stop, holds))
+        else:
+            source = partial(_slot_write, job, *slot)
+        return await job.durable.write_in_place(held.shard, source, token, stop, progress)
+
+
+def _hold_slot(job: LocalJob, held: StoredShard, holds: ExitStack) -> tuple[int, ShardMetadata] | None:
+    """Hold the slot that is the source, and return its index and shard. Return None for any other source."""
+    if (held.source.tier, held.source.node) != ("memory", job.context.node):
+        return None
+    shard = held.shard
+    slot = holds.enter_context(held_slot(job, shard.rank, shard.checkpoint, preemptible=False))
+    if slot is None:
+        raise Degraded(f"node {job.context.node} no longer holds rank {shard.rank} of step {shard.step}.")
+    return slot
 
 
 @contextmanager

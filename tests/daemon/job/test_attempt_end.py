@@ -15,9 +15,9 @@ from baftd.daemon.job._attempt_end import AttemptEnd, RankFailure
         (AttemptEnd(lost_rank=0), "signal rank_died drain", ""),
         (AttemptEnd(), "signal drain", "snapshot"),
         (AttemptEnd(), "drain shutdown", "snapshot replicate"),
-        (AttemptEnd(has_lost_node=True), "signal", "snapshot persist"),
-        (AttemptEnd(has_lost_node=True, lost_rank=1), "shutdown reclaim", "persist"),
-        (AttemptEnd(has_lost_node=True, lost_rank=1), "crash", "persist"),
+        (AttemptEnd(lost_shards=(1,)), "signal", "snapshot persist"),
+        (AttemptEnd(lost_shards=(1,), lost_rank=1), "shutdown reclaim", "persist"),
+        (AttemptEnd(lost_shards=(1,), lost_rank=1), "crash", "persist"),
     ],
 )
 def test_coinciding_causes(end, causes, actions):

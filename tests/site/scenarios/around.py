@@ -3,6 +3,7 @@
 import signal
 from functools import partial
 
+from tests.site.half_alive import KINDS
 from tests.site.registry import scenario
 from tests.site.spec import JOB, REFERENCE_RATES, UNATTENDED
 
@@ -12,6 +13,11 @@ PARITY = {"settings": UNATTENDED | {"redundancy": "parity"}}
 PAIRS = UNATTENDED | {"redundancy": "parity", "parity_group": "2"}
 OFTEN_DURABLE = {"settings": UNATTENDED | {"durable_every": "60s"}}
 FEW_STEPS = 6
+LINK_FAULTS = {
+    "partition": KINDS["isolated_member"].begin,
+    "blocked_port": KINDS["blocked_member"].begin,
+    "blocked_output": KINDS["mute_member"].begin,
+}
 
 
 def settle(site, spares=0):
@@ -277,6 +283,32 @@ for redundancy in ("auto", "parity"):
             full=(redundancy, fault) != ("auto", "partition"),
             **TYPICAL,
         )(partial(impaired_pair, fault=fault))
+
+
+def stranded_replicas(site, fault, seconds, node_rank):
+    """A node is lost so soon after its holder's links have failed that no step is durable yet."""
+    settle(site, spares=2)
+    holder = site.members[node_rank]
+    lost, replicated = sender_to(site, holder), site.committed["peer"]
+    LINK_FAULTS[fault](site.impair, holder)
+    site.sleep(seconds)
+    site.lose(lost)
+    assert site.wait_for_resume(within=300).step >= replicated
+    site.wait_for_commit("memory")
+    site.impair.end()
+
+
+for nodes, redundancy in ((2, "auto"), (3, "auto"), (2, "parity")):
+    for fault in LINK_FAULTS:
+        for seconds, node_rank in ((1, 0), (9, 1), (17, 0)):
+            scenario(
+                name=f"loss_{seconds}_s_after_{fault}_among_{nodes}_with_{redundancy}",
+                nodes=[nodes],
+                nnodes=(nodes, nodes),
+                settings=UNATTENDED | {"redundancy": redundancy},
+                full=(nodes, fault, seconds) != (3, "partition", 9),
+                shard_gb=1,
+            )(partial(stranded_replicas, fault=fault, seconds=seconds, node_rank=node_rank))
 
 
 @scenario(**TYPICAL, settings={"durable_every": "1h"}, full=True)
