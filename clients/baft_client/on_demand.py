@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable
+from math import inf
 from typing import NamedTuple
 
 from baft_client.connection.io_thread import IoThread, LinkState
@@ -34,6 +35,8 @@ MIN_REQUEST_STEPS = 3
 """A request expires after `exit_wait` and at least this many step boundaries."""
 COMMIT_WAIT = 3.0
 """Seconds that a rank waits for a requested snapshot to be committed or aborted before it takes another."""
+RUNNING_STEP_SLACK = 0.5
+"""After a rank's death, a step that takes this many seconds more than twice the previous one counts as blocked."""
 FINAL_COMMIT_WAIT = 10.0
 """Seconds after SIGTERM until which a device rank waits for a digest, since another snapshot would delay the save."""
 COPY_TIMEOUT = 600.0
@@ -82,6 +85,9 @@ class OnDemandSaver:
         self._defers_wait = False
         """Whether to wait for the last snapshot at the next staging barrier, instead of at this step boundary."""
         self._decision = (-1, False)
+        self._last_boundary = (-1, -inf)
+        """The step of the latest boundary, and its time."""
+        self._step_seconds = inf
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
 
     def disable(self, why: str) -> None:
@@ -195,6 +201,10 @@ class OnDemandSaver:
         Returns:
             Whether the step was requested.
         """
+        if step > self._last_boundary[0]:
+            now = self._clock()
+            self._step_seconds = now - self._last_boundary[1]
+            self._last_boundary = (step, now)
         if self._is_idle and not self._decision[1]:
             return False
         lost = self._follows_rank_loss(step)
@@ -272,10 +282,17 @@ class OnDemandSaver:
         """Wait up to `timeout` seconds until the daemon has secured the step that SIGTERM requested, or given up."""
         began = self._clock()
         # After a rank's death the daemon replies at once, but an update that is already running can still finish.
-        while self.lost_at >= 0 and self._is_waiting_for_step() and self._clock() - began < min(timeout, COMMIT_WAIT):
+        while self.lost_at >= 0 and self._is_waiting_for_step():
+            if self._clock() - began >= min(timeout, self._wait_after_loss()):
+                break
             self._state.wait_for_change(POLL_INTERVAL)
         self._secure(began + timeout - self._clock())
         self._sigterm_request = None
+
+    def _wait_after_loss(self) -> float:
+        """Return how long the restart may wait for this rank, which is probably blocked in a collective."""
+        is_saving = self._step > self.lost_at or self._snapshots.snapshot is not None
+        return COMMIT_WAIT if is_saving else min(COMMIT_WAIT, 2 * self._step_seconds + RUNNING_STEP_SLACK)
 
     def secure_later_step(self) -> None:
         """Secure a step that was sealed after SIGTERM, because the program's own handler let training continue."""

@@ -303,6 +303,25 @@ def test_a_rank_that_is_behind_a_dead_one_saves_its_next_step(start: Start, daem
     assert [seal.step for seal in daemon.wait_for(Seal)] == [4]
 
 
+@pytest.mark.parametrize(("step_seconds", "expected"), [(0.1, 0.7), (1.0, 2.5), (60.0, 3.0)])
+def test_a_rank_that_a_dead_one_blocks_waits_for_about_two_steps(start, daemon, monkeypatch, step_seconds, expected):
+    trainer, now = start(), [0.0]
+    saver = trainer.session._on_demand
+    monkeypatch.setattr(saver, "_clock", lambda: now[0])
+    for _ in range(2):
+        now[0] += step_seconds
+        step(trainer)
+    trainer.fence()
+    daemon.push(RankLost(token=TOKEN, rank=1))
+    soon(lambda: saver.lost_at == 5, "the notice has arrived")
+    monkeypatch.setattr(saver._state, "wait_for_change", lambda seconds: now.__setitem__(0, now[0] + seconds))
+    monkeypatch.setattr(saver, "_secure", lambda timeout: None)
+    signaled_at = now[0]
+    trainer.session.tell()
+    trainer.session.wait_safe(30.0)
+    assert now[0] - signaled_at == pytest.approx(expected, abs=0.06)
+
+
 def run(budget: StandbyBudget, steps: int, step_time: float, cost: float, *, fixed_interval: bool = False) -> int:
     """Return how many of the steps are staged."""
     staged = 0
