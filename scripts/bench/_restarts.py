@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from _blocks import snapshot_interval
 from _goodput_analysis import Attempt, Event, Failure
 from _goodput_run import JOB_NAME, STARTUP_TIMEOUT, STEP_TIMEOUT, node_services, read_events
 from _ports import free_port
@@ -79,7 +80,7 @@ class Node:
     """The launch command on one node, and the daemon or agent that it needs."""
 
     def __init__(self, command: list[str], environ: dict[str, str], service: Service | None, log: Path) -> None:
-        self._command, self._environ, self._service, self._log = command, environ, service, log
+        self._command, self._environ, self.service, self._log = command, environ, service, log
         self.launch()
 
     def launch(self) -> None:
@@ -91,7 +92,7 @@ class Node:
 
     def processes(self) -> list[Process]:
         """Return the daemon, the command and their descendants, parents first."""
-        roots = [self._service.pid] if self._service is not None else []
+        roots = [self.service.pid] if self.service is not None else []
         roots += [self.process.pid] if self.process.poll() is None else []
         return [*filter(None, map(find_process, roots)), *descendants(roots)]
 
@@ -190,6 +191,11 @@ class RestartingJob:
             Attempt(launched, exited, self._events(index), self._restarted.get(index), self._drained.get(index))
             for index, (launched, exited) in enumerate(zip(self._launched, exits, strict=True))
         ]
+
+    def interval(self) -> int:
+        """Return the steps between checkpoints, which the daemon may have chosen."""
+        service = self._nodes[0][0].service
+        return self._setup.interval or (snapshot_interval(service) if service is not None else 1)
 
     def provide_spare(self) -> None:
         """Start a spare if the job needs one, and wait until it has joined."""

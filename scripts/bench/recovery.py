@@ -45,8 +45,6 @@ RESTART_MARGIN = 5.0
 """Seconds within which the other node should restart after a rank's death, or after a lost node's lease has ended."""
 RUN_UP = 2
 """Steps before a failure, at least, which put background saves in flight again after the wait."""
-AUTO_INTERVAL = 4
-"""The steps over which failures are spread if baftd chooses the interval."""
 
 
 @dataclass
@@ -189,7 +187,10 @@ class Comparison:
                     if busy := [other for other, job in jobs.items() if not job.wait_until_idle()]:
                         self.report.note(f"{self.launch}: {', '.join(busy)} still used the CPU when {name} failed")
                     step = runs[name][-1].finished_step
-                    jobs[name].schedule(failure.after(step, arm.setup.interval or AUTO_INTERVAL, RUN_UP))
+                    interval = jobs[name].interval()
+                    # An attempt without a commit would count toward a crash loop, which makes restarts late and cold.
+                    until_commit = 0 if arm.setup.interval else interval - step % interval
+                    jobs[name].schedule(failure.after(step, interval, until_commit + RUN_UP))
                     runs[name] = jobs[name].run()
                     recovery = Recovery.measure(failure.kind, *runs[name][-2:])
                     phases = ", ".join(f"{phase} {seconds:.2f}" for phase, seconds in recovery.phases.items())
