@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import groupby
 from pathlib import Path
 
-from baftd.telemetry._sentences import format_line
-from baftd.telemetry._trainer_events import SECTIONS
+from baftd.telemetry.sentences import format_line
+from baftd.telemetry.trainer_events import SECTIONS
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "warnings.md"
 
@@ -14,7 +14,7 @@ _EXAMPLE = {"job": "gpt", "rank": 0, "note": "with data sinking, a snapshot is t
 _INTRODUCTION = f"""\
 # Warnings
 
-<!-- Generated from baftd/telemetry/_trainer_events.py by `python -m scripts.warnings_page`. -->
+<!-- Generated from baftd/telemetry/trainer_events.py by `python -m scripts.warnings_page`. -->
 
 A warning in a trainer's log has its name in square brackets. Search this page for that name.
 

@@ -13,8 +13,8 @@ import pytest
 from scripts.harness.daemon import RunDirs
 
 NOT_FOR_TRAINERS = (
-    "baftd.capacity", "baftd.checkpoint.commit", "baftd.checkpoint.node", "baftd.checkpoint.redundancy", "baftd.cli",
-    "baftd.convert", "baftd.coordination", "baftd.daemon", "baftd.inspection", "baftd.launch", "baftd.peers",
+    "baftd.tools.plan", "baftd.checkpoint.commit", "baftd.checkpoint.node", "baftd.checkpoint.redundancy", "baftd.cli",
+    "baftd.convert", "baftd.coordination", "baftd.daemon", "baftd.inspection", "baftd.run", "baftd.peers",
     "baftd.storage", "baftd.wire.link", "baftd.wire.messages.nodes", "baftd.wire.node_codec",
     "baft_mindspore.integrations", "baft_torch.integrations", "baft_torch._restore.reshard", "redis", "rich",
 )  # fmt: skip

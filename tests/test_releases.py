@@ -10,8 +10,8 @@ from types import ModuleType
 import pytest
 
 from baft_client.adapter.release_checks import report_if_untested
-from baftd._releases import SUPPORTED, check_not_too_old, explain_missing_names
 from baftd.errors import UsageError
+from baftd.releases import SUPPORTED, check_not_too_old, explain_missing_names
 from tests.support.framework_jobs import framework_path
 
 

@@ -8,7 +8,7 @@ Example:
             ckpt.step(state)
 """
 
-from baftd._releases import explain_missing_names
+from baftd.releases import explain_missing_names
 
 with explain_missing_names("jax"):
     from baft_jax._checkpointer import Checkpointer, attach

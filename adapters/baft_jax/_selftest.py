@@ -1,4 +1,4 @@
-"""The JAX trainer of `baftd selftest`. See `baftd.selftest.trainer`."""
+"""The JAX trainer of `baftd selftest`. See `baftd.tools.selftest.trainer`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ import numpy as np
 
 from baft_jax import attach
 from baftd.errors import UsageError
-from baftd.selftest.protocol import JOB, Platform, Task
-from baftd.selftest.reference import COUNTER, LAYERS, Array, Reference, momentum_name, weight_name
-from baftd.selftest.trainer import Monitor, Workload, main
+from baftd.tools.selftest.protocol import JOB, Platform, Task
+from baftd.tools.selftest.reference import COUNTER, LAYERS, Array, Reference, momentum_name, weight_name
+from baftd.tools.selftest.trainer import Monitor, Workload, main
 
 
 @partial(jax.jit, donate_argnums=0)
 def _update(state: dict[str, Any], inputs: Any) -> dict[str, Any]:
-    """Take the step that `baftd.selftest.reference` describes, in the memory of `state` where JAX allows it."""
+    """Take the step that `baftd.tools.selftest.reference` describes, in the memory of `state` where JAX allows it."""
     new = {COUNTER: state[COUNTER] + 1}
     for layer in range(LAYERS):
         momentum = new[momentum_name(layer)] = state[momentum_name(layer)] + inputs
@@ -29,7 +29,7 @@ def _update(state: dict[str, Any], inputs: Any) -> dict[str, Any]:
 
 
 class JaxBackend:
-    """Implements `baftd.selftest.trainer.Backend`."""
+    """Implements `baftd.tools.selftest.trainer.Backend`."""
 
     def __init__(self, task: Task, reference: Reference) -> None:
         try:

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from baft_mindspore._launch.native import install_if_enabled as _install_launch_callback
 from baftd.errors import UsageError
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 
 if TYPE_CHECKING:
     from baft_mindspore._attach import attach

@@ -38,9 +38,9 @@ from baft_mindspore._state.hyperparameters import parse_keep
 from baft_mindspore._state.iterator_seeds import choose_data_seed
 from baft_mindspore._train_calls import ScriptState, TrainCalls
 from baft_mindspore._util.framework import OPTIMIZERS, is_warmed_up
-from baftd.display import join_limited
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
+from baftd.text.display import join_limited
 
 if TYPE_CHECKING:
     from baftd.settings import Settings

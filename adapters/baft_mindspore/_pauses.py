@@ -7,7 +7,7 @@ from mindspore.dataset.engine.iterators import Iterator
 from mindspore.train.callback import _checkpoint
 
 from baft_client.process._pauses import pause_calls
-from baft_client.process._progress import count_batches
+from baft_client.process._work_between_steps import count_batches
 
 
 def install_pauses() -> None:

@@ -1,4 +1,4 @@
-"""The MindSpore trainer of `baftd selftest`. See `baftd.selftest.trainer`.
+"""The MindSpore trainer of `baftd selftest`. See `baftd.tools.selftest.trainer`.
 
 PYNATIVE mode uses `attach()` in a custom loop, and GRAPH mode uses `BaftCallback` in `Model.train`.
 """
@@ -21,11 +21,11 @@ from baft_mindspore import BaftCallback, attach
 from baft_mindspore._selftest_trial import run_trial
 from baft_mindspore._util.framework import wait_for_device
 from baftd.errors import UsageError
-from baftd.selftest.decision import MIN_CORES_FOR_CALLBACKS
-from baftd.selftest.protocol import JOB, Platform, Task, Trial
-from baftd.selftest.reference import COUNTER, WIDTH, Array, Reference, momentum_name, weight_name
-from baftd.selftest.trainer import WINDOWS_PER_STEP, Monitor, Workload, main
 from baftd.settings import load_settings
+from baftd.tools.selftest.decision import MIN_CORES_FOR_CALLBACKS
+from baftd.tools.selftest.protocol import JOB, Platform, Task, Trial
+from baftd.tools.selftest.reference import COUNTER, WIDTH, Array, Reference, momentum_name, weight_name
+from baftd.tools.selftest.trainer import WINDOWS_PER_STEP, Monitor, Workload, main
 
 _TARGETS = {"npu": "Ascend", "cuda": "GPU", "cpu": "CPU"}
 _DEVICE_HINTS = {
@@ -38,7 +38,7 @@ _SMALL_KERNELS = 256
 
 
 class Network(nn.Cell):  # type: ignore[misc]
-    """The model that `baftd.selftest.reference` describes."""
+    """The model that `baftd.tools.selftest.reference` describes."""
 
     def __init__(self, reference: Reference) -> None:
         super().__init__()
@@ -129,7 +129,7 @@ class MonitorCallback(Callback):  # type: ignore[misc]
 
 
 class MindSporeBackend:
-    """Implements `baftd.selftest.trainer.Backend`."""
+    """Implements `baftd.tools.selftest.trainer.Backend`."""
 
     def __init__(self, task: Task, reference: Reference) -> None:
         kind = _select_device(task.device)

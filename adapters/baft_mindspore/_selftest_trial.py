@@ -1,4 +1,4 @@
-"""Time compiled steps with and without a snapshot, for the comparison in `baftd.selftest.comparison`."""
+"""Time compiled steps with and without a snapshot, for the comparison in `baftd.tools.selftest.comparison`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from mindspore.train import Callback
 from baft_mindspore._callback import BaftCallback
 from baft_mindspore._launch.native import refusal
 from baft_mindspore._util.framework import wait_for_device
-from baftd._advice import LAUNCH_CALLBACK_ADVICE
-from baftd.selftest.protocol import JOB, Task, Trial
 from baftd.settings import load_settings
+from baftd.text.advice import LAUNCH_CALLBACK_ADVICE
+from baftd.tools.selftest.protocol import JOB, Task, Trial
 
 __all__ = ["run_trial"]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from importlib import metadata
 
-from baftd._advice import format_install_command
-from baftd._releases import SUPPORTED, release_numbers
 from baftd.errors import UsageError
+from baftd.releases import SUPPORTED, release_numbers
+from baftd.text.advice import format_install_command
 
 __all__ = ["MIN_VERSION", "check_mindformers", "check_versions", "installed_version"]
 

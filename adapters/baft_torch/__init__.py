@@ -21,11 +21,11 @@ from baft_torch._layout.layout import Declared, JobLayout, LayoutSource
 from baft_torch._observe.backward_updates import in_backward_optimizers
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.models import ModelLike, ModelTree
-from baft_torch._state.state import TrainingState
 from baft_torch._state.torchrec_optimizers import KeyedOptimizers
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unwrap import refuse_framework_wrappers, unwrap_optimizers
 from baftd.checkpoint.sharding.mesh import ParallelDescription
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 
 if TYPE_CHECKING:
     from baftd.settings import Settings

@@ -25,7 +25,7 @@ from baft_client.adapter.release_checks import check_features, check_objects, re
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason
 from baft_client.policy import Finding
-from baft_client.process._progress import count_batches
+from baft_client.process._work_between_steps import count_batches
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.batches import check_epochs
@@ -67,7 +67,7 @@ from baft_torch._state.held_generators import find_held_generators
 from baft_torch._state.megatron_rng import tracked_generators
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
 from baft_torch._state.schedulers import saved_schedulers
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unsaved import TorchObjects, host_rates
 from baft_torch._state.unwrap import OptimizerSet
 from baft_torch._state.watch import PLAIN_READS
@@ -75,7 +75,7 @@ from baft_torch._state.weight_samples import WeightSampler, WeightSamples
 from baft_torch._util.patching import MethodHooks
 from baft_torch._util.resume_step import ResumeStep
 from baftd.errors import Degraded, UsageError
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.telemetry import get_logger
 
 __all__ = ["Checkpointer"]

@@ -1,4 +1,4 @@
-"""The PyTorch trainer of `baftd selftest`. See `baftd.selftest.trainer`."""
+"""The PyTorch trainer of `baftd selftest`. See `baftd.tools.selftest.trainer`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from torch import nn
 
 from baft_torch import attach
 from baftd.errors import UsageError
-from baftd.selftest.protocol import JOB, Platform, Task
-from baftd.selftest.reference import COUNTER, LAYERS, WIDTH, Array, Reference, momentum_name, weight_name
-from baftd.selftest.trainer import WINDOWS_PER_STEP, Monitor, Workload, main
+from baftd.tools.selftest.protocol import JOB, Platform, Task
+from baftd.tools.selftest.reference import COUNTER, LAYERS, WIDTH, Array, Reference, momentum_name, weight_name
+from baftd.tools.selftest.trainer import WINDOWS_PER_STEP, Monitor, Workload, main
 
 BACKENDS = {"cpu": "gloo", "cuda": "nccl", "npu": "hccl"}
 """The communication library of each device type."""
@@ -28,7 +28,7 @@ _DEVICE_HINTS = {
 
 
 class Model(nn.Module):
-    """The model that `baftd.selftest.reference` describes."""
+    """The model that `baftd.tools.selftest.reference` describes."""
 
     counter: torch.Tensor
 
@@ -43,7 +43,7 @@ class Model(nn.Module):
 
 
 class TorchBackend:
-    """Implements `baftd.selftest.trainer.Backend`."""
+    """Implements `baftd.tools.selftest.trainer.Backend`."""
 
     def __init__(self, task: Task, reference: Reference) -> None:
         kind = _select_device(task.device)

@@ -1,4 +1,4 @@
-"""One rank of `baftd selftest --ranks`. See `baftd.selftest.ranks`.
+"""One rank of `baftd selftest --ranks`. See `baftd.tools.selftest.ranks`.
 
 Every rank has a state of its own. Ranks 2k and 2k + 1 are the stages of a pipeline, and all-reduces span all ranks.
 The watchdogs of NCCL and HCCL keep the user's settings, so that a rescue has as much time as in the user's job.
@@ -20,10 +20,10 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from baft_torch import attach
 from baft_torch._dist import flight_recorder
 from baft_torch._selftest import BACKENDS, Model, TorchBackend
-from baftd.selftest.protocol import JOB, Collectives, RecorderState, Task
-from baftd.selftest.reference import Reference
-from baftd.selftest.trainer import WARMUP_SNAPSHOTS, Monitor, Workload, compute_seconds, main
 from baftd.supervision.rank_state import DeviceQueue
+from baftd.tools.selftest.protocol import JOB, Collectives, RecorderState, Task
+from baftd.tools.selftest.reference import Reference
+from baftd.tools.selftest.trainer import WARMUP_SNAPSHOTS, Monitor, Workload, compute_seconds, main
 
 _MICRO_BATCHES = 2
 """With two, each stage of a 1F1B schedule waits for as long as one forward pass of the other."""
@@ -48,7 +48,7 @@ class Stage(Model):
 
 
 class RankBackend(TorchBackend):
-    """Implements `baftd.selftest.trainer.RankBackend`."""
+    """Implements `baftd.tools.selftest.trainer.RankBackend`."""
 
     def __init__(self, task: Task, reference: Reference) -> None:
         super().__init__(task, reference)

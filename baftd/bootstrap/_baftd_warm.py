@@ -1,4 +1,4 @@
-"""What a Python process does at startup under `baftd run`. See `baftd.launch.warm`.
+"""What a Python process does at startup under `baftd run`. See `baftd.run.warm`.
 
 It asks `baftd run`, and then either starts cold and leaves a template, or stands in for a fork of one. Like
 `_baftd_hooks`, this module runs in the command's interpreter. It is on the path of every restart, so it imports little.

@@ -17,8 +17,8 @@ import threading
 from collections.abc import Sequence
 
 from baftd import __version__
-from baftd.cli.common._interrupt import exit_if_terminated, report_interrupt, unwind_on_termination
 from baftd.cli.common.help import Parser, mark_advanced
+from baftd.cli.common.interrupt import exit_if_terminated, report_interrupt, unwind_on_termination
 from baftd.cli.common.options import print_error
 from baftd.errors import BaftError, UsageError
 
@@ -71,8 +71,8 @@ _GROUPS = {
 VERBS = {name: summary for group in _GROUPS.values() for name, summary in group.items()}
 """Subcommands and their summaries. Each has a module in `baftd.cli.commands`."""
 
-_MODULES = {"list": "list_", "import": "import_", "init": "_init", "cancel": "_cancel", "restart": "_restart"}
-"""Module names of subcommands that are private, or collide with a Python keyword or builtin."""
+_MODULES = {"list": "list_", "import": "import_"}
+"""Module names of subcommands that collide with a Python keyword or builtin."""
 
 _OWN_SIGNALS = frozenset({"start", "run", "check", "selftest"})
 """Subcommands that handle SIGTERM and SIGHUP themselves."""

@@ -20,8 +20,8 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorPlacement, root_digest
-from baftd.convert._open_files import MAX_OPEN, OpenFiles
 from baftd.convert.consolidate import Consolidator
+from baftd.convert.open_files import MAX_OPEN, OpenFiles
 from baftd.errors import Degraded, FormatError, TryAgain, UsageError, VerificationFailed
 from baftd.storage.base.interface import ShardReader, Tier
 from baftd.storage.base.os_errors import translating_os_errors

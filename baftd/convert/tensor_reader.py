@@ -63,7 +63,7 @@ class TensorReader:
         # Only gathering needs numpy.
         import numpy as np
 
-        from baftd.convert._strided import StoredBox
+        from baftd.convert.strided import StoredBox
 
         size = tensor.itemsize
         element = np.dtype(f"u{size}") if size in (1, 2, 4, 8) else np.dtype(f"V{size}")

@@ -14,16 +14,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from baftd.convert._rounding import TORCH_NAMES, lossy_note, round_tensors
 from baftd.convert.consolidate import ConsolidatedTensor
 from baftd.convert.rank_files import PlannedFile, write_files
+from baftd.convert.rounding import TORCH_NAMES, lossy_note, round_tensors
 from baftd.convert.shard_files import Progress, ShardLocation, open_export
 from baftd.convert.to_safetensors import FILE_LIMIT, ExportResult, write_safetensors, write_sharded
 from baftd.convert.torch_state import MODEL_PREFIX, TorchState
-from baftd.display import join_limited
 from baftd.errors import FormatError, UsageError
 from baftd.formats.pretrained import AUX_KEY, PretrainedModel, decode_models
-from baftd.text import parse_json
+from baftd.text.display import join_limited
+from baftd.text.parsing import parse_json
 
 __all__ = ["export_huggingface"]
 

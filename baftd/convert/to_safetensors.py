@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from baftd.convert._extra_values import value_tensors
-from baftd.convert._rounding import RoundedTensor, lossy_note, round_tensors
 from baftd.convert.consolidate import ConsolidatedTensor
+from baftd.convert.extra_values import value_tensors
+from baftd.convert.rounding import RoundedTensor, lossy_note, round_tensors
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.tensor_reader import TensorReader
 from baftd.convert.torch_state import TorchState
-from baftd.formats._lossy import lossy_metadata
+from baftd.formats.lossy import lossy_metadata
 from baftd.storage.io.file_ops import FileOps
 
 __all__ = ["FILE_LIMIT", "ExportResult", "export_shards", "group_by_size", "write_safetensors", "write_sharded"]

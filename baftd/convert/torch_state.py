@@ -8,18 +8,18 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-from baftd.checkpoint.health._equality import is_optimizer_state
+from baftd.checkpoint.health.equality import is_optimizer_state
 from baftd.checkpoint.planning.tensor_index import element_size
 from baftd.checkpoint.serialization.shard import digest
 from baftd.checkpoint.serialization.state_tree import encode
-from baftd.convert._extra_values import value_tensors
 from baftd.convert.consolidate import ConsolidatedTensor, Consolidator, as_local_tensor
+from baftd.convert.extra_values import value_tensors
 from baftd.convert.shard_files import ExportContext
-from baftd.display import join_limited
 from baftd.errors import FormatError, LayoutError, UsageError
 from baftd.formats.dcp_state import StoredStateDict, find_model_key, flat_key, is_stored_state_dict
 from baftd.formats.tensor_subclasses import decode_subclasses, inner_names
-from baftd.text import parse_json
+from baftd.text.display import join_limited
+from baftd.text.parsing import parse_json
 
 __all__ = ["AUX_KIND", "EXTRA_PREFIX", "MODEL_PREFIX", "TorchState"]
 

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, cast
 
 from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, WriteManifest
 from baftd.checkpoint.commit.machine import JobCoordinator
-from baftd.checkpoint.model._node_view import NodeView
-from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import FencingToken, check_job_name, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.node_view import NodeView
+from baftd.checkpoint.model.participants import Participants
 from baftd.checkpoint.model.records import Effects, Record, needs_fsync
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView

@@ -17,12 +17,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined
-from baftd.checkpoint.model._node_view import NodeView
-from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.node_view import NodeView
+from baftd.checkpoint.model.participants import Participants
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan

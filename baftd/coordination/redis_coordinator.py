@@ -30,20 +30,18 @@ from baftd.checkpoint.commit.events import (
     WriteManifest,
     plan_digest,
 )
-from baftd.checkpoint.model._node_view import NodeView
-from baftd.checkpoint.model._participants import Participants
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint, is_job_name
 from baftd.checkpoint.model.membership import NodeInfo, describe_settings_mismatch
 from baftd.checkpoint.model.metadata import RunningCopies, ShardInventory
+from baftd.checkpoint.model.node_view import NodeView
+from baftd.checkpoint.model.participants import Participants
 from baftd.checkpoint.model.records import Record, checkpoint_from_record
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, Verdict
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
-from baftd.coordination._lease_keeper import LeaseKeeper
-from baftd.coordination._redis_rosters import RedisRosters
 from baftd.coordination.calls import (
     Finish,
     ManifestWritten,
@@ -56,6 +54,7 @@ from baftd.coordination.calls import (
 )
 from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.interface import Health, Listener
+from baftd.coordination.lease_keeper import LeaseKeeper
 from baftd.coordination.owner import Owner
 from baftd.coordination.redis_errors import ServerUnusable
 from baftd.coordination.redis_events import EventReader
@@ -63,6 +62,7 @@ from baftd.coordination.redis_failover import FailoverMonitor
 from baftd.coordination.redis_jobs import CommandReply, RedisJobs
 from baftd.coordination.redis_link import TIMEOUT, Address, RedisLink, parsing_reply
 from baftd.coordination.redis_nodes import HeartbeatReply, NodeRegistry
+from baftd.coordination.redis_rosters import RedisRosters
 from baftd.errors import BaftError, Fenced, TryAgain, Unreachable, UsageError
 from baftd.telemetry import get_logger
 

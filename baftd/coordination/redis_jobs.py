@@ -13,9 +13,9 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.view import JobView
 from baftd.coordination import redis_wire as wire
-from baftd.coordination._script_clock import ScriptClock
 from baftd.coordination.redis_link import Arguments, RedisLink, Script, parsing_reply
 from baftd.coordination.redis_wire import CachedJob
+from baftd.coordination.script_clock import ScriptClock
 from baftd.errors import ProtocolError, Unreachable
 
 __all__ = ["CommandReply", "RedisJobs"]

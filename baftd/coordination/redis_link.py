@@ -25,11 +25,11 @@ from baftd.coordination.interface import Health, OutageKind
 from baftd.coordination.redis_errors import REPLICA, ServerUnusable, classify_error, classify_refusal, refusal
 from baftd.coordination.redis_sentinel import SentinelClient
 from baftd.errors import BaftError, FormatError, Unreachable, UsageError
-from baftd.input_files import read_limited
 from baftd.limits import CREDENTIALS_FILE
 from baftd.settings.addresses import join_address
 from baftd.settings.redis_url import parse_sentinel_url, redact_redis_url, redis_endpoints
-from baftd.text import decode_text
+from baftd.system.input_files import read_limited
+from baftd.text.parsing import decode_text
 
 __all__ = ["MAX_BACKOFF", "Address", "RedisLink", "Script", "info_fields", "parsing_reply"]
 

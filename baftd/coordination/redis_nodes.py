@@ -11,11 +11,11 @@ from typing import Any
 
 import msgpack
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.coordination._node_cache import NodeCache
-from baftd.coordination._script_clock import ScriptClock
+from baftd.checkpoint.model.node_view import NodeView
+from baftd.coordination.node_cache import NodeCache
 from baftd.coordination.redis_link import MAX_BACKOFF, RedisLink, Script, Text, parsing_reply
+from baftd.coordination.script_clock import ScriptClock
 from baftd.errors import FormatError, TryAgain
 from baftd.telemetry import get_logger
 

@@ -1,5 +1,5 @@
 /* The daemon's chunk digest, on the copy engine's instruction sets.
- * See storage/base/hasher.py and memory/_memory_file.py for the contracts. */
+ * See storage/base/hasher.py and memory/memory_file.py for the contracts. */
 #include "_abi.h"
 
 #include <errno.h>

@@ -15,7 +15,7 @@ from typing import Any, Literal, TypeAlias, TypeVar, cast
 from msgspec import structs
 
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.daemon.handlers._keepalive import Keepalive
+from baftd.daemon.handlers.keepalive import Keepalive
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, ProtocolError, TryAgain

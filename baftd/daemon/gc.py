@@ -10,14 +10,14 @@ from functools import partial
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._optional_slots import take_optional_slots
+from baftd.daemon.recovery.optional_slots import take_optional_slots
 from baftd.daemon.recovery.reclaim import MemoryReclaimer
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
 from baftd.memory.arena import JobLiveness, SweptJob, sweep
-from baftd.storage.base._temporary_pins import describe_temporary_pins
 from baftd.storage.base.tags import PIN
+from baftd.storage.base.temporary_pins import describe_temporary_pins
 from baftd.wire.messages import GcReply, GcRequest
 
 __all__ = ["GarbageCollector"]

@@ -13,13 +13,11 @@ from typing import Literal, TypeVar
 
 from baftd.daemon.dispatch import ClientRoute, InShutdown, NodeRoute, Result, resolve
 from baftd.daemon.gc import GarbageCollector
-from baftd.daemon.handlers._durable_check import check_durable
-from baftd.daemon.handlers._keepalive import answer_idle_request
-from baftd.daemon.handlers._operator import OperatorHandler
-from baftd.daemon.handlers._roster import RosterHandler
+from baftd.daemon.handlers.durable_check import check_durable
+from baftd.daemon.handlers.keepalive import answer_idle_request
+from baftd.daemon.handlers.operator import OperatorHandler
 from baftd.daemon.handlers.peer import PeerHandler
 from baftd.daemon.handlers.provision import reserve_buffers
-from baftd.daemon.handlers.supervisor import SupervisorHandler
 from baftd.daemon.handlers.trainer import TrainerHandler
 from baftd.daemon.host.checks import HostChecks
 from baftd.daemon.interim.coordinator import ClusterCoordinator
@@ -28,22 +26,20 @@ from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime._fanout import answer_idle_query, answer_shard_count, spread_end
-from baftd.daemon.runtime._gatherer import Gatherer
+from baftd.daemon.runs.roster import RosterHandler
+from baftd.daemon.runs.supervisor import SupervisorHandler
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import answer_idle_query, answer_shard_count, spread_end
+from baftd.daemon.runtime.gatherer import Gatherer
 from baftd.daemon.runtime.stores import delete_in_stores, tag_in_stores
 from baftd.daemon.status.queries import QueryHandler
 from baftd.wire import messages as m
 from baftd.wire.messages import Message, Reply
-from baftd.wire.messages._chunk_lease import LeaseChunks
-from baftd.wire.messages._durable_check import CheckDurable
-from baftd.wire.messages._idle import IdleRequest
-from baftd.wire.messages._incidents import IncidentSync
-from baftd.wire.messages._operating import RunsRequest
-from baftd.wire.messages._roster import RosterRequest, RosterSync
-from baftd.wire.messages._shard_list import ListShards
-from baftd.wire.messages._stop import StopNotice
+from baftd.wire.messages.chunk_lease import LeaseChunks
+from baftd.wire.messages.durable_check import CheckDurable
+from baftd.wire.messages.idle import IdleRequest
+from baftd.wire.messages.incidents import IncidentSync
 from baftd.wire.messages.nodes import (
     NodeReply,
     delegates,
@@ -60,7 +56,11 @@ from baftd.wire.messages.nodes import (
     transfer,
 )
 from baftd.wire.messages.nodes.base import NodeMessage
+from baftd.wire.messages.operating import RunsRequest
 from baftd.wire.messages.operator import RestoreQuery
+from baftd.wire.messages.roster import RosterRequest, RosterSync
+from baftd.wire.messages.shard_list import ListShards
+from baftd.wire.messages.stop import StopNotice
 from baftd.wire.messages.supervision import AttemptEnded, FailuresRequest, HeadRequest, RestartNotice, TerminationAhead
 from baftd.wire.server import Peer
 

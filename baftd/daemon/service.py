@@ -24,20 +24,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from baftd import __version__
-from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.daemon.dispatch import ClientDispatcher, NodeDispatcher
-from baftd.daemon.durable._shutdown import last_steps, save_jobs, until_all_stalled
 from baftd.daemon.durable.crash_flush import CrashFlusher
+from baftd.daemon.durable.shutdown import last_steps, save_jobs, until_all_stalled
 from baftd.daemon.gc import GarbageCollector
-from baftd.daemon.handlers._keepalive import Keepalive
-from baftd.daemon.handlers._local_runs import LocalRuns
-from baftd.daemon.handlers._operator import OperatorHandler
-from baftd.daemon.handlers._roster import RosterHandler
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
+from baftd.daemon.handlers.keepalive import Keepalive
+from baftd.daemon.handlers.operator import OperatorHandler
 from baftd.daemon.handlers.peer import PeerHandler
-from baftd.daemon.handlers.supervisor import SupervisorHandler
 from baftd.daemon.handlers.termination import NOTICE_GRACE
 from baftd.daemon.handlers.trainer import TrainerHandler
 from baftd.daemon.host.arena import ArenaRescue, check_still_mounted, record_mount
@@ -49,24 +45,27 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
-from baftd.daemon.recovery._planning import Restorer
-from baftd.daemon.recovery._spare import Spare
-from baftd.daemon.recovery._stranded import StrandedReplicas
 from baftd.daemon.recovery.leader import RendezvousLeader
 from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.recovery.reopen import open_job
+from baftd.daemon.recovery.spare import Spare
+from baftd.daemon.recovery.stranded import StrandedReplicas
 from baftd.daemon.replication.aux_replicator import AuxStateReplicator
 from baftd.daemon.replication.parity_group import ParityReplicator
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.replication.shard_server import open_bulk
 from baftd.daemon.routes import Handlers, client_routes, node_routes
-from baftd.daemon.runtime._fanout import gather_all
-from baftd.daemon.runtime._gatherer import Gatherer
+from baftd.daemon.runs.local_runs import LocalRuns
+from baftd.daemon.runs.roster import RosterHandler
+from baftd.daemon.runs.supervisor import SupervisorHandler
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.coordinator_factory import format_policy, make_coordinator
+from baftd.daemon.runtime.fanout import gather_all
 from baftd.daemon.runtime.faults import Dependency
+from baftd.daemon.runtime.gatherer import Gatherer
 from baftd.daemon.runtime.peer_links import open_links
 from baftd.daemon.runtime.priority import use_batch_scheduling
 from baftd.daemon.runtime.state_store import IDENTITY_FILE, StateStore
@@ -74,9 +73,8 @@ from baftd.daemon.runtime.systemd import SystemdNotifier
 from baftd.daemon.runtime.ticker import CoordinatorTicker
 from baftd.daemon.runtime.versions import check_cluster, check_trainers
 from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
-from baftd.daemon.slots import _peak_sampling
+from baftd.daemon.slots import peak_sampling
 from baftd.daemon.status.queries import QueryHandler
-from baftd.deadline import call_with_deadline, check_responsive, probe_write
 from baftd.errors import BaftError, Degraded, Unreachable, UsageError
 from baftd.memory import freeing
 from baftd.memory.arena import ArenaRoot
@@ -93,7 +91,9 @@ from baftd.storage.filesystem.sharing import MarkerFiles
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.io.file_ops import FileOps as StorageOps
 from baftd.storage.io.file_ops import OsFiles, with_heartbeat
-from baftd.supervision._last_steps import write_last_steps
+from baftd.supervision.last_steps import write_last_steps
+from baftd.supervision.model.roster import Roster
+from baftd.system.deadline import call_with_deadline, check_responsive, probe_write
 from baftd.telemetry import get_logger
 from baftd.wire.messages import (
     Ack,
@@ -310,7 +310,7 @@ class Service:
             loop.add_signal_handler(signal.SIGINT, lambda: self.stop(force=self._stop.is_set()))
         self._ticker.start()
         self.garbage_collector.start()
-        _peak_sampling.start(context, self.clients)
+        peak_sampling.start(context, self.clients)
         if self.context.tier is not None:
             self.crash_flusher = CrashFlusher(context, self.manager.flusher.flush)
             context.tasks.start(self.crash_flusher.watch(self.jobs.values()), "crash flusher")

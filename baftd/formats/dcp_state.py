@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from baftd.display import join_limited
 from baftd.errors import FormatError, UsageError
+from baftd.text.display import join_limited
 
 __all__ = ["KeyPath", "StoredStateDict", "find_model_key", "flat_key", "is_stored_state_dict", "store_aux_state"]
 

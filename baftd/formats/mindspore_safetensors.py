@@ -14,11 +14,11 @@ from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from baftd.errors import FormatError
-from baftd.formats._lossy import LOSSY_KEY
+from baftd.formats.lossy import LOSSY_KEY
 from baftd.formats.mindspore_checkpoint import CheckpointFile, Parameter, Reading, check_parameter
 from baftd.formats.mindspore_types import tag_of, type_of
 from baftd.limits import LARGEST, MAX_DIMENSIONS
-from baftd.text import parse_json
+from baftd.text.parsing import parse_json
 
 __all__ = ["read_header", "render_header"]
 

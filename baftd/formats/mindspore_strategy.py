@@ -26,7 +26,7 @@ from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import FormatError
 from baftd.formats.protobuf import Message, bytes_field, number_field, read_message, signed
 from baftd.limits import LARGEST, LAYOUT_FILE, MAX_DIMENSIONS
-from baftd.text import decode_lossy, decode_text, parse_json, syntax_hint, unique_keys
+from baftd.text.parsing import decode_lossy, decode_text, parse_json, syntax_hint, unique_keys
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -19,7 +19,7 @@ from statistics import median
 from typing import NamedTuple
 
 from baftd.errors import FormatError
-from baftd.text import decode_text, syntax_hint
+from baftd.text.parsing import decode_text, syntax_hint
 
 __all__ = ["TracedStep", "idle_share", "parse_step_trace"]
 

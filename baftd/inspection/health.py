@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from baftd.display import format_age, join_limited, pluralize
-from baftd.inspection._final_save import final_save_warning
-from baftd.inspection._node_loss import needs_attention, node_loss_line, survival_line
-from baftd.inspection._stragglers import holdback_lines, straggler_warning, unwatched_lines
+from baftd.inspection.final_save import final_save_warning
+from baftd.inspection.node_loss import needs_attention, node_loss_line, survival_line
+from baftd.inspection.stragglers import holdback_lines, straggler_warning, unwatched_lines
+from baftd.text.display import format_age, join_limited, pluralize
 
 if TYPE_CHECKING:
     from baftd.wire.messages import ClientStatus, HostFault, JobStatus, StatusReply
-    from baftd.wire.messages.progress import JobProgress
+    from baftd.wire.messages.job_reports import JobProgress
 
 __all__ = [
     "RUNNING_STATES",

@@ -11,13 +11,11 @@ from msgspec import structs
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.recovery.planner import RestorePlan, format_ranks
-from baftd.deadline import call_with_deadline, check_responsive
-from baftd.display import join_limited
 from baftd.errors import Degraded, NothingRestorable, TryAgain, UsageError
 from baftd.inspection.history import plan_from_tier, reconstruct_history
 from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.rows import checkpoint_row, inexact_reason, matches, pin_names
-from baftd.inspection.verify import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
+from baftd.inspection.verify_report import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
 from baftd.storage.base.interface import DurableCheckpoint, Tier
@@ -26,6 +24,8 @@ from baftd.storage.base.paths import CHECKPOINT_MANIFEST, checkpoint_of
 from baftd.storage.base.recovery import StoredJob
 from baftd.storage.factory import open_tier
 from baftd.storage.io.file_ops import FileOps, OsFiles, ReadOnlyFiles, intercept
+from baftd.system.deadline import call_with_deadline, check_responsive
+from baftd.text.display import join_limited
 from baftd.wire.messages import CheckpointRow, ListReply, VerifyReply
 
 __all__ = ["DurableReader", "TierNotFound"]

@@ -30,7 +30,7 @@ from baftd.memory.ownership import JobLocks
 from baftd.memory.processes import LockHolder, is_process_key, is_running, lock_holder
 from baftd.memory.slot_file import SlotFile
 from baftd.system import acl
-from baftd.system._threads import CALLING_THREAD, ThreadBudget
+from baftd.system.threads import CALLING_THREAD, ThreadBudget
 
 __all__ = ["ArenaRoot", "JobArena", "JobLiveness", "SlotRef", "SweptJob", "sweep"]
 

@@ -16,12 +16,12 @@ from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
-from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import preflight
-from baftd.memory._kernel import Kernel
-from baftd.memory._peaks import HOST, NUMA, PeakTracker
 from baftd.memory.arena import ArenaRoot
+from baftd.memory.kernel import Kernel
+from baftd.memory.peaks import HOST, NUMA, PeakTracker
+from baftd.text.display import format_bytes
 
 __all__ = ["MemoryBudget", "PrivateMemory"]
 

@@ -13,13 +13,13 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import freeing
-from baftd.memory._kernel import CgroupLimit, Kernel, NumaLimit
-from baftd.memory._peaks import HOST, NUMA
-from baftd.system._cgroups import read_text
+from baftd.memory.kernel import CgroupLimit, Kernel, NumaLimit
+from baftd.memory.peaks import HOST, NUMA
+from baftd.system.cgroups import read_text
 from baftd.system.mounts import MEMORY_FILE_SYSTEMS
+from baftd.text.display import format_bytes
 
 __all__ = [
     "MEMORY_FILE_SYSTEMS",

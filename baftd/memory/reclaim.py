@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from baftd.deadline import call_with_deadline
+from baftd.system.deadline import call_with_deadline
 
 __all__ = ["RUN_DIRECTORY_PREFIX", "ReclaimListener", "reclaim"]
 

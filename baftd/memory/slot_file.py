@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.shard import CHUNK, PAGE
 from baftd.errors import Degraded, FormatError, NoRoom, UsageError
-from baftd.memory._memory_file import MemoryFile
 from baftd.memory.header import (
     CHECKSUM_OFFSET,
     HEADER_BYTES,
@@ -31,9 +30,10 @@ from baftd.memory.header import (
     pack_state,
     unpack_state,
 )
+from baftd.memory.memory_file import MemoryFile
 from baftd.memory.numa import run_on_node
-from baftd.system._threads import CALLING_THREAD, ThreadBudget
 from baftd.system.procfs import leads_to
+from baftd.system.threads import CALLING_THREAD, ThreadBudget
 
 if TYPE_CHECKING:
     from collections.abc import Callable

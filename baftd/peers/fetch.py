@@ -26,13 +26,13 @@ import xxhash
 
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers import tls
-from baftd.peers._mapped import MappedHasher, map_range, resident
-from baftd.peers._streams import MIN_STREAMS, StreamBudget
-from baftd.peers._tls_stream import TlsStream
 from baftd.peers.file_range import FileRange
 from baftd.peers.frames import ABORT, HAS_ALL, REQUEST, Answer, hello
+from baftd.peers.mapped import MappedHasher, map_range, resident
 from baftd.peers.missing import MissingChunks, Run
+from baftd.peers.streams import MIN_STREAMS, StreamBudget
 from baftd.peers.timeouts import ProgressMonitor, TransferTimeouts
+from baftd.peers.tls_stream import TlsStream
 from baftd.settings.addresses import parse_address
 
 __all__ = ["ChunkSink", "Peer", "fetch"]

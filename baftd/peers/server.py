@@ -29,7 +29,6 @@ from itertools import accumulate
 
 from baftd.errors import Degraded, ProtocolError, TryAgain
 from baftd.peers import tls
-from baftd.peers._tls_stream import TlsStream
 from baftd.peers.certificate import Certificate
 from baftd.peers.file_range import FileRange, GeneratedRange
 from baftd.peers.frames import (
@@ -43,6 +42,7 @@ from baftd.peers.frames import (
     parse_hello,
 )
 from baftd.peers.timeouts import ProgressMonitor, TransferTimeouts
+from baftd.peers.tls_stream import TlsStream
 from baftd.settings.addresses import join_address, parse_address
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters

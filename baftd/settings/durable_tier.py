@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
-from baftd.deadline import call_with_deadline, probe_write, reporting_unreadable
 from baftd.errors import Degraded, UsageError
 from baftd.settings.state_dir import node_state_dir
 from baftd.settings.table import Settings
+from baftd.system.deadline import call_with_deadline, probe_write, reporting_unreadable
 from baftd.system.mounts import mount_of
 from baftd.telemetry import get_logger
 

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from baftd.errors import SettingsError
-from baftd.input_files import read_limited
 from baftd.limits import MAX_VALUE_LENGTH, SETTINGS_FILE
 from baftd.settings.isolation import isolate
 from baftd.settings.paths import check_no_variable
 from baftd.settings.table import MAX_SOCKET_PATH, SETTINGS, Settings, is_auto_tier
 from baftd.settings.trust import check_trusted
-from baftd.text import decode_text, parse_toml, shorten, syntax_hint
+from baftd.system.input_files import read_limited
+from baftd.text.parsing import decode_text, parse_toml, shorten, syntax_hint
 
 __all__ = ["FILES", "OTHER_VARIABLES", "load_settings"]
 

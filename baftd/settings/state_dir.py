@@ -7,8 +7,8 @@ import json
 import os
 from pathlib import Path
 
-from baftd.deadline import check_responsive
 from baftd.settings.table import Settings, default_state_dir
+from baftd.system.deadline import check_responsive
 
 __all__ = ["node_state_dir"]
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from baftd.settings._network import parse_network
 from baftd.settings.addresses import join_address, parse_address
+from baftd.settings.network import parse_network
 from baftd.settings.paths import parse_path
 from baftd.settings.redis_url import redact_redis_url, validate_redis_url
 from baftd.settings.units import (

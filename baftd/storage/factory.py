@@ -8,14 +8,14 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
-from baftd.deadline import check_responsive
 from baftd.settings import Settings
-from baftd.settings._explicit import is_explicit
+from baftd.settings.explicit import is_explicit
 from baftd.storage.base.interface import Tier
 from baftd.storage.filesystem.initialized import check_not_missing
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import FileOps
+from baftd.system.deadline import check_responsive
 
 __all__ = ["open_tier"]
 

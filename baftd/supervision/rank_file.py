@@ -31,9 +31,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from baftd.bootstrap._baftd_hooks import ATTEMPT_DIRECTORY_VARIABLE
-from baftd.deadline import call_with_deadline
 from baftd.errors import FormatError
 from baftd.supervision.rank_state import STOPPED_STATES, Phase, Probe, RankError, RankResult, RankState
+from baftd.system.deadline import call_with_deadline
 from baftd.system.processes import Process, fatal_signal, find_process
 
 __all__ = [

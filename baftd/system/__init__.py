@@ -1,1 +1,1 @@
-"""Thin wrappers around Linux: access control lists, mounts, /proc, process trees and system calls."""
+"""Thin wrappers around Linux and the interpreter: /proc, mounts, system calls, bounded reads and the collector."""

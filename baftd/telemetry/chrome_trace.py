@@ -15,8 +15,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypedDict
 
-from baftd.pipeline.events import OPERATIONS, WAITS, Event, EventKind
-from baftd.pipeline.operations import Operation, gap_kinds
+from baftd.scheduling.events import OPERATIONS, WAITS, Event, EventKind
+from baftd.scheduling.operations import Operation, gap_kinds
 from baftd.telemetry.spans import Span
 
 __all__ = ["NodeTrace", "Period", "TraceDocument", "TraceEvent", "chrome_trace"]

@@ -26,9 +26,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from baftd.display import format_json
-from baftd.telemetry._daemon_events import LEADS
-from baftd.telemetry._sentences import format_line
+from baftd.telemetry.daemon_events import LEADS
+from baftd.telemetry.sentences import format_line
+from baftd.text.display import format_json
 
 if TYPE_CHECKING:
     _StreamHandler = logging.StreamHandler[TextIO]

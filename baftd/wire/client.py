@@ -14,8 +14,8 @@ import zmq
 
 from baftd.errors import Unreachable
 from baftd.wire import codec
-from baftd.wire._interrupts import call_uninterrupted
 from baftd.wire.credentials import check_socket_access, check_socket_path, is_dying, is_stopped, listener_pid
+from baftd.wire.interrupts import call_uninterrupted
 from baftd.wire.messages import ErrorReply, Message, Progress, Reply, ResumeProgress
 
 __all__ = ["Connection"]

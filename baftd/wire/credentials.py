@@ -14,10 +14,10 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from baftd.deadline import call_with_deadline, reporting_unreadable
 from baftd.errors import UsageError
 from baftd.settings.table import default_run_dir
 from baftd.system import acl
+from baftd.system.deadline import call_with_deadline, reporting_unreadable
 from baftd.system.procfs import stat_fields
 
 __all__ = [

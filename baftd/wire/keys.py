@@ -25,12 +25,12 @@ import zmq.asyncio
 from zmq.auth.asyncio import AsyncioAuthenticator
 from zmq.utils import z85
 
-from baftd.deadline import HUNG_TIMEOUT, call_with_deadline, check_responsive
 from baftd.errors import UsageError
-from baftd.input_files import read_limited
 from baftd.limits import CREDENTIALS_FILE
+from baftd.system.deadline import HUNG_TIMEOUT, call_with_deadline, check_responsive
+from baftd.system.input_files import read_limited
 from baftd.telemetry import get_logger
-from baftd.text import decode_lossy, decode_text
+from baftd.text.parsing import decode_lossy, decode_text
 
 __all__ = [
     "ANY_NODE",

@@ -20,7 +20,7 @@ from baftd.checkpoint.model.membership import NodeInfo
 from baftd.errors import ProtocolError, Unreachable
 from baftd.telemetry import get_logger
 from baftd.wire import codec, node_codec
-from baftd.wire._interrupts import call_uninterrupted
+from baftd.wire.interrupts import call_uninterrupted
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 

@@ -30,8 +30,8 @@ from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters
 from baftd.telemetry.refusals import RejectionLog
 from baftd.wire import codec, node_codec
-from baftd.wire._cluster_timing import admission_seconds
-from baftd.wire._interrupts import call_uninterrupted
+from baftd.wire.cluster_timing import admission_seconds
+from baftd.wire.interrupts import call_uninterrupted
 from baftd.wire.keys import AllowList, Authenticator, NodeKeys
 from baftd.wire.link import HeartbeatConfig, Link, configure_socket, queue_message
 from baftd.wire.local_users import listener_user, peer_user

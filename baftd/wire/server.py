@@ -20,19 +20,19 @@ from weakref import WeakKeyDictionary
 
 import zmq
 
-from baftd.deadline import call_with_deadline
 from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.system import acl
+from baftd.system.deadline import call_with_deadline
 from baftd.system.procfs import file_id
 from baftd.telemetry import get_logger
 from baftd.wire import codec, messages
-from baftd.wire._duplicates import DuplicateFilter
-from baftd.wire._interrupts import call_uninterrupted
-from baftd.wire._router import AsyncRouter
 from baftd.wire.credentials import check_socket_path, parse_peer_address, prepare_run_dir
+from baftd.wire.duplicates import DuplicateFilter
+from baftd.wire.interrupts import call_uninterrupted
 from baftd.wire.lock import DaemonLock
 from baftd.wire.messages import Reply, Request
 from baftd.wire.mismatches import MismatchLog
+from baftd.wire.router import AsyncRouter
 
 __all__ = ["Incoming", "Peer", "Server", "WireCounters"]
 

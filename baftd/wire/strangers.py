@@ -14,7 +14,7 @@ import zmq
 import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
-from baftd.wire._interrupts import call_uninterrupted
+from baftd.wire.interrupts import call_uninterrupted
 
 __all__ = ["HandshakeMonitor"]
 

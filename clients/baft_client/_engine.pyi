@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, final
 
 from baft_client.engine.base import DeviceGate, EngineGate
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 
 FIELDS: dict[str, tuple[int, int]]
 STATES: dict[str, int]

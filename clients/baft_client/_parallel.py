@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
 from baftd.checkpoint.serialization.shard import CHUNK
-from baftd.system._cgroups import usable_cores
-from baftd.system._threads import ThreadBudget
+from baftd.system.cgroups import usable_cores
+from baftd.system.threads import ThreadBudget
 
 __all__ = ["map_parallel", "split_range"]
 

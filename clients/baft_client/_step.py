@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread, LinkState
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.on_demand import OnDemandSaver
 from baft_client.process import sigterm
 from baft_client.process.run_reporter import RunReporter

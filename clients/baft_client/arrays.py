@@ -47,7 +47,7 @@ from baft_client.windows.tracker import Windows
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.checkpoint.serialization.state_tree import check_size
 from baftd.errors import LayoutError, UnsupportedTensor, UsageError
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Saved

@@ -47,7 +47,7 @@ from baft_client.source import (
     freeze_identities,
 )
 from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.telemetry import get_logger
 
 __all__ = ["CaptureReason", "LoopCheckpointer", "StepUpdates", "Updates"]
@@ -602,7 +602,7 @@ class LoopCheckpointer(ABC):
         Raises:
             UsageError: The arguments do not describe a valid pipeline.
         """
-        from baftd.pipeline.schedules import build  # few scripts need the schedules
+        from baftd.scheduling.schedules import build  # few scripts need the schedules
 
         build(schedule, stages, micro, 1)
         if not 0 <= stage < stages:

@@ -14,7 +14,7 @@ from math import inf
 from typing import NamedTuple
 
 from baft_client.connection.io_thread import IoThread, LinkState
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.process.sigterm import is_terminating
 from baft_client.snapshot.controller import SnapshotController
 from baftd.errors import BaftError

@@ -23,8 +23,8 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from baftd.check._warnings import RESUME_WARNINGS, Effect
 from baftd.errors import NotResumable, NotSavable, SettingsError
+from baftd.tools.check.warnings import RESUME_WARNINGS, Effect
 
 __all__ = [
     "ACCEPTABLE",

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.pins import Pins
-from baft_client.connection.state import SAVE_TIMEOUT, SessionState
+from baft_client.connection.session_state import SAVE_TIMEOUT, SessionState
 from baft_client.snapshot.controller import FORCE_WAIT, SnapshotController
 from baft_client.snapshot.save_log import warn_while_uncommitted
 from baft_client.snapshot.skips import SkipReporter

@@ -40,7 +40,7 @@ from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread
 from baft_client.connection.pins import check_pin
 from baft_client.connection.refusal import record_obstacle
-from baft_client.connection.state import Identity, SessionState
+from baft_client.connection.session_state import Identity, SessionState
 from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
@@ -76,7 +76,7 @@ from baftd.supervision.rank_state import Phase
 from baftd.system.procfs import start_time
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Saved, ScheduleInfo
-from baftd.wire.messages._stop import StopNotice
+from baftd.wire.messages.stop import StopNotice
 
 __all__ = ["SAVE_TIMEOUT", "Session", "check_pin"]
 

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.formats import _extra_tensors
+from baftd.formats import extra_tensors
 
 if TYPE_CHECKING:
     import numpy as np
@@ -23,7 +23,7 @@ __all__ = ["Counters", "DeferredAuxState", "DeviceCounters", "Outcome", "Outcome
 
 def dtype_tag(dtype: np.dtype[Any]) -> str:
     """Return `TensorEntry.dtype` for a numeric dtype of NumPy or ml_dtypes: its safetensors tag, or else its name."""
-    return _extra_tensors.dtype_tag(dtype.name)
+    return extra_tensors.dtype_tag(dtype.name)
 
 
 @dataclass(slots=True, eq=False)

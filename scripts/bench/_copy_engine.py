@@ -16,7 +16,7 @@ from _report import Report, interleave, median, ratio, timed
 
 from baft_client.engine.base import CopyEngine, EngineState, Segment
 from baft_client.engine.factory import load_engine
-from baftd.pipeline.events import EventKind, unpack_events
+from baftd.scheduling.events import EventKind, unpack_events
 
 __all__ = ["bench_copy_engine", "shared_memory"]
 

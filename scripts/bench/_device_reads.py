@@ -32,7 +32,7 @@ def time_steps(method: str, step_seconds: float, steps: int, gaps: str = "auto")
 def find_noticed_steps(seeds: int, noise: float) -> list[float]:
     """Return for each seed the step at which the governor first reports a hidden cost, in virtual time."""
     arguments = map(str, (STEP_SECONDS, HIDDEN_COST, noise, seeds))
-    command = [sys.executable, "-m", "tests.pipeline.hidden_cost", *arguments]
+    command = [sys.executable, "-m", "tests.scheduling.hidden_cost", *arguments]
     return list(json.loads(subprocess.check_output(command, cwd=ROOT, timeout=600)))
 
 

@@ -26,7 +26,7 @@ from _service import ROOT, Service
 
 sys.path.append(str(ROOT))
 
-from baftd.system._cgroups import usable_cores
+from baftd.system.cgroups import usable_cores
 from scripts.harness.auto_parallel import environment
 
 __all__ = ["PANGU", "Measurement", "Program", "add_default", "bench_pipeline", "bytes_in_gaps", "measure"]

@@ -32,18 +32,18 @@ from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address, RedisLink
 from baftd.coordination.redis_nodes import NodeRegistry
-from baftd.daemon.recovery._inventory_request import pack_requested
+from baftd.daemon.recovery.inventory_request import pack_requested
 from baftd.errors import Unreachable
 from baftd.wire import codec, node_codec
 from baftd.wire.keys import NodeKeys, allow_shared_key, make_keys
 from baftd.wire.link import HeartbeatConfig, Link
 from baftd.wire.links import LISTEN_BACKLOG
 from baftd.wire.messages import Ack
+from baftd.wire.messages.job_reports import JobReport
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
 from baftd.wire.messages.nodes.rendezvous import RankPresence, RendezvousReply, RendezvousRequest
 from baftd.wire.messages.nodes.restore import LoadShardsReply, LoadShardsRequest
-from baftd.wire.messages.progress import JobReport
 from scripts.bench._cpu import process_cpu_seconds
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer

@@ -36,7 +36,6 @@ import redis
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from baftd.checkpoint.commit.events import CommitPolicy
-from baftd.checkpoint.model._roster import Roster, RunReport
 from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, next_incarnation
@@ -45,11 +44,12 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.node.reporter import announces_steps
 from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.coordination import redis_wire as wire
-from baftd.coordination._node_cache import NodeCache
 from baftd.coordination.calls import Propose
+from baftd.coordination.node_cache import NodeCache
 from baftd.coordination.redis_coordinator import RedisCoordinator
-from baftd.launch._roster_link import RosterLink
 from baftd.peers.certificate import make_certificate
+from baftd.run.roster_link import RosterLink
+from baftd.supervision.model.roster import Roster, RunReport
 from scripts.bench._virtual_redis import TIMEOUT, VirtualAddress, VirtualLoop
 from scripts.harness.redis_server import RedisServer, free_port
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from baftd.pipeline.events import Event, EventKind
+from baftd.scheduling.events import Event, EventKind
 
 __all__ = [
     "BLOCK",

@@ -20,7 +20,7 @@ from _service import ROOT, Service
 from _training import dlrover_segments
 
 from baftd.errors import BaftError
-from baftd.pipeline.events import Event, unpack_events
+from baftd.scheduling.events import Event, unpack_events
 from baftd.wire.client import Connection
 from baftd.wire.messages import (
     BubblesReply,

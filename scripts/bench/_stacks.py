@@ -24,7 +24,7 @@ from _ports import free_port
 from _report import Report, interleave, ratio
 from _service import Service
 
-from baftd.pipeline.events import Event, EventKind, unpack_events
+from baftd.scheduling.events import Event, EventKind, unpack_events
 from baftd.wire.client import Connection
 from baftd.wire.messages import TraceReply, TraceRequest
 

@@ -17,9 +17,9 @@ from pathlib import Path
 from _report import Report, interleave, make_parser, median, ratio, timed
 
 from baftd.checkpoint.serialization.shard import CHUNK
-from baftd.memory import _memory_file, freeing
+from baftd.memory import freeing, memory_file
 from baftd.memory.slot_file import SlotFile
-from baftd.system._threads import ThreadBudget
+from baftd.system.threads import ThreadBudget
 
 
 def cpu_seconds(work: Callable[[], object]) -> float:
@@ -97,7 +97,7 @@ def main() -> int:
     ):
         measure_digest(report, slot, rounds)
         measure_allocation(report, slot, rounds // 2)
-    if not _memory_file.NATIVE:
+    if not memory_file.NATIVE:
         report.note("baftd._digest was not built, so every digest used the baseline's method.")
     if arguments.quick:
         report.note("--quick was used, so the results are not meaningful.")

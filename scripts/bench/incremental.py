@@ -36,7 +36,7 @@ from torchrec.optim.optimizers import in_backward_optimizer_filter
 
 import baft_torch
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.convert._archive import export_archive
+from baftd.convert.archive import export_archive
 from baftd.convert.shard_files import durable_shards
 from baftd.settings import load_settings
 from baftd.storage.base.forking import copy_shard

@@ -33,7 +33,7 @@ from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._observe.observe import PipelineObserver
 from baft_torch._observe.waits import WaitTracker
-from baftd.pipeline.events import OPERATIONS, WAITS, EventKind, unpack_events
+from baftd.scheduling.events import OPERATIONS, WAITS, EventKind, unpack_events
 
 STEP_US = 100_000.0
 """Step time that the goal refers to, in microseconds."""

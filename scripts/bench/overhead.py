@@ -23,10 +23,10 @@ from _overhead_analysis import Overhead, Series, daemon_cpu_ms, gap_errors, insi
 from _overhead_run import Job, Record, run_job
 from _report import Report, make_parser, mean, median
 
-from baftd.pipeline.events import EventKind
-from baftd.pipeline.operations import StageTimes, Times
-from baftd.pipeline.schedules import build
-from baftd.pipeline.simulate import simulate
+from baftd.scheduling.events import EventKind
+from baftd.scheduling.operations import StageTimes, Times
+from baftd.scheduling.schedules import build
+from baftd.scheduling.simulate import simulate
 
 MB = 10**6
 SETTLE = 60

@@ -26,7 +26,7 @@ from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock
 from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
-from baftd.peers._streams import MIN_STREAMS
+from baftd.peers.streams import MIN_STREAMS
 from baftd.peers.xor import XorAccumulator
 
 MIB = 1 << 20

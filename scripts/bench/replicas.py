@@ -15,7 +15,7 @@ from _report import Report, interleave, make_parser, median, ratio, timed
 from baft_client.engine.factory import load_engine
 from baft_client.snapshot._replicas import ReplicaReader
 from baft_client.source import Source, SourceTable
-from baftd.checkpoint.serialization._fingerprints import Fingerprints
+from baftd.checkpoint.serialization.fingerprints import Fingerprints
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.memory.control import ControlPage
 

@@ -30,10 +30,10 @@ from nodes import Nodes, start_nodes
 from plot_trace import copied_bytes, plot
 
 from baft_mindspore._launch.build import build_library
-from baftd.display import format_bytes
 from baftd.errors import Degraded
-from baftd.selftest.decision import decide
 from baftd.settings import Settings
+from baftd.text.display import format_bytes
+from baftd.tools.selftest.decision import decide
 from scripts.harness import auto_parallel
 from scripts.harness.auto_parallel.build import find_mindspore
 

@@ -25,7 +25,7 @@ from typing import IO, TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from baftd.pipeline.events import EventKind, pack_order
+from baftd.scheduling.events import EventKind, pack_order
 from scripts.harness.daemon import ROOT, RunDirs
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """Each edit that a warning of the PyTorch adapter suggests leads to an exact resume.
 
-Only `baftd check` logs `unfenced_update`, so its case is in `tests/check/test_scripts.py`. The cases of auto-attach are
-in `tests/integrations/test_auto_attach.py`.
+Only `baftd check` logs `unfenced_update`, so its case is in `tests/tools/check/test_scripts.py`. The cases of
+auto-attach are in `tests/integrations/test_auto_attach.py`.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import baft_torch
 from baft_client.engine.base import EngineState
-from baft_torch._state.state import LARGE_BUFFER
-from baftd.pipeline.events import EventKind
+from baft_torch._state.training_state import LARGE_BUFFER
+from baftd.scheduling.events import EventKind
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.advice import Case, Counter, Table
 from tests.support.engines import soon

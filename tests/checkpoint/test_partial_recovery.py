@@ -13,7 +13,7 @@ from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardMe
 from baftd.checkpoint.serialization.header import parse_shard_header, plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.serialization.state_tree import TreeTensor, decode
-from baftd.convert._partial import PartialPlan, SavedRank, select_steps
+from baftd.convert.partial import PartialPlan, SavedRank, select_steps
 from baftd.errors import NothingRestorable, UsageError
 
 TOKEN = FencingToken(1, "0" * 32)

@@ -8,7 +8,7 @@ from baftd import __version__
 from baftd.checkpoint.sharding.layout import LayoutBuilder, RankPosition
 from baftd.checkpoint.sharding.ranges import full_box
 from baftd.wire.messages import ClientStatus, JobStatus, LayoutReply, PacingStatus, RankLayout, RankPacing, StatusReply
-from baftd.wire.messages.progress import JobProgress, JobSummary, TierCheckpoint
+from baftd.wire.messages.job_reports import JobProgress, JobSummary, TierCheckpoint
 
 MIB = 1 << 20
 

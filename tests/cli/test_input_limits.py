@@ -11,11 +11,12 @@ from typing import Any
 
 import pytest
 
-from baftd import input_files, limits
+from baftd import limits
 from baftd.convert.dcp.pickling import loads
 from baftd.errors import FormatError, UsageError
 from baftd.formats.mindformers import parse_metadata
-from baftd.text import parse_json, parse_toml
+from baftd.system import input_files
+from baftd.text.parsing import parse_json, parse_toml
 from tests.support.cli import Cli
 
 RULE = {"name": "t", "shape": [8], "dtype": "F32"}

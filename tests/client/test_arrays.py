@@ -14,7 +14,7 @@ import pytest
 import baft_client
 from baft_client import ArrayCheckpointer, OutcomeKind, attach_arrays
 from baftd.errors import JobNameError, ModelMismatch, Unreachable, UnsupportedTensor, UsageError
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.wire.messages import Finish, Leave, Restored, ResumePlan, Save, Seal, Timings, WireToken
 from scripts.harness.daemon import ROOT, Daemon, wait_until
 from tests.support.fakes.scripted_daemon import ScriptedDaemon

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from baft_client.process import _progress
-from baft_client.process._progress import ProgressWatch, note_progress
+from baft_client.process import _work_between_steps
+from baft_client.process._work_between_steps import ProgressWatch, note_progress
 from baftd.supervision.rank_state import Probe
 
 
@@ -35,7 +35,7 @@ class Trainer:
 
     def __init__(self, monkeypatch):
         self.now = self.inspections = 0
-        monkeypatch.setattr(_progress, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(_work_between_steps, "time", SimpleNamespace(monotonic=lambda: self.now))
         self.watch = ProgressWatch(self._training_thread)
 
     def _training_thread(self):

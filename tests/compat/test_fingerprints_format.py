@@ -7,8 +7,8 @@ import pytest
 
 from baft_client.engine.base import Segment
 from baft_client.engine.factory import load_engine
-from baftd.checkpoint.serialization import _fingerprints
-from baftd.checkpoint.serialization._fingerprints import Fingerprints, max_record_bytes, sample_stored, tensor_id
+from baftd.checkpoint.serialization import fingerprints
+from baftd.checkpoint.serialization.fingerprints import Fingerprints, max_record_bytes, sample_stored, tensor_id
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.memory.control import ControlPage
 
@@ -23,7 +23,7 @@ def reader(data):
 
 def example():
     entries = [TensorEntry(name, "F32", (100,), 400, global_shape=(200,), ranges=((0, 100),)) for name in "ab"]
-    itemsizes = bytes([4, _fingerprints.ON_DEVICE])
+    itemsizes = bytes([4, fingerprints.ON_DEVICE])
     samples = b"".join(sample_stored(reader(DATA), 8, 400, itemsize) for itemsize in itemsizes)
     return Fingerprints(ATTEMPT, 7, b"".join(map(tensor_id, entries)), itemsizes, samples, bytes(range(16)), 0.25)
 
@@ -43,7 +43,7 @@ def test_a_stale_damaged_or_newer_record_is_absent(monkeypatch):
     assert [read(record, step=8), read(record, attempt="0" * 32), read(b""), read(bytes(64))] == [None] * 4
     assert not any(read(record[:at] + bytes([record[at] ^ 1]) + record[at + 1 :]) for at in range(len(record)))
     with monkeypatch.context() as patch:
-        patch.setattr(_fingerprints, "VERSION", 2)
+        patch.setattr(fingerprints, "VERSION", 2)
         newer = example().encode()
     assert read(newer) is None
 

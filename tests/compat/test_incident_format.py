@@ -5,12 +5,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from baftd.checkpoint.model._account import Account
-from baftd.checkpoint.model._roster import Roster, RunReport
-from baftd.coordination.stored_roster import decode_roster
-from baftd.inspection._incidents import select_incident
+from baftd.inspection.incidents import select_incident
+from baftd.supervision.model.account import Account
+from baftd.supervision.model.roster import Roster, RunReport
+from baftd.supervision.stored_roster import decode_roster
 from baftd.wire.codec import decode_reply, encode
-from baftd.wire.messages._roster import RosterReply
+from baftd.wire.messages.roster import RosterReply
 from tests.compat.comparison import differences
 
 GOLDEN = Path(__file__).parent / "golden"

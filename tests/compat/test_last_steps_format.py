@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from baftd.settings import load_settings
-from baftd.supervision._last_steps import LastStep, read_last_step, write_last_steps
+from baftd.supervision.last_steps import LastStep, read_last_step, write_last_steps
 
 GOLDEN = Path(__file__).parent / "golden" / "last-steps-1" / "last-steps.json"
 

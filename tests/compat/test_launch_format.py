@@ -6,7 +6,7 @@ from pathlib import Path
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.launch import Launcher, LaunchRecord
 from baftd.checkpoint.model.metadata import EpochMetadata
-from baftd.storage.base._launch import launch_tag, recover_launch
+from baftd.storage.base.launch import launch_tag, recover_launch
 
 TEXT = (Path(__file__).parent / "golden" / "launch-1" / "record.txt").read_text().strip()
 

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import msgpack
 
-from baftd.checkpoint.model._overflows import OverflowTracker
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.overflows import OverflowTracker
 
 GOLDEN = Path(__file__).parent / "golden" / "overflows-1"
 

@@ -9,8 +9,8 @@ import pytest
 import redis
 
 from baftd import __version__
-from baftd.launch import daemon_watch
 from baftd.protocol import PROTOCOL
+from baftd.run import daemon_watch
 from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.namespaces import HostNamespaces, needs_containers

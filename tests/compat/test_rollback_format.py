@@ -6,10 +6,10 @@ from pathlib import Path
 import msgpack
 from msgspec import structs
 
-from baftd.checkpoint.model._rollback import Rollback
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata
-from baftd.storage.base._rollback import read_rollback, rollback_tag
+from baftd.checkpoint.model.rollback import Rollback
+from baftd.storage.base.rollback import read_rollback, rollback_tag
 
 GOLDEN = Path(__file__).parent / "golden" / "rollback-1"
 ROLLBACK = Rollback(2, 500, 510, 530, is_settled=True)

@@ -7,10 +7,10 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from baftd.checkpoint.model._roster import RunReport
-from baftd.coordination._redis_rosters import RedisRosters
 from baftd.coordination.redis_link import Address, RedisLink
+from baftd.coordination.redis_rosters import RedisRosters
 from baftd.errors import FormatError
+from baftd.supervision.model.roster import RunReport
 from scripts.harness.redis_server import RedisServer
 
 GOLDEN, KEY = Path(__file__).parent / "golden" / "roster-1", "baft:roster:{gpt}"

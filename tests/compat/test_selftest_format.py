@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from baftd.selftest.record import NodeKind, Record, Retry, read_record, write_record
+from baftd.tools.selftest.record import NodeKind, Record, Retry, read_record, write_record
 
 GOLDEN = Path(__file__).parent / "golden" / "selftest-1" / "record.json"
 DRIVERS = {"Ascend driver": "25.2.0", "CANN": "8.5.0"}

@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from baftd.checkpoint.commit.events import StepAborted
-from baftd.checkpoint.model._roster import SAVING, Roster, RunReport
 from baftd.checkpoint.model.reports import SkipReport
-from baftd.coordination._roster import Observation, advance
 from baftd.daemon.runtime.activity import JobActivity
+from baftd.supervision.model.roster import SAVING, Roster, RunReport
+from baftd.supervision.roster.rules import Observation, advance
 from scripts.harness.redis_server import RedisServer
-from tests.contract.stage import FACTORIES, INSTANCE_ID, NODE, Stage, begin, report, run, send_report
+from tests.coordination.stage import FACTORIES, INSTANCE_ID, NODE, Stage, begin, report, run, send_report
 
 GOLDEN = Path(__file__).parent / "golden" / "unsaved-1"
 

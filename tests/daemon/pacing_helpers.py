@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from baftd.pipeline.operations import StageTimes, Times
-from baftd.pipeline.schedules import build
-from baftd.pipeline.simulate import simulate
+from baftd.scheduling.operations import StageTimes, Times
+from baftd.scheduling.schedules import build
+from baftd.scheduling.simulate import simulate
 from baftd.wire.messages import JobStatus
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.numpy_trainer import TrainerProcess

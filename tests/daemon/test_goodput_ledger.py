@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from baftd.checkpoint.model._account import MAX_STOP
 from baftd.daemon.runtime.goodput import GoodputLedger
-from baftd.launch.restart_costs import format_cost
+from baftd.run.restart_costs import format_cost
+from baftd.supervision.model.account import MAX_STOP
 
 
 def train(ledger, first, last, began):

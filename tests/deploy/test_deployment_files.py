@@ -18,14 +18,14 @@ import pytest
 import yaml
 
 from baft_client.process.launcher import LAUNCH_ID_VARIABLE
-from baftd.checkpoint.model._incident import CANCELED_STATUS
 from baftd.cli.main import build_parser
-from baftd.daemon.job._attempt_end import ACTIONS
+from baftd.daemon.job.attempt_end import ACTIONS
 from baftd.daemon.runtime.peer_links import CONTROL_PORT
 from baftd.errors import TryAgain
-from baftd.launch._launchers import check_conflicts
+from baftd.run.launchers import check_conflicts
 from baftd.settings import SETTINGS, Settings, load_settings
 from baftd.settings.addresses import parse_address
+from baftd.supervision.model.incident import CANCELED_STATUS
 from scripts.harness.daemon import ROOT
 
 DEPLOY = ROOT / "scripts" / "deploy"

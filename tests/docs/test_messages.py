@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from baftd._advice import format_install_command
-from baftd.telemetry._trainer_events import WARNINGS
+from baftd.telemetry.trainer_events import WARNINGS
+from baftd.text.advice import format_install_command
 from scripts.harness.daemon import ROOT
 
 if sys.version_info >= (3, 11):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from baftd.pipeline.events import Event, EventKind
+from baftd.scheduling.events import Event, EventKind
 from scripts.harness.zygote import Zygote, as_subprocess
 from tests.support.bench import checked, quick
 

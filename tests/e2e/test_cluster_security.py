@@ -17,9 +17,9 @@ from baftd.coordination.redis_nodes import NodeRegistry
 from baftd.errors import BaftError, Degraded, Fenced, JobNameError, ProtocolError
 from baftd.wire.keys import AllowList, make_keys
 from baftd.wire.links import Links
-from baftd.wire.messages._equality import DigestQuery
-from baftd.wire.messages._gathering import RanksQuery
 from baftd.wire.messages.common import WireToken
+from baftd.wire.messages.equality import DigestQuery
+from baftd.wire.messages.gathering import RanksQuery
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 from baftd.wire.messages.nodes.durable import FinalizeRequest
 from scripts.harness.cluster import Attempt, Cluster

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from baftd.wire.client import Connection
-from baftd.wire.messages._roster import RosterRequest
+from baftd.wire.messages.roster import RosterRequest
 from scripts.harness.cluster import REDIS_PORT, Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.namespaces import HostNamespaces

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from baftd.cli.common._route import Route
+from baftd.cli.common.route import Route
 from baftd.errors import ProtocolError
 from baftd.wire.keys import make_keys
 from baftd.wire.messages import Ack, StopRequest

@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from baftd.pipeline.events import Event, EventKind
+from baftd.scheduling.events import Event, EventKind
 from baftd.telemetry.chrome_trace import NodeTrace, Period, chrome_trace
 from scripts.harness.daemon import ROOT
 

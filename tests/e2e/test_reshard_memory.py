@@ -25,7 +25,7 @@ from baftd.convert.importer import ForeignShard, import_checkpoint
 from baftd.errors import Degraded, TryAgain
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.wire.messages import PrefetchRequest
-from baftd.wire.messages._chunk_lease import LeaseChunks
+from baftd.wire.messages.chunk_lease import LeaseChunks
 from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote

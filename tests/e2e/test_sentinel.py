@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.service import ServiceHooks
 from scripts.harness.cluster import Attempt, Cluster
 from scripts.harness.daemon import RunDirs, wait_until

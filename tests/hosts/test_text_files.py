@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from baftd.capacity.sources import layout_file, read_shapes
 from baftd.coordination.redis_link import Address
 from baftd.errors import BaftError, UsageError
 from baftd.formats.mindspore_strategy import parse_strategy
 from baftd.formats.step_trace import parse_step_trace
 from baftd.settings import load_settings
 from baftd.storage.objectstore.credentials import AccessKeys, find_keys, find_region
-from baftd.text import decode_text
+from baftd.text.parsing import decode_text
+from baftd.tools.plan.sources import layout_file, read_shapes
 from baftd.wire.keys import load_keys, read_allowed
 from scripts.harness.daemon import ROOT
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from baftd.launch.auto_attach import AttachReport, AutoAttach
+from baftd.run.auto_attach import AttachReport, AutoAttach
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import free_port
 from scripts.harness.zygote import Zygote

@@ -11,8 +11,8 @@ from torch.distributed import TCPStore, run
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _RendezvousState
 
-from baftd.launch._launchers import Assignment, configure
-from baftd.launch._torchrun_store import reopen_rendezvous
+from baftd.run.launchers import Assignment, configure
+from baftd.run.torchrun_store import reopen_rendezvous
 
 
 @pytest.mark.parametrize(("host", "endpoint"), [("node-a", "node-a:20001"), ("fd00::1", "[fd00::1]:20001")])

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from baftd.launch.auto_attach import AutoAttach
-from baftd.supervision._errors import classify
+from baftd.run.auto_attach import AutoAttach
+from baftd.supervision.rank_errors import classify
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for
 from scripts.harness.frameworks import framework_directory

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from baftd.launch.auto_attach import AutoAttach
+from baftd.run.auto_attach import AutoAttach
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli

@@ -12,7 +12,7 @@ import pytest
 
 from baftd.daemon.recovery import retry
 from baftd.daemon.service import ServiceHooks
-from baftd.launch.auto_attach import AutoAttach
+from baftd.run.auto_attach import AutoAttach
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.check import assert_exact

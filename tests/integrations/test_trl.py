@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from baftd.launch.auto_attach import AutoAttach
+from baftd.run.auto_attach import AutoAttach
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, framework_path

@@ -10,8 +10,8 @@ import pytest
 
 from baftd.errors import NoRoom
 from baftd.memory import preflight
-from baftd.memory._kernel import Kernel
-from baftd.memory._peaks import HOST, NUMA, PeakTracker, Trainer
+from baftd.memory.kernel import Kernel
+from baftd.memory.peaks import HOST, NUMA, PeakTracker, Trainer
 
 MIB = 1 << 20
 RANK = Trainer("job", "first", 0, 100)

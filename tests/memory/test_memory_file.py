@@ -13,20 +13,20 @@ import pytest
 import xxhash
 
 from baftd.errors import FormatError
-from baftd.memory import _memory_file, freeing
+from baftd.memory import freeing, memory_file
 from baftd.memory.slot_file import SlotFile
 from baftd.storage.base.hasher import ChunkHasher
-from baftd.system._threads import ThreadBudget
+from baftd.system.threads import ThreadBudget
 
 BATCH = 64 << 10
 DATA = random.Random(0).randbytes(16 * BATCH)
 CHUNKS = [(offset, BATCH) for offset in range(0, len(DATA), BATCH)]
-needs_native = pytest.mark.skipif(not _memory_file.NATIVE, reason="baftd._digest was not built")
+needs_native = pytest.mark.skipif(not memory_file.NATIVE, reason="baftd._digest was not built")
 
 
 @pytest.fixture
 def slot(shm_path, monkeypatch):
-    monkeypatch.setattr(_memory_file, "BATCH_BYTES", BATCH)
+    monkeypatch.setattr(memory_file, "BATCH_BYTES", BATCH)
     with SlotFile.create(shm_path / "slot", len(DATA)) as file:
         file.pwrite(DATA, 0)
         yield file
@@ -45,7 +45,7 @@ def mappings(slot):
 @pytest.mark.parametrize("threads", [1, 3])
 @pytest.mark.parametrize("native", [pytest.param(True, marks=needs_native), False])
 def test_digests_are_those_of_the_chunks(slot, monkeypatch, native, threads):
-    monkeypatch.setattr(_memory_file, "NATIVE", native)
+    monkeypatch.setattr(memory_file, "NATIVE", native)
     if native:
         monkeypatch.delattr(os, "preadv")
     rng, paced = random.Random(1), []
@@ -78,11 +78,11 @@ def test_digesting_a_released_slot_allocates_nothing(slot):
 @needs_native
 @pytest.mark.parametrize("threads", [1, 2, 4])
 def test_truncation_during_a_digest_is_an_error(slot, monkeypatch, threads):
-    def truncate_first(*args, digest=_memory_file._digest_mapped):
+    def truncate_first(*args, digest=memory_file._digest_mapped):
         os.ftruncate(slot.fd, BATCH // 2)
         return digest(*args)
 
-    monkeypatch.setattr(_memory_file, "_digest_mapped", truncate_first)
+    monkeypatch.setattr(memory_file, "_digest_mapped", truncate_first)
     with pytest.raises(FormatError, match="truncated"):
         slot.digest_chunks(CHUNKS, threads=ThreadBudget(threads))
     assert mappings(slot) == 0
@@ -143,11 +143,11 @@ def test_a_kept_mapping_sees_new_data_and_is_unmapped_in_the_background(slot, mo
 
 @needs_native
 def test_closing_a_slot_leaves_the_mapping_to_a_running_digest(slot, monkeypatch):
-    def close_first(*args, digest=_memory_file._digest_mapped):
+    def close_first(*args, digest=memory_file._digest_mapped):
         slot.close()
         return digest(*args)
 
-    monkeypatch.setattr(_memory_file, "_digest_mapped", close_first)
+    monkeypatch.setattr(memory_file, "_digest_mapped", close_first)
     slot.keep_mapped()
     with pytest.raises(OSError, match="Bad file descriptor"):
         slot.digest_chunks(CHUNKS)
@@ -157,7 +157,7 @@ def test_closing_a_slot_leaves_the_mapping_to_a_running_digest(slot, monkeypatch
 @pytest.mark.parametrize("threads", [1, 4])
 def test_reserving_grows_a_file_and_keeps_its_data(slot, threads):
     size = 2 * slot.size + 1
-    _memory_file.MemoryFile(slot.path, slot.fd, size).reserve(ThreadBudget(threads))
+    memory_file.MemoryFile(slot.path, slot.fd, size).reserve(ThreadBudget(threads))
     found = os.fstat(slot.fd)
     assert found.st_blocks * 512 >= found.st_size == size
     assert slot.pread(0, len(DATA)) == DATA

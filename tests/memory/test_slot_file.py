@@ -21,10 +21,10 @@ from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.shard import ShardChunk
 from baftd.errors import FormatError, NoRoom, UsageError
-from baftd.memory import _memory_file
+from baftd.memory import memory_file
 from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
-from baftd.system._threads import ThreadBudget
+from baftd.system.threads import ThreadBudget
 from tests.support.tmpfs import shm_directory, small_tmpfs
 
 MIB = 1 << 20
@@ -308,14 +308,14 @@ def test_a_truncated_slot_is_an_error_not_a_signal(shm: Path) -> None:
 def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Both ways to touch pages."""
     if request.param == "older kernel":
-        monkeypatch.setattr(_memory_file, "_MADV_POPULATE_WRITE", 9999)
+        monkeypatch.setattr(memory_file, "_MADV_POPULATE_WRITE", 9999)
     return str(request.param)
 
 
 def test_prefault_touches_everything_and_changes_nothing(
     slot: SlotFile, kernel: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_memory_file, "BATCH_BYTES", MIB)
+    monkeypatch.setattr(memory_file, "BATCH_BYTES", MIB)
     content = random.Random(0).randbytes(slot.capacity)
     slot.pwrite(content, 0)
     seen: list[int] = []
@@ -325,7 +325,7 @@ def test_prefault_touches_everything_and_changes_nothing(
 
 
 def test_prefault_can_be_stopped(slot: SlotFile, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_memory_file, "BATCH_BYTES", MIB)
+    monkeypatch.setattr(memory_file, "BATCH_BYTES", MIB)
     answers = iter([False, True, True])
     assert slot.prefault(cancel=lambda: next(answers)) == MIB
 
@@ -362,8 +362,8 @@ def test_no_memory_while_backing_is_no_room(shm: Path, monkeypatch: pytest.Monke
             raise OSError(errno.ENOSPC, "full")
         real(fd, offset, length)
 
-    monkeypatch.setattr(_memory_file, "BATCH_BYTES", MIB)
-    monkeypatch.setattr(_memory_file, "_MADV_POPULATE_WRITE", 9999)
+    monkeypatch.setattr(memory_file, "BATCH_BYTES", MIB)
+    monkeypatch.setattr(memory_file, "_MADV_POPULATE_WRITE", 9999)
     monkeypatch.setattr(os, "posix_fallocate", fallocate)
     with SlotFile.create(shm / "slot", 3 * MIB, sparse=True) as slot:
         with pytest.raises(NoRoom, match=r"needs 3\.1 MB") as caught:
@@ -373,7 +373,7 @@ def test_no_memory_while_backing_is_no_room(shm: Path, monkeypatch: pytest.Monke
 
 
 def test_page_faults_on_a_full_tmpfs_are_no_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_memory_file, "BATCH_BYTES", MIB)
+    monkeypatch.setattr(memory_file, "BATCH_BYTES", MIB)
     with small_tmpfs(tmp_path / "tiny", "4m") as tiny, SlotFile.create(tiny / "a", 8 * MIB, sparse=True) as slot:
         with pytest.raises(NoRoom):
             slot.back(threads=ThreadBudget(4))

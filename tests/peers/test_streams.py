@@ -11,15 +11,15 @@ from unittest.mock import Mock
 import pytest
 
 from baftd.errors import Degraded
-from baftd.peers import _mapped
-from baftd.peers._streams import StreamBudget
+from baftd.peers import mapped
 from baftd.peers.fetch import fetch
 from baftd.peers.server import _acknowledged_bytes
+from baftd.peers.streams import StreamBudget
 from baftd.peers.timeouts import ProgressMonitor, TransferTimeouts
 from tests.support.bulk import FaultyProxy, offering, shard
 
 MIB = 1 << 20
-needs_native = pytest.mark.skipif(not _mapped.NATIVE, reason="needs baftd._digest")
+needs_native = pytest.mark.skipif(not mapped.NATIVE, reason="needs baftd._digest")
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def streams(monkeypatch: pytest.MonkeyPatch) -> StreamBudget:
     """Return a budget that stays at eight streams, which even a small shard uses."""
     monkeypatch.setattr("baftd.peers.fetch.BYTES_PER_CONNECTION", 1)
     monkeypatch.setattr("baftd.peers.missing.RUN_BYTES", 1)
-    monkeypatch.setattr("baftd.peers._streams.MEASURE_SECONDS", 1e9)
+    monkeypatch.setattr("baftd.peers.streams.MEASURE_SECONDS", 1e9)
     budget = StreamBudget(cores=16)
     budget.count = 8
     return budget

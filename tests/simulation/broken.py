@@ -21,8 +21,8 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.allocator import SlotAllocator
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.node.node_state import NodeState
 from baftd.checkpoint.node.slots import DispositionReason, Lineage, Slot, SlotTable
-from baftd.checkpoint.node.state import NodeState
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from tests.simulation import broken_parity as parity
 from tests.simulation import broken_replication as copies

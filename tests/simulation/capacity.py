@@ -17,11 +17,11 @@ from baftd.checkpoint.node.commands import BackSlot, StartPersist
 from baftd.checkpoint.node.leftovers import Buffer, Loss, Purpose
 from baftd.checkpoint.redundancy.memory_estimate import describe_shortfall
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
-from baftd.checkpoint.redundancy.modes import ModeEstimate, compare_modes
 from baftd.checkpoint.redundancy.parity import ParityBlock
 from baftd.checkpoint.redundancy.replica_plan import Redundancy
 from baftd.checkpoint.sharding.layout import LayoutBuilder
 from baftd.daemon.slots.margin import slot_margin
+from baftd.tools.plan.modes import ModeEstimate, compare_modes
 from tests.simulation.scheduler import Violation
 from tests.simulation.world import DURABLE_KEEP, Bytes
 

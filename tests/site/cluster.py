@@ -6,15 +6,15 @@ import signal
 from functools import partial
 from ipaddress import IPv4Address
 
-from baftd.checkpoint.model._incident import Request
 from baftd.daemon.service import Service
 from baftd.errors import BaftError, TryAgain
 from baftd.settings import load_settings
+from baftd.supervision.model.incident import Request
 from baftd.wire.client import Connection
 from baftd.wire.messages import RestoreRequest, SaveRequest, StatusRequest
-from baftd.wire.messages._incidents import IncidentSync
-from baftd.wire.messages._operating import RunsRequest
-from baftd.wire.messages._roster import RosterReply, RosterRequest
+from baftd.wire.messages.incidents import IncidentSync
+from baftd.wire.messages.operating import RunsRequest
+from baftd.wire.messages.roster import RosterReply, RosterRequest
 from tests.site import launcher
 from tests.site.failures import ABORTS, ERRORS, OTHER_EFFECTS, Fault
 from tests.site.hardware import Hardware

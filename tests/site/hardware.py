@@ -134,22 +134,22 @@ def _scaled_constants(scale):
         "baftd.checkpoint.serialization.shard": {
             "aux_capacity_for": lambda nbytes: 2048 if AUX_CAPACITY < nbytes < 2048 else AUX_CAPACITY
         },
-        "baftd.pipeline._final_save": {"ASSUMED_SHARD_RATE": scale},
-        "baftd.pipeline.profile": {"ASSUMED_RATE": scale},
+        "baftd.scheduling.final_save": {"ASSUMED_SHARD_RATE": scale},
+        "baftd.scheduling.profile": {"ASSUMED_RATE": scale},
         "baftd.peers.missing": {"RUN_BYTES": PIECE * 3 // 2},
-        "baftd.peers._streams": {"STREAM_RATE": scale, "LIMITED_TRANSFER_RATE": scale},
+        "baftd.peers.streams": {"STREAM_RATE": scale, "LIMITED_TRANSFER_RATE": scale},
         "baftd.peers.fetch": {"BUFFER_BYTES": 2 * PIECE, "BYTES_PER_CONNECTION": PIECE},
         "baftd.peers.server": {"SEND_BYTES": 2 * PIECE},
         "baftd.storage.io.writer": {"BLOCK": DISK_BLOCK},
         "baftd.storage.io.reader": {"MAX_RUN_BYTES": PIECE},
-        "baftd.memory._memory_file": {"BATCH_BYTES": PIECE},
+        "baftd.memory.memory_file": {"BATCH_BYTES": PIECE},
         "baftd.checkpoint.redundancy.memory_policy": {"SMALL_POOL_BYTES": 0},
         # The real bound can be a page too high, which would weigh as much as gigabytes.
         "baftd.checkpoint.redundancy.memory_estimate": {"slot_overhead": lambda *_: FILE_OVERHEAD - AUX_CAPACITY},
-        "baftd.pipeline._turnaround": {"ASSUMED_PIN_RATE": scale},
-        "baftd.pipeline.pacing": {"ASSUMED_LINK_RATE": scale},
+        "baftd.scheduling.turnaround": {"ASSUMED_PIN_RATE": scale},
+        "baftd.scheduling.pacing": {"ASSUMED_LINK_RATE": scale},
         "baft_client.connection.health": {"MIN_COMMIT_RATE": scale},
-        "baftd.daemon.runtime._progress": {"MIN_MEMORY_RATE": scale},
+        "baftd.daemon.runtime.data_movement": {"MIN_MEMORY_RATE": scale},
         "baftd.daemon.runtime.throttle": {"UNTHROTTLED_BYTES": PIECE, "THROTTLE_QUANTUM": PIECE},
         "baftd.daemon.slots.backing": {"MIN_BACKING_RATE": scale},
         "baftd.daemon.slots.replica_store": {"MAX_AUX_BYTES": PIECE // 2},
@@ -177,10 +177,10 @@ def install(spec):
     from baft_client.engine import fallback
     from baft_client.snapshot import device_shard
     from baftd.daemon.runtime import workers
-    from baftd.daemon.slots import _peak_sampling
-    from baftd.memory import _memory_file, arena, preflight
+    from baftd.daemon.slots import peak_sampling
+    from baftd.memory import arena, memory_file, preflight
     from baftd.peers.timeouts import TransferTimeouts
-    from baftd.system import _run_queue
+    from baftd.system import run_queue
 
     # A real read returns after 8 MiB. Here it moves a whole piece, and waits behind two pieces of each local rank.
     queued_gb = 2 * spec.ranks_per_node * spec.shard_gb * PIECE / spec.shard_bytes
@@ -205,14 +205,14 @@ def install(spec):
     replace(device_shard, _overwrite=charged_overwrite)
     replace(fallback.PythonEngine, digest=staticmethod(charged(digest_chunks, lambda _, n: use_memory(n, "digest"))))
     replace(fallback, digest_chunks=charged(fallback.digest_chunks, lambda address, nbytes: use_memory(nbytes, "copy")))
-    file = _memory_file.MemoryFile
+    file = memory_file.MemoryFile
     replace(file, _populate=lambda self, address, offset, nbytes: _allocate(self.fd, offset, nbytes, locked=False))
     for name in ("_digest_mapped", "_find_mapped"):
-        read = charged(vars(_memory_file)[name], lambda *args: use_memory(sum(n for _, n in args[-1]), "digest"))
-        replace(_memory_file, **{name: read})
+        read = charged(vars(memory_file)[name], lambda *args: use_memory(sum(n for _, n in args[-1]), "digest"))
+        replace(memory_file, **{name: read})
     # What else runs on this machine must not matter. Only `memory_limit` makes memory scarce.
-    replace(_run_queue, core_wait_ns=lambda: 0)  # the modeled host has idle cores
-    replace(_peak_sampling, start=lambda context, clients: None)
+    replace(run_queue, core_wait_ns=lambda: 0)  # the modeled host has idle cores
+    replace(peak_sampling, start=lambda context, clients: None)
     replace(arena, _allocated_bytes=_shard_bytes)
     plenty = os.statvfs_result((4096, 4096, *[1 << 28] * 6, 0, 255))
     replace(os, statvfs=lambda path: os.stat(path) and plenty, fstatvfs=lambda fd: plenty)

@@ -5,9 +5,10 @@ import signal
 from functools import cached_property, partial
 from types import SimpleNamespace
 
-from baftd.launch import _member, monitor, supervisor
-from baftd.launch.private_directory import PrivateDirectory
-from baftd.launch.signals import SignalInbox
+from baftd.run import member as _member
+from baftd.run import monitor, supervisor
+from baftd.run.private_directory import PrivateDirectory
+from baftd.run.signals import SignalInbox
 from baftd.supervision.rank_state import DeviceQueue
 from baftd.system.processes import find_process
 from tests.site import output, places, trainer
@@ -177,7 +178,7 @@ def _launch(site):
 
 
 class _Attempt:
-    """Replaces `baftd.launch.attempt.Attempt`, which starts real processes."""
+    """Replaces `baftd.run.attempt.Attempt`, which starts real processes."""
 
     shim_died = False
 

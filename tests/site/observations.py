@@ -85,7 +85,7 @@ def figures(events, world, step_seconds):
     The events are those of `install`, the daemons' `committed` and `durable`, samples of `memory`, and `preempted`.
     """
     from baftd.checkpoint.model.cadence import is_probe
-    from baftd.pipeline.governor import SETTLING_PROBE
+    from baftd.scheduling.governor import SETTLING_PROBE
 
     times = defaultdict(lambda: defaultdict(list))
     for time, name, fields in events:

@@ -3,7 +3,7 @@
 import signal
 import time
 
-from baftd.launch import _rank_output
+from baftd.run import rank_output
 from tests.site.kernel import kernel
 from tests.site.system import replace
 
@@ -13,7 +13,7 @@ class NodeOutput:
 
     def __init__(self):
         self.pieces = []
-        replace(_rank_output, _find_output=lambda pid, now: _rank_output._Output())
+        replace(rank_output, _find_output=lambda pid, now: rank_output._Output())
 
     def read(self):
         return self.pieces

@@ -60,9 +60,9 @@ def install(spec, record):
     """Patch this interpreter, from which all processes are forked."""
     replace(hardware, kernel=RealTime())
     replace(os, sched_getaffinity=lambda pid: set(range(CORES)))
-    from baftd.system import _cgroups
+    from baftd.system import cgroups
 
-    replace(_cgroups, usable_cores=lambda: CORES)
+    replace(cgroups, usable_cores=lambda: CORES)
     hardware.install(spec)
     tcp.charge_receivers()
     observations.install(record)

@@ -153,16 +153,16 @@ def _install_processes():
     replace(signal, pthread_sigmask=_ignore, valid_signals=set, set_wakeup_fd=lambda fd, **_: 0)  # 0: it is taken
     replace(select, select=_select)
 
-    from baftd.system import _cgroups, procfs, syscalls
+    from baftd.system import cgroups, procfs, syscalls
 
-    replace(_cgroups, levels=lambda *_: ())
+    replace(cgroups, levels=lambda *_: ())
     replace(procfs, stat_fields=_stat_fields)
     replace(syscalls, pidfd_open=pidfd_open)
 
 
 def separate_processes():
     """Give each process its own copy of the state that baftd keeps per process."""
-    from baft_client.process import _progress, fork_hooks, run_reporter, sigterm
+    from baft_client.process import _work_between_steps, fork_hooks, run_reporter, sigterm
     from baftd.daemon.runtime import priority
     from baftd.memory.processes import ProcessHandle
 
@@ -174,7 +174,7 @@ def separate_processes():
         (vars(os), "environ", dict),
         (vars(sigterm), "_process", lambda: None),
         (vars(fork_hooks), "_sessions", weakref.WeakSet),
-        (vars(_progress), "_noted", int),
+        (vars(_work_between_steps), "_noted", int),
     ]
 
 
@@ -190,9 +190,9 @@ class _PerProcess(dict):
 
 def trust_file_systems():
     """Save the real time that baftd spends on guarding against broken file systems, which the site does not have."""
-    from baftd import deadline
     from baftd.daemon.host.watcher import HostWatcher
     from baftd.supervision import rank_file
+    from baftd.system import deadline
 
     def start(watcher, checks, real=HostWatcher.start):
         real(watcher, [dataclasses.replace(one, interval=30) if "_dir" in one.dependency else one for one in checks])

@@ -190,9 +190,9 @@ class Selector(selectors.BaseSelector):
 
 def charge_receivers():
     """Charge new pages, and one pass for storing and hashing the data while it is in the CPU cache."""
-    from baftd.peers import _mapped, xor
+    from baftd.peers import mapped, xor
 
-    libc, advise, update, add = ctypes.CDLL(None), _mapped._madvise, _mapped.MappedHasher.update, xor.XorAccumulator.add
+    libc, advise, update, add = ctypes.CDLL(None), mapped._madvise, mapped.MappedHasher.update, xor.XorAccumulator.add
 
     def allocate(address, nbytes, advice):
         present = ctypes.create_string_buffer(-(-nbytes // mmap.PAGESIZE))
@@ -201,8 +201,8 @@ def charge_receivers():
             use_memory(nbytes - nbytes % PIECE, "allocate")
         advise(address, nbytes, advice)
 
-    replace(_mapped, _madvise=allocate)
-    replace(_mapped.MappedHasher, update=lambda self, piece: (use_memory(len(piece), "digest"), update(self, piece)))
+    replace(mapped, _madvise=allocate)
+    replace(mapped.MappedHasher, update=lambda self, piece: (use_memory(len(piece), "digest"), update(self, piece)))
     replace(xor.XorAccumulator, add=lambda self, piece, at: (use_memory(len(piece), "digest"), add(self, piece, at)))
 
 

@@ -11,7 +11,7 @@ from baft_client.device.copier import StreamCopier
 from baft_client.device.runtime import Device
 from baft_client.engine.base import EngineHooks
 from baft_client.process import _stack
-from baft_client.process._progress import note_progress
+from baft_client.process._work_between_steps import note_progress
 from baft_client.session import Session
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry

@@ -20,7 +20,7 @@ from baftd.storage.base.interface import CommitRequest, IncrementalOptions, Tier
 from baftd.storage.base.paths import step_directory
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
-from baftd.storage.objectstore import _retry
+from baftd.storage.objectstore import retry
 from baftd.storage.objectstore.client import ObjectStoreClient
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import PLAN, Slot, make_slot, save, token
@@ -121,7 +121,7 @@ def test_a_commit_that_is_fenced_while_it_is_throttled_is_not_repeated(
         return await put(backend, name, *args, **kwargs)
 
     monkeypatch.setattr(obstore, "put_async", throttle_first_commit)
-    monkeypatch.setattr(_retry, "FIRST_DELAY", 0.001)
+    monkeypatch.setattr(retry, "FIRST_DELAY", 0.001)
     with pytest.raises(Fenced):
         save(old, [make_slot(shm)])
     assert [found.state for found in new.list("gpt")] == ["incomplete"]

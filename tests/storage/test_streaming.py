@@ -11,7 +11,7 @@ from baftd.convert.shard_download import readable_shards
 from baftd.convert.shard_files import durable_shards
 from baftd.convert.to_safetensors import export_shards
 from baftd.errors import VerificationFailed
-from baftd.storage.base import _stream
+from baftd.storage.base import stream
 from baftd.storage.base.forking import copy_shard
 from tests.support.images import default_entries, make_slot, save, token
 from tests.support.incremental import Model
@@ -20,7 +20,7 @@ CHECKPOINT = CheckpointId(1, 8)
 
 
 def test_a_fork_stages_nothing_and_names_a_damaged_source(any_tier, shm, disk, monkeypatch):
-    monkeypatch.setattr(_stream, "READ_AHEAD", CHUNK + 5000)
+    monkeypatch.setattr(stream, "READ_AHEAD", CHUNK + 5000)
     monkeypatch.delattr(tempfile, "TemporaryFile")
     slot = make_slot(shm, entries=default_entries(large=3 * CHUNK))
     save(any_tier, [slot])

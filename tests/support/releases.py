@@ -13,7 +13,7 @@ import pytest
 
 from baft_client.adapter._private_names import PRIVATE_NAMES, Names
 from baft_client.adapter.release_checks import package_of
-from baftd._releases import DISTRIBUTIONS
+from baftd.releases import DISTRIBUTIONS
 from tests.support.framework_jobs import framework_path
 
 DIRECTORIES = {

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from baftd.launch.daemon import query_daemon
+from baftd.run.daemon import query_daemon
 from baftd.system.processes import Process, descendants, find_process
 from scripts.harness.daemon import ROOT, RunDirs, processes_with, wait_until
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import ModelMismatch

@@ -14,7 +14,7 @@ from baft_client.engine.base import EngineHooks, EngineState
 from baft_client.engine.factory import load_engine
 from baft_client.snapshot.shard_writer import ShardWriter, Snapshot, Torn
 from baft_client.source import Source
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.serialization.header import plan_shard
 from baftd.memory.control import ControlPage

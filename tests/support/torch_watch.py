@@ -15,7 +15,7 @@ from torch.distributed import _functional_collectives as functional
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._observe.waits import WaitTracker
-from baftd.pipeline.events import Event, EventKind, unpack_events
+from baftd.scheduling.events import Event, EventKind, unpack_events
 
 
 class Gate:

@@ -11,7 +11,7 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from baftd.launch.warm.pool import WarmPool
+from baftd.run.warm.pool import WarmPool
 from baftd.system.processes import descendants
 from scripts.harness.daemon import wait_until
 

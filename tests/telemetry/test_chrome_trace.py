@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.pipeline.events import Event, EventKind
+from baftd.scheduling.events import Event, EventKind
 from baftd.telemetry.chrome_trace import NO_LIMIT, NodeTrace, Period, chrome_trace
 from baftd.telemetry.spans import Span
 

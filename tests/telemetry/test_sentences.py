@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from baftd.telemetry import get_logger
-from baftd.telemetry._daemon_events import LEADS
-from baftd.telemetry._sentences import describe
-from baftd.telemetry._trainer_events import SECTIONS, WARNINGS
+from baftd.telemetry.daemon_events import LEADS
+from baftd.telemetry.sentences import describe
+from baftd.telemetry.trainer_events import SECTIONS, WARNINGS
 from scripts import warnings_page
 from scripts.harness.daemon import ROOT
 from tests.support import terminal
@@ -54,7 +54,7 @@ def test_every_warning_of_a_trainer_has_an_entry():
         for name in warning_names(text)
         if name not in WARNINGS
     }
-    assert missing == {}, "add them to baftd/telemetry/_trainer_events.py"
+    assert missing == {}, "add them to baftd/telemetry/trainer_events.py"
 
 
 def test_no_entry_is_unused_or_repeated():
@@ -104,7 +104,7 @@ def test_every_event_of_the_daemon_has_a_sentence():
     text = "".join(text for path, text in sources("baftd").items() if path.name != "log.py")
     names = set(re.findall(r'\.(?:info|warning|error|exception)\(\s*"(\w+)"', text))
     assert "rank_died" in names
-    assert names - LEADS.keys() == set(), "add them to baftd/telemetry/_daemon_events.py"
+    assert names - LEADS.keys() == set(), "add them to baftd/telemetry/daemon_events.py"
 
 
 def test_no_message_calls_a_fencing_epoch_an_epoch():

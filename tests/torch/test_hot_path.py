@@ -13,7 +13,7 @@ from torch import nn
 import baft_torch
 from baft_torch._state import rng as _rng
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.serialization.state_tree import encode
 from scripts.harness.daemon import Daemon
 

@@ -18,7 +18,7 @@ from torch import nn
 from baft_client.snapshot.shard_writer import ALL_MUTATION_CHECKS
 from baft_torch._observe.hooks import UpdateHooks
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from tests.support.torch_slot import Bench, Verdict
 from tests.support.torch_versions import distribute_locally
 from tests.support.torch_zoo import Variant, variants

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from baftd.wire._router import AsyncRouter
+from baftd.wire.router import AsyncRouter
 
 
 def test_a_send_wakes_the_reader_whose_signal_it_has_consumed(tmp_path: Path) -> None:

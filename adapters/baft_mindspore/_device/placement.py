@@ -33,9 +33,9 @@ from baft_mindspore._device.memory import DeviceMemory
 from baft_mindspore._device.patterns import Pattern
 from baft_mindspore._state.parameters import NamedParameter, Parameters
 from baftd.checkpoint.sharding.ranges import Box
-from baftd.display import format_bytes
 from baftd.errors import UnsupportedTensor
 from baftd.telemetry import get_logger
+from baftd.text.display import format_bytes
 
 __all__ = ["DeviceParameters", "LayoutChecker"]
 

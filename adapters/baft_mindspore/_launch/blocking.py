@@ -10,10 +10,10 @@ from typing import NamedTuple
 from baft_client.session import Session
 from baft_mindspore._launch.build import check_hook
 from baft_mindspore._launch.native import decide_for_process
-from baftd._advice import LAUNCH_CALLBACK_ADVICE
 from baftd.errors import Degraded
-from baftd.selftest.decision import Decision
 from baftd.telemetry import Logger
+from baftd.text.advice import LAUNCH_CALLBACK_ADVICE
+from baftd.tools.selftest.decision import Decision
 
 __all__ = ["BlockingReporter"]
 

@@ -19,8 +19,8 @@ from typing import IO
 import msgspec
 
 from baftd.errors import Degraded
-from baftd.selftest.record import cache_dir, identify_build, replacing, try_lock
 from baftd.telemetry import get_logger
+from baftd.tools.selftest.record import cache_dir, identify_build, replacing, try_lock
 
 __all__ = ["PROBE_REFUSED", "SOURCE_DIR", "VERIFIED_BUILDS", "build_library", "check_hook", "compile_command"]
 

@@ -11,7 +11,7 @@ from baft_client.session import Session
 from baft_client.source import Source
 from baft_mindspore._launch.native import Report, Watcher
 from baftd.errors import Degraded
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.telemetry import get_logger
 
 __all__ = ["LaunchAwareStream", "LaunchGate", "in_launch_callback"]

@@ -13,11 +13,11 @@ from pathlib import Path
 
 from baft_mindspore._launch.build import build_library
 from baft_mindspore._versions import check_versions
-from baftd._advice import LAUNCH_CALLBACK_ADVICE
 from baftd.errors import Degraded, UsageError
-from baftd.selftest.decision import MIN_CORES_FOR_CALLBACKS, Decision, decide
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
+from baftd.text.advice import LAUNCH_CALLBACK_ADVICE
+from baftd.tools.selftest.decision import MIN_CORES_FOR_CALLBACKS, Decision, decide
 
 __all__ = [
     "Report",

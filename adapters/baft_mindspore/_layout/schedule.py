@@ -26,7 +26,7 @@ from baft_mindspore._layout.parallel import GRAPH_PARALLEL, ParallelConfig
 from baftd.errors import UsageError
 from baftd.formats.mindspore_layout import devices_of_stage
 from baftd.formats.step_trace import idle_share, parse_step_trace
-from baftd.pipeline.schedules import looped, v_shaped
+from baftd.scheduling.schedules import looped, v_shaped
 
 __all__ = ["profiled_idle_fraction", "schedule_of"]
 

@@ -27,8 +27,8 @@ from mindspore.communication import get_group_size, get_rank
 
 from baft_mindspore._state._graph_key import graph_key
 from baft_mindspore._util.framework import graph_api
-from baftd.deadline import call_with_deadline
-from baftd.supervision._environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
+from baftd.supervision.environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
+from baftd.system.deadline import call_with_deadline
 from baftd.telemetry import get_logger
 
 FORMAT = 2

@@ -18,7 +18,7 @@ from mindspore.train import OnRequestExit
 
 from baft_client.process import sigterm
 from baft_mindspore._layout.group import any_rank
-from baftd.supervision._environment import RESTART_VARIABLE, STARTED_VARIABLE
+from baftd.supervision.environment import RESTART_VARIABLE, STARTED_VARIABLE
 
 __all__ = ["describe_stop", "handler_attributes", "is_binding"]
 

@@ -23,7 +23,7 @@ from mindspore import Tensor, amp, bool_, nn
 
 from baft_client.adapter.overflows import ScaleReadings
 from baft_mindspore._util.framework import is_compiling
-from baftd.checkpoint.model._overflows import MAX_UNEXPLAINED, OverflowTracker
+from baftd.checkpoint.model.overflows import MAX_UNEXPLAINED, OverflowTracker
 
 __all__ = ["OverflowWatch", "find_loss_scales"]
 

@@ -27,7 +27,7 @@ from baft_client.adapter._private_names import FABRIC_LOADER
 from baft_client.adapter.release_checks import check_features, check_objects
 from baft_torch._state.aux_state import walk_values
 from baft_torch._util.patching import override_method
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 
 if TYPE_CHECKING:
     from baft_torch._observe.waits import WaitTracker

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
-from baftd.display import join_limited
+from baftd.text.display import join_limited
 
 __all__ = ["STATELESS", "Cause", "Finding", "Verdict", "Way", "format_declaration", "format_paths"]
 

@@ -11,7 +11,7 @@ from torch import nn
 from baft_client.snapshot.controller import ScheduleInfo
 from baft_torch._layout.layout import JobLayout
 from baftd.errors import UsageError
-from baftd.pipeline.events import EventKind, pack_order
+from baftd.scheduling.events import EventKind, pack_order
 
 __all__ = ["Pipeline", "describe_schedule", "stages_of"]
 

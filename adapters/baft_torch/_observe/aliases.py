@@ -25,7 +25,7 @@ from torch._dynamo.eval_frame import skip_code
 
 from baft_torch._device.tensors import unwrap_dtensor
 from baft_torch._state.items import TensorItem
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.watch import PLAIN_READS, TensorWatch
 
 __all__ = ["NO_WRITES", "AliasWatch", "AliasWrites"]

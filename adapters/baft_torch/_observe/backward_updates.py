@@ -20,8 +20,8 @@ from baft_client.adapter.release_checks import check_features
 from baft_torch._observe.tail import BackwardEndHook
 from baft_torch._state.aux_state import walk_values
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
 from baft_torch._state.torchrec_tables import is_fused_kernel, is_model_parallel
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.watch import PLAIN_READS, TensorWatch
 from baft_torch._state.weight_samples import WeightSamples
 from baft_torch._util.classes import is_instance

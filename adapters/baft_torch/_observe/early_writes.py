@@ -28,7 +28,7 @@ from baft_torch._observe.state_samples import StateSamples
 from baft_torch._observe.tail import ForwardBeginHook
 from baft_torch._observe.waits import WaitTracker
 from baft_torch._state.items import TensorItem
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.watch import Identities
 
 __all__ = ["EarlyWrites"]

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from baft_torch._layout.pipeline import describe_schedule, stages_of
 from baft_torch._util.classes import is_instance
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.telemetry import get_logger
 
 if TYPE_CHECKING:

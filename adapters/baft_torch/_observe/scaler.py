@@ -19,7 +19,7 @@ from torch._compile import _disable_dynamo  # unlike torch.compiler.disable, it 
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import ASYNCHRONOUS_TYPES
 from baft_torch._observe.hooks import UpdateHooks
-from baftd.checkpoint.model._overflows import OverflowTracker
+from baftd.checkpoint.model.overflows import OverflowTracker
 
 __all__ = ["ScalerWatch"]
 

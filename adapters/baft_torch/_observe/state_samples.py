@@ -11,7 +11,7 @@ import torch
 
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_torch._device.devices import ASYNCHRONOUS_TYPES
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.weight_samples import WeightSamples
 from baftd.errors import Degraded
 

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from baft_client.process._progress import note_progress
+from baft_client.process._work_between_steps import note_progress
 
 __all__ = ["BackwardEndHook", "ForwardBeginHook"]
 

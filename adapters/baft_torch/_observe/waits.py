@@ -35,7 +35,7 @@ from baft_torch._observe._hidden_waits import HiddenWaits
 from baft_torch._observe.synchronize import wrap_synchronize
 from baft_torch._observe.tail import BackwardEndHook, ForwardBeginHook
 from baft_torch._util.patching import patch_attribute
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.telemetry import get_logger
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from contextlib import suppress
 import torch
 from torch import nn
 
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.serialization.shard import TensorEntry
 
 __all__ = ["resizable_buffers", "resize_buffers"]

@@ -32,7 +32,7 @@ from baft_torch._state.aux_state import from_tree, to_tree, walk_values
 from baft_torch._state.changed_attributes import ChangedAttributes
 from baft_torch._state.optimizer_attributes import fill_tensor
 from baft_torch._state.optimizers import OptimizerTree
-from baft_torch._state.state import LARGE_BUFFER, TrainingState
+from baft_torch._state.training_state import LARGE_BUFFER, TrainingState
 from baft_torch._state.unwrap import OptimizerSet, is_zero
 from baft_torch._util.classes import is_sharded_tensor
 from baft_torch._util.dtypes import dtype_of

@@ -29,7 +29,7 @@ from baft_torch._restore.subclasses import inner_tensors_as_saved
 from baft_torch._state import rng as _rng
 from baft_torch._state.changed_attributes import saved_objects
 from baft_torch._state.extra import OWN_VALUES, ExtraState
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unwrap import merges_states
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import FormatError, ModelMismatch

@@ -28,7 +28,7 @@ from baft_torch._state.attributes import (
     scalar_slots,
 )
 from baft_torch._state.aux_state import from_tree, tensor_to_tree, to_tree
-from baft_torch._state.state import LARGE_BUFFER
+from baft_torch._state.training_state import LARGE_BUFFER
 from baft_torch._util.dtypes import dtype_of, tag_of
 from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import FormatError, ModelMismatch

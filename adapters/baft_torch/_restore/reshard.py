@@ -27,8 +27,8 @@ from baft_torch._restore.subclasses import load_context, wrapper_differences
 from baft_torch._restore.targets import Target
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.extra import OWN_VALUES
-from baft_torch._state.state import TensorItem, TrainingState
 from baft_torch._state.subclasses import FlatTensor
+from baft_torch._state.training_state import TensorItem, TrainingState
 from baftd.checkpoint.planning.reshard import find_reads
 from baftd.checkpoint.planning.tensor_index import DIFFERING_REPLICAS_HINT
 from baftd.checkpoint.sharding.ranges import full_box

@@ -26,8 +26,8 @@ from baft_torch._restore.subclasses import rebuild, rebuild_problems
 from baft_torch._restore.targets import Target
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.optimizers import OptimizerTree, map_references, referenced_names
-from baft_torch._state.state import TrainingState
 from baft_torch._state.subclasses import flatten_if_wrapper
+from baft_torch._state.training_state import TrainingState
 from baft_torch._util.dtypes import dtype_of
 from baftd.checkpoint.planning.reshard import GlobalTensor, Problem
 from baftd.checkpoint.serialization.state_tree import all_equal, encode

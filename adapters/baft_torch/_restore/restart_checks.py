@@ -21,7 +21,7 @@ from baft_torch._restore.buffers import resizable_buffers
 from baft_torch._restore.restore import model_items
 from baft_torch._state.aux_state import TorchWalker, keeps_factory, walk_values
 from baft_torch._state.comparison import is_same_state
-from baft_torch._state.state import LARGE_BUFFER, TrainingState
+from baft_torch._state.training_state import LARGE_BUFFER, TrainingState
 from baftd.checkpoint.serialization.state_tree import decode, encode
 
 __all__ = ["RestartChecks"]

@@ -32,16 +32,16 @@ from baft_torch._state.aux_state import from_tree
 from baft_torch._state.optimizer_attributes import split_attributes
 from baft_torch._state.optimizers import OptimizerTree, map_references, referenced_names
 from baft_torch._state.rng import preserved
-from baft_torch._state.state import TensorItem, TrainingState
 from baft_torch._state.subclasses import FlatTensor, flatten_if_wrapper
 from baft_torch._state.torchrec_tables import FUSED_PREFIX
+from baft_torch._state.training_state import TensorItem, TrainingState
 from baft_torch._util.dtypes import dtype_of
 from baft_torch._util.patching import MethodHooks
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import row_major_strides
-from baftd.collector import collector_paused
 from baftd.errors import FormatError, ModelMismatch
 from baftd.formats.tensor_subclasses import Description, decode_subclasses, inner_names
+from baftd.system.collector import collector_paused
 
 __all__ = [
     "ShardSource",

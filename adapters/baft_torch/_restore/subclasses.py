@@ -13,9 +13,9 @@ from typing import Any
 import torch
 
 from baft_torch._layout.layout import base_name
-from baft_torch._state.state import TrainingState
 from baft_torch._state.subclass_context import ContextError, decode_context, encode_context
 from baft_torch._state.subclasses import FlatTensor, find_class
+from baft_torch._state.training_state import TrainingState
 from baft_torch._util.dtypes import dtype_of
 from baftd.formats.tensor_subclasses import Description, decode_subclasses
 

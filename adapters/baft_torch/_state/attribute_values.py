@@ -41,7 +41,7 @@ from baft_torch._state.optimizer_attributes import fill_tensor
 from baft_torch._state.tensor_series import SeriesReader, TensorSeries
 from baft_torch._state.watch import TensorWatch
 from baftd.errors import FormatError, UnsupportedTensor
-from baftd.formats._extra_tensors import ATOMS
+from baftd.formats.extra_tensors import ATOMS
 
 __all__ = [
     "ABSENT", "Change", "PatchWalker", "Recorder", "ValueWatch", "apply_patch", "digest_of", "fits", "is_own_helper",

@@ -30,7 +30,7 @@ from baft_torch._util.resume_step import ResumeStep
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, TreeTensor, validate
 from baftd.errors import FormatError, StateTreeError
-from baftd.formats._extra_tensors import ATOMS, KIND, map_leaves
+from baftd.formats.extra_tensors import ATOMS, KIND, map_leaves
 
 __all__ = [
     "KIND",

@@ -36,10 +36,10 @@ from baft_torch._state.attribute_values import (
 )
 from baft_torch._state.extra import ATTRIBUTE_TENSORS, with_value
 from baft_torch._state.optimizer_attributes import OptimizerAttributes
-from baft_torch._state.state import TrainingState
 from baft_torch._state.tensor_series import SeriesReader
+from baft_torch._state.training_state import TrainingState
 from baftd.errors import FormatError
-from baftd.formats._extra_tensors import ATOMS
+from baftd.formats.extra_tensors import ATOMS
 from baftd.settings.isolation import check_directory
 
 __all__ = ["ChangedAttributes", "Number", "saved_objects"]

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from baft_torch._device.tensors import is_sparse, plain_tensors, unwrap_dtensor
-from baftd.formats._extra_tensors import ATOMS
+from baftd.formats.extra_tensors import ATOMS
 
 __all__ = ["is_same_state"]
 

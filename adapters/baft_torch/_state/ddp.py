@@ -21,7 +21,7 @@ from baft_client.adapter._values import DICTS, accessors, restore_in_place
 from baft_torch._dist.buckets import GradientBuckets
 from baft_torch._state.models import ModelTree
 from baftd.errors import FormatError
-from baftd.formats._extra_tensors import ATOMS
+from baftd.formats.extra_tensors import ATOMS
 
 __all__ = ["DDP_STATE", "DdpState"]
 

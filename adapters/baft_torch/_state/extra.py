@@ -19,7 +19,7 @@ from baft_torch._state.aux_state import TorchWalker
 from baft_torch._state.ddp import DDP_STATE, DdpState
 from baft_torch._state.rng import HostGenerator, preserved
 from baftd.errors import ModelMismatch, UsageError
-from baftd.formats._extra_tensors import ATOMS
+from baftd.formats.extra_tensors import ATOMS
 
 __all__ = ["ATTRIBUTE_TENSORS", "OWN_VALUES", "ExtraState", "generators_in", "with_value"]
 

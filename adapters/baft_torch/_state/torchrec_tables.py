@@ -17,8 +17,8 @@ from torch import nn
 from baft_torch._layout.layout import ShardSpec, unsharded
 from baft_torch._layout.local_shards import join_shards
 from baft_torch._util.classes import is_instance
-from baftd._releases import explain_missing_names
 from baftd.errors import UnsupportedTensor
+from baftd.releases import explain_missing_names
 
 __all__ = ["FUSED_PREFIX", "Table", "find_tables", "is_fused_kernel", "is_model_parallel"]
 

@@ -39,7 +39,7 @@ from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, Ob
 from baft_torch._device.paged import device_alias, is_paged
 from baft_torch._device.tensors import is_freed
 from baft_torch._state.schedulers import drives_optimizer, holds_optimizer
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._util.classes import is_instance
 
 __all__ = ["TorchObjects", "host_rates"]

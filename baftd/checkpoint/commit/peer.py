@@ -11,7 +11,7 @@ a job that trains, so it ends once no step has been committed for the reported `
 
 Every rank keeps its own shard of a step while it is replicated and until the next one is complete: a replica restores
 only one node's ranks, and the other ranks must resume from the same step. Each node reports for its own ranks once
-their replicas are verified, or once it asks to be left out (`baftd.daemon.replication._bypass`).
+their replicas are verified, or once it asks to be left out (`baftd.daemon.replication.bypass`).
 
 The checkpoint that an epoch resumed from is replicated immediately, because a replacement node holds no replicas and
 there is nothing newer yet. The epoch's first own commit takes its place. Likewise, a step whose round failed is

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from statistics import median
 from typing import NamedTuple
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import TierName
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.checkpoint.model.view import JobView
 
 __all__ = [

@@ -15,11 +15,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from baftd.checkpoint.model._rollback import Rollback, merge_rollbacks
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.checkpoint.model.records import Record, checkpoint_from_record, checkpoint_record
+from baftd.checkpoint.model.rollback import Rollback, merge_rollbacks
 from baftd.errors import FormatError, TryAgain, UsageError
 
 __all__ = ["BadSource", "EpochConflict", "History"]

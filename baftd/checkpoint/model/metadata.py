@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Literal, TypeAlias
 
-from baftd.checkpoint.model._rollback import Rollback, merge_rollbacks
 from baftd.checkpoint.model.divergence import Divergence, merge_divergences
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.records import (
@@ -16,6 +15,7 @@ from baftd.checkpoint.model.records import (
     token_from_record,
     token_record,
 )
+from baftd.checkpoint.model.rollback import Rollback, merge_rollbacks
 from baftd.errors import FormatError
 
 __all__ = [

@@ -52,7 +52,7 @@ class JobView:
     """The epoch that has saved the step in `persist`. With 0, that is the head epoch or its resume checkpoint."""
     left_out: str = ""
     """If set, `replicated` lacks the replicas of some nodes, which only the durable tier protects. It names one of them
-    and the reason. See `baftd.daemon.replication._bypass`.
+    and the reason. See `baftd.daemon.replication.bypass`.
     """
     damaged_durable: tuple[CheckpointId, ...] = ()
     """See `History.damaged_durable`. It can include `durable`. Nodes do not store it, because a quarantine can end."""

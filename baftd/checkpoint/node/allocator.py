@@ -27,6 +27,7 @@ from baftd.checkpoint.node.commands import (
     RemoveRank,
     RemoveSlot,
 )
+from baftd.checkpoint.node.node_state import NodeState, RegisteredTrainer
 from baftd.checkpoint.node.pool import MIN_SLOTS, TICK_SECONDS, SlotPool, is_busy, is_settling, slots_needed
 from baftd.checkpoint.node.reporter import NodeReporter
 from baftd.checkpoint.node.slots import (
@@ -38,7 +39,6 @@ from baftd.checkpoint.node.slots import (
     SlotTable,
     slot_record,
 )
-from baftd.checkpoint.node.state import NodeState, RegisteredTrainer
 
 __all__ = ["SlotAllocator"]
 

@@ -15,11 +15,11 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.node_state import NodeState
 from baftd.checkpoint.node.reporter import NodeReporter
 from baftd.checkpoint.node.slots import Disposition, Slot
-from baftd.checkpoint.node.state import NodeState
-from baftd.checkpoint.redundancy._replica_budget import ReplicaBudget
 from baftd.checkpoint.redundancy.parity import ParityBlock
+from baftd.checkpoint.redundancy.replica_budget import ReplicaBudget
 
 __all__ = ["Buffer", "LeftoverPolicy", "Loss", "Purpose"]
 

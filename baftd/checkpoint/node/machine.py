@@ -55,6 +55,7 @@ from baftd.checkpoint.node.commands import (
 from baftd.checkpoint.node.durable import NodeDurableWrites
 from baftd.checkpoint.node.handover import Handover
 from baftd.checkpoint.node.leftovers import LeftoverPolicy
+from baftd.checkpoint.node.node_state import NodeState, RegisteredTrainer
 from baftd.checkpoint.node.replication import NodeReplication
 from baftd.checkpoint.node.reporter import NodeReporter
 from baftd.checkpoint.node.slots import (
@@ -66,7 +67,6 @@ from baftd.checkpoint.node.slots import (
     rebuild_table,
     slot_record,
 )
-from baftd.checkpoint.node.state import NodeState, RegisteredTrainer
 from baftd.errors import RankError
 
 __all__ = ["NodeStateMachine"]

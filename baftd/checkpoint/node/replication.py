@@ -22,8 +22,8 @@ from baftd.checkpoint.node.commands import (
     SendReplicationFailed,
     StartReplication,
 )
+from baftd.checkpoint.node.node_state import NodeState
 from baftd.checkpoint.node.reporter import NodeReporter
-from baftd.checkpoint.node.state import NodeState
 
 __all__ = ["NodeReplication"]
 

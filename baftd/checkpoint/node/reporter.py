@@ -25,10 +25,10 @@ from baftd.checkpoint.node.commands import (
     SendRestored,
     SendSkip,
 )
+from baftd.checkpoint.node.node_state import NodeState
 from baftd.checkpoint.node.slots import (
     Slot,
 )
-from baftd.checkpoint.node.state import NodeState
 
 __all__ = ["NodeReporter"]
 

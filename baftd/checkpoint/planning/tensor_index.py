@@ -28,8 +28,8 @@ from baftd.checkpoint.sharding.ranges import (
     split_row_major,
     volume,
 )
-from baftd.display import join_limited
 from baftd.errors import LayoutError
+from baftd.text.display import join_limited
 
 __all__ = [
     "GlobalTensor",

@@ -14,11 +14,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypedDict
 
-from baftd.checkpoint.model._rollback import Rollback
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, ShardMetadata, StoredShard, TierName
+from baftd.checkpoint.model.rollback import Rollback
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild, resolve_parity
 from baftd.errors import NothingRestorable, UsageError

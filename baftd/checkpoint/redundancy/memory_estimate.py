@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from baftd.checkpoint.redundancy.memory_policy import slot_counts
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.checkpoint.serialization.shard import PAGE
-from baftd.display import format_bytes
+from baftd.text.display import format_bytes
 
 if TYPE_CHECKING:  # These import NumPy, which would lengthen the daemon's start.
     from baftd.checkpoint.planning.assignment import Assignment

@@ -52,8 +52,8 @@ from baftd.checkpoint.serialization.shard import (
     check_entries,
     map_shard,
 )
-from baftd.collector import collector_paused
 from baftd.errors import FormatError, UsageError
+from baftd.system.collector import collector_paused
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

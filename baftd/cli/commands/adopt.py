@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 
-from baftd.cli.common._interrupt import on_interrupt
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.options import add_json, add_settings, job_name, print_json, resolve_settings
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import TryAgain, Unreachable, UsageError

@@ -27,14 +27,14 @@ from baftd.cli.common.options import (
     print_json,
     resolve_settings,
 )
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_stderr, print_wrapped
-from baftd.display import pluralize
 from baftd.errors import Degraded, UsageError, VerificationFailed
+from baftd.text.display import pluralize
 
 if TYPE_CHECKING:
-    from baftd.check.compare import Difference
-    from baftd.check.verdict import Verdict
+    from baftd.tools.check.compare import Difference
+    from baftd.tools.check.verdict import Verdict
 
 _EXIT_CODES = {
     "exact": 0,
@@ -57,7 +57,7 @@ def _counts(text: str) -> list[int]:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd check`."""
-    from baftd.check.launcher import INHERITED_SETTINGS
+    from baftd.tools.check.launcher import INHERITED_SETTINGS
 
     parser.usage = "baftd check [OPTIONS] [SETTINGS] -- COMMAND [ARGUMENT ...]"
     parser.add_argument("--steps", type=_count, default=20, metavar="N", help="saved steps to train, at least 2 [20]")
@@ -98,9 +98,9 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the check and print its verdict."""
     import msgspec
 
-    from baftd.check.launcher import Command, open_launcher
-    from baftd.check.procedure import Options, run_check
-    from baftd.launch.attempt import CannotExecute, check_command
+    from baftd.run.attempt import CannotExecute, check_command
+    from baftd.tools.check.launcher import Command, open_launcher
+    from baftd.tools.check.procedure import Options, run_check
 
     words = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
     check_command(words, "check")
@@ -161,7 +161,7 @@ def _forward(data: bytes) -> None:
 
 
 def _print_verdict(verdict: Verdict) -> None:
-    from baftd.check.verdict import format_names
+    from baftd.tools.check.verdict import format_names
 
     print_wrapped(_format_headline(verdict))
     if verdict.difference is not None:
@@ -211,8 +211,8 @@ def _format_headline(verdict: Verdict) -> str:
 
 
 def _print_difference(title: str, difference: Difference) -> None:
-    from baftd.check.protocol import DIGEST_PREFIX
-    from baftd.check.verdict import format_names
+    from baftd.tools.check.protocol import DIGEST_PREFIX
+    from baftd.tools.check.verdict import format_names
 
     others = format_names(str(rank) for rank in difference.ranks if rank != difference.rank)
     print_wrapped(f"{title}: step {difference.step}, rank {difference.rank}{f' (also {others})' if others else ''}")

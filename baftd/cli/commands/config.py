@@ -12,7 +12,7 @@ from baftd.cli.common.options import add_json, add_settings, print_json, resolve
 from baftd.cli.common.render import print_table
 from baftd.cli.common.setting_groups import group_settings
 from baftd.settings import SETTINGS
-from baftd.settings._explicit import describe_value
+from baftd.settings.explicit import describe_value
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -15,11 +15,11 @@ from baftd import __version__
 from baftd.cli.common.options import add_json, add_settings, ask_daemon, print_json, resolve_settings
 from baftd.cli.common.render import print_table
 from baftd.cli.doctor.finding import Finding
-from baftd.display import format_age, format_bytes, join_limited
 from baftd.errors import BaftError, Degraded, Unreachable
-from baftd.inspection._final_save import final_save_line, final_save_warning
+from baftd.inspection.final_save import final_save_line, final_save_warning
 from baftd.inspection.health import peer_faults
 from baftd.settings import SETTINGS, Settings
+from baftd.text.display import format_age, format_bytes, join_limited
 
 if TYPE_CHECKING:
     from baftd.wire.messages import StatusReply

@@ -11,13 +11,13 @@ import time
 from contextlib import closing
 
 from baftd.cli.commands import readmit
-from baftd.cli.common._interrupt import on_interrupt
-from baftd.cli.common._route import Route
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.options import duration_argument, print_json, resolve_settings
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_line
-from baftd.display import format_age
+from baftd.cli.common.route import Route
 from baftd.errors import BaftError, Degraded, TryAgain, Unreachable
+from baftd.text.display import format_age
 
 _POLL_INTERVAL = 0.25
 
@@ -43,7 +43,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _drain(arguments: argparse.Namespace) -> int:
-    from baftd.wire.messages._roster import RosterReply, RosterRequest
+    from baftd.wire.messages.roster import RosterReply, RosterRequest
 
     node, route, began = arguments.name, Route(resolve_settings(arguments), arguments.job), time.monotonic()
     request = RosterRequest(arguments.job, "drain", node, arguments.force)
@@ -70,8 +70,8 @@ def _drain(arguments: argparse.Namespace) -> int:
 
 def _obstacle(route: Route, job: str, node: str, *, was_running: bool) -> str:
     """Return what the drain waits for, or an empty string if it is complete."""
-    from baftd.inspection._roles import describe_run
-    from baftd.wire.messages._roster import RosterReply, RosterRequest
+    from baftd.inspection.roles import describe_run
+    from baftd.wire.messages.roster import RosterReply, RosterRequest
 
     try:
         roster = route.ask(RosterRequest(job), RosterReply).rosters.get(job)

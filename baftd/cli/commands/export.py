@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.help import mark_advanced
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.labels import resolve_label
 from baftd.cli.common.options import (
     add_json,
@@ -37,11 +37,11 @@ from baftd.cli.common.options import (
     size_argument,
     step_number,
 )
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
-from baftd.display import format_age, format_bytes
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError, VerificationFailed
+from baftd.text.display import format_age, format_bytes
 
 if TYPE_CHECKING:
     from baftd.convert.shard_files import ShardLocation
@@ -259,7 +259,7 @@ def _write(
             line.show("writing", done - verified, total - verified, unit="bytes")
 
     if arguments.format == "archive":
-        from baftd.convert._archive import export_archive
+        from baftd.convert.archive import export_archive
 
         patterns = arguments.tables or ()
         return export_archive(images, arguments.to, bits=arguments.bits or 8, patterns=patterns, progress=progress)

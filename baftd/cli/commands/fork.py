@@ -16,8 +16,8 @@ from baftd.cli.common.labels import list_from_daemon, resolve_label
 from baftd.cli.common.management import add_common_arguments, send
 from baftd.cli.common.options import job_name, print_json, reply_fields, resolve_settings, step_number
 from baftd.cli.common.render import print_line
-from baftd.display import format_bytes, pluralize
 from baftd.errors import UsageError
+from baftd.text.display import format_bytes, pluralize
 
 if TYPE_CHECKING:
     from baftd.wire.messages import ManagementRequest

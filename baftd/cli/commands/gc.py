@@ -19,8 +19,8 @@ from baftd.cli.common.options import (
     reply_fields,
 )
 from baftd.cli.common.render import print_line, print_stderr
-from baftd.display import format_bytes
 from baftd.errors import Degraded
+from baftd.text.display import format_bytes
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -31,8 +31,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.cli.common._interrupt import on_interrupt
 from baftd.cli.common.help import mark_advanced
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.options import (
     add_json,
     add_settings,
@@ -42,16 +42,16 @@ from baftd.cli.common.options import (
     resolve_settings,
     step_number,
 )
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.cli.common.source import same_location
-from baftd.display import format_age, format_bytes, pluralize
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
-from baftd.input_files import within_memory
+from baftd.system.input_files import within_memory
+from baftd.text.display import format_age, format_bytes, pluralize
 
 if TYPE_CHECKING:
     from baftd.checkpoint.model.history import History
-    from baftd.convert._adapters import Adapter
+    from baftd.convert.adapters import Adapter
     from baftd.convert.importer import ImportPlan
     from baftd.settings import Settings
     from baftd.storage.base.interface import DurableCheckpoint, Tier
@@ -111,8 +111,8 @@ def _private_files() -> Iterator[None]:
 @within_memory("import this checkpoint")
 def run(arguments: argparse.Namespace) -> int:
     """Validate the files, check the job's existing progress and write the step to the durable tier."""
-    from baftd.convert._adapters import find_adapter
-    from baftd.convert._archive import is_archive
+    from baftd.convert.adapters import find_adapter
+    from baftd.convert.archive import is_archive
     from baftd.convert.dcp.reader import is_dcp_directory
     from baftd.convert.importer import import_checkpoint
     from baftd.settings.durable_tier import select_durable_tier
@@ -183,7 +183,7 @@ def _removal_command(found: DurableCheckpoint) -> str:
 def _open_archive(
     arguments: argparse.Namespace, check_step: Callable[[int], None], line: ProgressLine
 ) -> Iterator[ImportPlan]:
-    from baftd.convert._archive import plan_import
+    from baftd.convert.archive import plan_import
 
     _refuse_options(arguments, ("step", "strategy", "name", "for", *_ATTACH_OPTIONS), "an archive")
     source = plan_import(arguments.dir, lambda done, files: line.show("checking", done, files))
@@ -195,8 +195,8 @@ def _open_archive(
 def _open_mindspore(
     arguments: argparse.Namespace, check_step: Callable[[int], None], line: ProgressLine
 ) -> Iterator[ImportPlan]:
-    from baftd.convert._unsupported import explain_unsupported
     from baftd.convert.mindspore.source import open_source
+    from baftd.convert.unsupported import explain_unsupported
 
     _refuse_options(arguments, ("for", *_ATTACH_OPTIONS), f"{arguments.dir}, which has no .metadata or .distcp files")
     opening = open_source(

@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from baftd.cli.common._route import Route
 from baftd.cli.common.options import (
     add_json,
     add_settings,
@@ -20,9 +19,10 @@ from baftd.cli.common.options import (
     reply_fields,
 )
 from baftd.cli.common.render import print_line, print_stderr, print_table
+from baftd.cli.common.route import Route
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
-from baftd.display import format_bytes
 from baftd.errors import Degraded
+from baftd.text.display import format_bytes
 
 if TYPE_CHECKING:
     from baftd.wire.messages import CheckpointRow, ListReply

@@ -6,8 +6,8 @@ import argparse
 
 from baftd.cli.common.options import add_json, add_settings, job_name, print_json, resolve_settings
 from baftd.cli.common.render import print_line, print_table, print_wrapped
-from baftd.display import format_age
 from baftd.errors import BaftError
+from baftd.text.display import format_age
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -21,11 +21,11 @@ def run(arguments: argparse.Namespace) -> int:
     """Print the nodes of each job."""
     from msgspec import to_builtins
 
-    from baftd.cli.common._route import Route
-    from baftd.inspection._account import public_account
-    from baftd.inspection._incidents import incident_title, select_incident
-    from baftd.inspection._roles import describe_run, run_outcome
-    from baftd.wire.messages._roster import RosterReply, RosterRequest
+    from baftd.cli.common.route import Route
+    from baftd.inspection.account import public_account
+    from baftd.inspection.incidents import incident_title, select_incident
+    from baftd.inspection.roles import describe_run, run_outcome
+    from baftd.wire.messages.roster import RosterReply, RosterRequest
 
     reply = Route(resolve_settings(arguments), arguments.job).ask(RosterRequest(arguments.job), RosterReply)
     if arguments.job and not reply.rosters:

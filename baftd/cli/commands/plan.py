@@ -16,19 +16,19 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from baftd.capacity._forecast import bytes_per_node, forecast
-from baftd.capacity.plan import CapacityPlan, available_slot_memory, default_nodes, failure_domains
-from baftd.capacity.reshard import estimate_reshard
-from baftd.capacity.sources import JobPacing, LayoutSource, layout_file
 from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings, size_argument
 from baftd.cli.common.output_file import write_output
 from baftd.cli.common.render import print_line, print_stderr, print_table
-from baftd.cli.plan._forecast import add_forecast_arguments, forecast_document, print_forecast, read_hardware
 from baftd.cli.plan.bubbles import add_bubble_arguments, bubbles_document, print_bubbles, read_bubbles
+from baftd.cli.plan.forecast import add_forecast_arguments, forecast_document, print_forecast, read_hardware
 from baftd.cli.plan.sources import add_source_arguments, count_argument, read_source
 from baftd.errors import NoRoom, UsageError
-from baftd.input_files import within_memory
+from baftd.system.input_files import within_memory
+from baftd.tools.plan.forecast import bytes_per_node, forecast
+from baftd.tools.plan.plan import CapacityPlan, available_slot_memory, default_nodes, failure_domains
+from baftd.tools.plan.reshard import estimate_reshard
+from baftd.tools.plan.sources import JobPacing, LayoutSource, layout_file
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.layout import Layout
@@ -282,7 +282,7 @@ def _save_layout(layout: Layout, path: str) -> None:
 
 
 def _list_presets(as_json: bool) -> int:
-    from baftd.formats.presets import PRESETS
+    from baftd.tools.plan.presets import PRESETS
 
     if as_json:
         found: dict[str, Any] = {

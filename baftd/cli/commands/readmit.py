@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 
 from baftd.cli.commands import nodes
-from baftd.cli.common._route import Route
 from baftd.cli.common.options import print_json, resolve_settings
 from baftd.cli.common.render import print_line
+from baftd.cli.common.route import Route
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -18,8 +18,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Readmit the node, and print its role in each job."""
-    from baftd.inspection._roles import describe_run
-    from baftd.wire.messages._roster import RosterReply, RosterRequest
+    from baftd.inspection.roles import describe_run
+    from baftd.wire.messages.roster import RosterReply, RosterRequest
 
     node, route = arguments.name, Route(resolve_settings(arguments), arguments.job)
     rosters = route.ask(RosterRequest(arguments.job, "readmit", node), RosterReply).rosters

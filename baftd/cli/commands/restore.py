@@ -17,16 +17,16 @@ import secrets
 from typing import TYPE_CHECKING
 
 from baftd.cli.commands import export
-from baftd.cli.common._interrupt import on_interrupt
-from baftd.cli.common._route import Route
 from baftd.cli.common.help import mark_advanced
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.labels import resolve_label
 from baftd.cli.common.options import add_json, add_settings, print_json, reply_fields
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr, print_table
+from baftd.cli.common.route import Route
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
-from baftd.display import format_age, format_bytes, pluralize
 from baftd.errors import BaftError, Unreachable, UsageError
+from baftd.text.display import format_age, format_bytes, pluralize
 
 if TYPE_CHECKING:
     from baftd.wire.messages import RestoreReply, RestoreRequest
@@ -52,7 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Request the restore, then print the plan and the next step."""
-    from baftd.cli.common._supervision import RestoreOutlook, Supervision
+    from baftd.cli.common.supervision import RestoreOutlook, Supervision
 
     if arguments.to is not None:
         if arguments.dry_run or arguments.force:

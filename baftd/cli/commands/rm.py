@@ -6,12 +6,12 @@ import argparse
 import sys
 from typing import TYPE_CHECKING
 
-from baftd.cli.common._interrupt import on_interrupt
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.management import add_common_arguments, send
 from baftd.cli.common.options import print_json, reply_fields, step_number
 from baftd.cli.common.render import print_line, print_stderr, print_table
-from baftd.display import format_bytes
 from baftd.errors import BaftError, UsageError
+from baftd.text.display import format_bytes
 
 if TYPE_CHECKING:
     from baftd.wire.messages import RemoveReply

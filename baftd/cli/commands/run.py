@@ -30,9 +30,9 @@ from baftd.cli.common.options import (
     resolve_settings,
 )
 from baftd.cli.common.render import printable
-from baftd.deadline import check_responsive
 from baftd.errors import UsageError
 from baftd.settings import SETTINGS, Settings
+from baftd.system.deadline import check_responsive
 
 if TYPE_CHECKING:
     from baftd.wire.messages import StatusReply
@@ -130,17 +130,17 @@ def add_arguments(parser: Parser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Supervise the command and return its exit status."""
-    from baftd.launch._hook import IncidentHook
-    from baftd.launch._launchers import is_msrun
-    from baftd.launch._member import Member, MemberOptions
-    from baftd.launch._relay import OutputRelay
-    from baftd.launch.attempt import CannotExecute
-    from baftd.launch.daemon import DaemonExited
-    from baftd.launch.daemon_watch import DaemonWatch
-    from baftd.launch.private_directory import PrivateDirectory
-    from baftd.launch.signals import SignalInbox
-    from baftd.launch.supervisor import RunOptions, Supervisor
-    from baftd.launch.warm.pool import WarmPool
+    from baftd.run.attempt import CannotExecute
+    from baftd.run.daemon import DaemonExited
+    from baftd.run.daemon_watch import DaemonWatch
+    from baftd.run.hook import IncidentHook
+    from baftd.run.launchers import is_msrun
+    from baftd.run.member import Member, MemberOptions
+    from baftd.run.private_directory import PrivateDirectory
+    from baftd.run.relay import OutputRelay
+    from baftd.run.signals import SignalInbox
+    from baftd.run.supervisor import RunOptions, Supervisor
+    from baftd.run.warm.pool import WarmPool
 
     command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
     _check_usage(arguments, command)
@@ -171,7 +171,7 @@ def run(arguments: argparse.Namespace) -> int:
             _report(f"the daemon's log is {error.log}.")
             return error.exit_code
         if found is not None and is_msrun(command):
-            from baftd.selftest.automatic import prepare_launch_callback
+            from baftd.tools.selftest.automatic import prepare_launch_callback
 
             prepare_launch_callback(
                 settings,
@@ -211,8 +211,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:
-    from baftd.launch._launchers import check_conflicts
-    from baftd.launch.attempt import check_command
+    from baftd.run.attempt import check_command
+    from baftd.run.launchers import check_conflicts
 
     check_command(command, "run")
     if arguments.auto_attach and arguments.job is None:

@@ -28,19 +28,19 @@ from baftd.cli.common.options import (
     resolve_settings,
     size_argument,
 )
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_line, print_table, print_wrapped
-from baftd.display import format_bytes
 from baftd.errors import Degraded, UsageError, VerificationFailed
+from baftd.text.display import format_bytes
 
 if TYPE_CHECKING:
-    from baftd.selftest.comparison import Comparison
-    from baftd.selftest.launch_callback import Verdict
-    from baftd.selftest.protocol import Reads, Round
-    from baftd.selftest.ranks import RanksResult
-    from baftd.selftest.runner import Result, RunOptions
-    from baftd.selftest.verdict import Finding
     from baftd.settings import Settings
+    from baftd.tools.selftest.comparison import Comparison
+    from baftd.tools.selftest.launch_callback import Verdict
+    from baftd.tools.selftest.protocol import Reads, Round
+    from baftd.tools.selftest.ranks import RanksResult
+    from baftd.tools.selftest.runner import Result, RunOptions
+    from baftd.tools.selftest.verdict import Finding
 
 _size = partial(size_argument, minimum=1 << 20)
 _STEPS = range(4, 65)
@@ -51,7 +51,7 @@ _PINNING = {"": "not needed", "pinned": "slots are pinned", "bounce": "bounce bu
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd selftest`."""
-    from baftd.selftest.sandbox import INHERITED_SETTINGS
+    from baftd.tools.selftest.sandbox import INHERITED_SETTINGS
 
     parser.add_argument(
         "--framework", choices=["torch", "mindspore", "jax"], help="framework to test [the installed one]"
@@ -93,12 +93,12 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the test and print its results."""
     import msgspec
 
-    from baftd.selftest.host import select_variables
-    from baftd.selftest.launch_callback import judge_failures, try_callback
-    from baftd.selftest.ranks import RanksResult, run_ranks
-    from baftd.selftest.runner import choose_framework, run_selftest
-    from baftd.selftest.sandbox import INHERITED_SETTINGS
-    from baftd.selftest.verdict import judge, judge_ranks
+    from baftd.tools.selftest.host import select_variables
+    from baftd.tools.selftest.launch_callback import judge_failures, try_callback
+    from baftd.tools.selftest.ranks import RanksResult, run_ranks
+    from baftd.tools.selftest.runner import choose_framework, run_selftest
+    from baftd.tools.selftest.sandbox import INHERITED_SETTINGS
+    from baftd.tools.selftest.verdict import judge, judge_ranks
 
     settings = resolve_settings(arguments)
     if arguments.launch_callback_only:
@@ -160,9 +160,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _run_callback_only(arguments: argparse.Namespace, settings: Settings) -> int:
-    from baftd.selftest.host import find_device
-    from baftd.selftest.launch_callback import try_callback
-    from baftd.selftest.runner import choose_framework
+    from baftd.tools.selftest.host import find_device
+    from baftd.tools.selftest.launch_callback import try_callback
+    from baftd.tools.selftest.runner import choose_framework
 
     if arguments.framework not in (None, "mindspore") or arguments.json or arguments.ranks > 1 or not arguments.trials:
         raise UsageError(
@@ -179,7 +179,7 @@ def _run_callback_only(arguments: argparse.Namespace, settings: Settings) -> int
 
 
 def _run_options(arguments: argparse.Namespace, settings: Settings, device: str, progress: ProgressLine) -> RunOptions:
-    from baftd.selftest.runner import RunOptions
+    from baftd.tools.selftest.runner import RunOptions
 
     return RunOptions(
         settings=settings,
@@ -193,8 +193,8 @@ def _run_options(arguments: argparse.Namespace, settings: Settings, device: str,
 
 def _record(verdict: Verdict, device: str, settings: Settings) -> str:
     """Record the verdict on the launch callback, and return what follows from it."""
-    from baftd.selftest.decision import decide
-    from baftd.selftest.launch_callback import record_verdict
+    from baftd.tools.selftest.decision import decide
+    from baftd.tools.selftest.launch_callback import record_verdict
 
     found = f"The launch callback's result is `{verdict.outcome}`. {verdict.reason}".rstrip(". ")
     try:
@@ -307,7 +307,7 @@ def _print_verdict(findings: list[Finding], *, ok: bool) -> None:
 
 
 def _trials(text: str) -> int:
-    from baftd.selftest.comparison import MAX_TRIALS
+    from baftd.tools.selftest.comparison import MAX_TRIALS
 
     if not text.isdecimal() or int(text) == 1 or int(text) > MAX_TRIALS:
         raise argparse.ArgumentTypeError(f"expected 0, or a number from 2 to {MAX_TRIALS}, got {text!r}")

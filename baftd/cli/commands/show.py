@@ -17,8 +17,8 @@ from baftd.cli.commands.list_ import describe_state, warn_durable_unreadable
 from baftd.cli.common.options import add_json, add_settings, job_name, print_json, reply_fields, step_number
 from baftd.cli.common.render import print_line, print_table
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
-from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded, UsageError
+from baftd.text.display import format_bytes
 
 if TYPE_CHECKING:
     from baftd.checkpoint.serialization.header import ShardHeader
@@ -45,7 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """List the checkpoints and print the entries for the step."""
     if arguments.bubbles:
-        from baftd.cli.commands._bubbles import show_bubbles
+        from baftd.cli.commands.bubbles import show_bubbles
 
         if arguments.step is not None or arguments.epoch is not None or arguments.tensors:
             raise UsageError(

@@ -22,10 +22,10 @@ from baftd.cli.common.options import (
     resolve_settings,
     settings_flags,
 )
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import TryAgain
-from baftd.launch.daemon import PLACEMENT_SETTINGS, DaemonExited, check_placement, log_path, query_daemon, spawn_daemon
+from baftd.run.daemon import PLACEMENT_SETTINGS, DaemonExited, check_placement, log_path, query_daemon, spawn_daemon
 from baftd.settings import SETTINGS, Settings
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def _serve_detached(settings: Settings) -> None:
     for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU):
         signal.signal(number, signal.SIG_IGN)  # schedulers send their warning to every process of a job
     from baftd.daemon.service import ServiceHooks, run_daemon
-    from baftd.launch.reviver import Reviver
+    from baftd.run.reviver import Reviver
     from baftd.telemetry import get_logger
 
     def serve() -> None:

@@ -18,7 +18,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baftd.cli.common._route import NoDaemon, Route
 from baftd.cli.common.options import (
     add_json,
     add_settings,
@@ -31,17 +30,18 @@ from baftd.cli.common.options import (
 )
 from baftd.cli.common.protection import wait_until_protected
 from baftd.cli.common.render import print_stderr, print_wrapped
+from baftd.cli.common.route import NoDaemon, Route
 from baftd.cli.common.scheduling import device_lines, pacing_lines, pacing_summary, seconds
-from baftd.display import format_age, format_bytes, join_limited, pluralize
 from baftd.errors import BaftError, Degraded
 from baftd.inspection import health
-from baftd.inspection._final_save import final_save_line
-from baftd.text import shorten
+from baftd.inspection.final_save import final_save_line
+from baftd.text.display import format_age, format_bytes, join_limited, pluralize
+from baftd.text.parsing import shorten
 
 if TYPE_CHECKING:
-    from baftd.checkpoint.model._account import Account
+    from baftd.supervision.model.account import Account
     from baftd.wire.messages import JobStatus, NodeStatus, StatusReply, Tier
-    from baftd.wire.messages.progress import JobProgress, NodeRole
+    from baftd.wire.messages.job_reports import JobProgress, NodeRole
 
 _TIERS: tuple[Tier, ...] = ("memory", "peer", "durable")
 _RECENT = 3600.0
@@ -113,9 +113,9 @@ def _fetch(route: Route, job: str | None) -> StatusReply:
     try:
         return route.ask(StatusRequest(job=job, remains=True), StatusReply)
     except NoDaemon as error:
-        from baftd.inspection._runs import with_account, with_roster
-        from baftd.wire.messages._roster import RosterReply, RosterRequest
-        from baftd.wire.messages.progress import JobProgress
+        from baftd.inspection.runs import with_account, with_roster
+        from baftd.wire.messages.job_reports import JobProgress
+        from baftd.wire.messages.roster import RosterReply, RosterRequest
 
         runs, unknown = route.ask(RosterRequest(job), RosterReply), JobProgress(state="unknown")
         found = {name: with_roster(unknown, one, runs.now) for name, one in runs.rosters.items()}
@@ -127,7 +127,7 @@ def _fetch(route: Route, job: str | None) -> StatusReply:
 
 
 def _json_fields(reply: StatusReply) -> dict[str, Any]:
-    from baftd.inspection._account import public_account
+    from baftd.inspection.account import public_account
 
     fields = reply_fields(reply)
     for name, progress in reply.progress.items():
@@ -230,7 +230,7 @@ def _has_role(node: str, jobs: Mapping[str, JobProgress]) -> bool:
 
 def _ended_notes(ended: dict[str, tuple[str, int]], others: Mapping[str, JobProgress]) -> Iterator[str]:
     """Yield notes on the jobs that have ended, given the outcome and last step of each."""
-    from baftd.inspection._account import format_totals
+    from baftd.inspection.account import format_totals
 
     for outcome in ("finished", "canceled", "terminated"):
         if recent := [f"{name} (step {step})" for name, (state, step) in reversed(ended.items()) if state == outcome]:
@@ -242,7 +242,7 @@ def _ended_notes(ended: dict[str, tuple[str, int]], others: Mapping[str, JobProg
 
 
 def _print_account(job: str, account: Account | None, *, is_brief: bool) -> None:
-    from baftd.inspection._account import all_entries, describe_entry, format_totals
+    from baftd.inspection.account import all_entries, describe_entry, format_totals
 
     known = all_entries(account)
     if account is None or not known:
@@ -342,7 +342,7 @@ def _headline(reply: StatusReply, name: str, state: str, step: int, world: int) 
 
 def _progress_lines(reply: StatusReply, name: str, where: str) -> Iterator[str]:
     """Yield when the job last finished a step, how its last attempt failed, and where it runs."""
-    from baftd.inspection._incidents import incident_title
+    from baftd.inspection.incidents import incident_title
 
     progress = reply.progress[name]
     if progress.step_age is not None:

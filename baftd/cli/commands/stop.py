@@ -13,7 +13,7 @@ import time
 from typing import TYPE_CHECKING
 
 from baftd import __version__
-from baftd.cli.common._interrupt import on_interrupt
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.options import (
     FixedTimeout,
     add_settings,
@@ -21,11 +21,11 @@ from baftd.cli.common.options import (
     duration_argument,
     resolve_settings,
 )
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
-from baftd.display import format_trainers
 from baftd.errors import TryAgain, Unreachable
 from baftd.protocol import PROTOCOL
+from baftd.text.display import format_trainers
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -58,7 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Ask the daemon to stop and wait for it to exit."""
-    from baftd.launch.reviver import cancel_revival
+    from baftd.run.reviver import cancel_revival
     from baftd.wire.stopping import StopClient
 
     settings = resolve_settings(arguments)

@@ -23,8 +23,8 @@ from baftd.cli.common.options import (
 )
 from baftd.cli.common.output_file import check_output, is_standard_output, write_output
 from baftd.cli.common.render import print_line
-from baftd.display import format_bytes
 from baftd.errors import BaftError, UsageError
+from baftd.text.display import format_bytes
 
 if TYPE_CHECKING:
     from baftd.telemetry.chrome_trace import NodeTrace
@@ -129,7 +129,7 @@ def _format_steps(first: int, last: int) -> str:
 
 
 def _node_trace(reply: TraceReply) -> NodeTrace:
-    from baftd.pipeline.events import unpack_events
+    from baftd.scheduling.events import unpack_events
     from baftd.telemetry.chrome_trace import NodeTrace, Period
     from baftd.telemetry.spans import Span
 

@@ -16,9 +16,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from baftd.cli.commands.list_ import warn_unreachable_nodes
-from baftd.cli.common._interrupt import on_interrupt
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.options import add_json, add_settings, ask_daemon, job_name, print_json, reply_fields, step_number
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.errors import Degraded, UsageError, VerificationFailed

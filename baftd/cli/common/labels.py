@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import ask_daemon
-from baftd.display import join_limited
 from baftd.errors import Degraded, UsageError
+from baftd.text.display import join_limited
 
 if TYPE_CHECKING:
     from baftd.settings import Settings

@@ -6,7 +6,7 @@ import argparse
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from baftd.cli.common._interrupt import on_interrupt
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.common.options import (
     MAX_STEP,
     add_json,
@@ -17,7 +17,7 @@ from baftd.cli.common.options import (
     request_reply,
     resolve_settings,
 )
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.errors import Unreachable
 
 if TYPE_CHECKING:

@@ -11,13 +11,13 @@ from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from baftd.cli.common.help import BARE_FLAG, set_brief_help
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.cli.common.setting_groups import EVERYDAY, group_settings
-from baftd.display import format_bytes, format_json
 from baftd.errors import BaftError, FormatError, JobNameError, ProtocolError, Unreachable, UsageError
 from baftd.limits import LARGEST
-from baftd.text import shorten
+from baftd.text.display import format_bytes, format_json
+from baftd.text.parsing import shorten
 
 if TYPE_CHECKING:
     from baftd.settings import Settings

@@ -6,7 +6,7 @@ import time
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import ask_daemon
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.errors import Degraded, Unreachable
 
 if TYPE_CHECKING:

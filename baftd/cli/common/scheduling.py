@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import floor, log10
 from typing import TYPE_CHECKING
 
-from baftd.display import format_age, join_limited, pluralize
+from baftd.text.display import format_age, join_limited, pluralize
 
 if TYPE_CHECKING:
     from baftd.wire.messages import PacingStatus, RankPacing
@@ -138,7 +138,7 @@ def _interval_reason(pacing: PacingStatus) -> str:
         return ", fixed by the `interval` setting"
     if any(rank.staged for rank in pacing.ranks):
         return ", the shortest that the budget and the transfer of staged bytes allow"
-    from baftd.pipeline.ladder import HEADROOM
+    from baftd.scheduling.ladder import HEADROOM
 
     return f", the shortest within {HEADROOM:.0%} of the budget (shorter intervals are retried occasionally)"
 

@@ -13,14 +13,14 @@ from pathlib import Path
 from baftd.cli.doctor.child_process import run_in_child
 from baftd.cli.doctor.file_systems import FILE_SYSTEM_TIMEOUT, check_writable, nearest_existing, start_check
 from baftd.cli.doctor.finding import Finding
-from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded
 from baftd.memory import preflight
 from baftd.settings import Settings
 from baftd.settings.durable_tier import select_durable_tier
-from baftd.storage.base._throttling import StoreThrottled
+from baftd.storage.base.throttling import StoreThrottled
 from baftd.storage.filesystem.initialized import check_not_missing
 from baftd.system.mounts import mount_of
+from baftd.text.display import format_bytes
 
 __all__ = [
     "MISSING",

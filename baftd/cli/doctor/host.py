@@ -12,19 +12,19 @@ from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 
-from baftd.cli.doctor._secrets import check_secrets
 from baftd.cli.doctor.file_systems import check_writable, nearest_existing, start_check
 from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.logind import LogoutPolicy
-from baftd.display import format_bytes
+from baftd.cli.doctor.secrets import check_secrets
 from baftd.errors import UsageError
 from baftd.memory import preflight
-from baftd.selftest.decision import MIN_CORES_FOR_CALLBACKS, decide
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
 from baftd.system import acl
 from baftd.system.procfs import start_time
 from baftd.system.syscalls import pidfd_open
+from baftd.text.display import format_bytes
+from baftd.tools.selftest.decision import MIN_CORES_FOR_CALLBACKS, decide
 
 __all__ = ["check_settings", "start_machine_checks"]
 

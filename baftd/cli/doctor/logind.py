@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from baftd.text import decode_lossy
+from baftd.text.parsing import decode_lossy
 
 __all__ = ["LogoutPolicy"]
 

@@ -20,16 +20,16 @@ from urllib.parse import urlsplit
 
 from redis.exceptions import OutOfMemoryError, ReadOnlyError
 
-from baftd.cli.doctor._cluster_limits import check_node_limits, check_redis_limits, read_node_limits
+from baftd.cli.doctor.cluster_limits import check_node_limits, check_redis_limits, read_node_limits
 from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.redis_sentinel import check_sentinels
 from baftd.coordination.redis_errors import ServerUnusable
 from baftd.coordination.redis_link import Address, RedisLink, info_fields
-from baftd.display import format_bytes
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.settings.addresses import is_loopback
 from baftd.settings.redis_url import parse_sentinel_url, redis_endpoints
+from baftd.text.display import format_bytes
 
 __all__ = ["COMMANDS", "Readings", "check_redis", "evaluate_readings", "take_readings"]
 

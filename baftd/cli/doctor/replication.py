@@ -7,10 +7,10 @@ from typing import Literal
 
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.cli.doctor.finding import Finding
-from baftd.display import format_bytes, pluralize
 from baftd.inspection.health import node_loss_issue
 from baftd.settings.addresses import is_loopback, parse_address
-from baftd.system._interfaces import list_interfaces
+from baftd.system.interfaces import list_interfaces
+from baftd.text.display import format_bytes, pluralize
 from baftd.wire.messages import JobStatus, StatusReply
 
 __all__ = ["check_network", "check_replication"]

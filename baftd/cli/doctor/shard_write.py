@@ -20,12 +20,12 @@ from baftd.cli.doctor.child_process import run_in_child
 from baftd.cli.doctor.durable_tier import store_advice
 from baftd.cli.doctor.finding import Finding
 from baftd.convert.importer import ForeignShard, import_checkpoint
-from baftd.display import format_bytes
 from baftd.errors import BaftError, NoRoom, VerificationFailed
 from baftd.settings import Settings
 from baftd.storage.base.interface import BufferSink, Tier
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.factory import open_tier
+from baftd.text.display import format_bytes
 
 __all__ = ["check_shard_write"]
 

@@ -1,4 +1,4 @@
-"""Flags and output for the bubble estimates of `baftd plan`. The estimates come from `baftd.capacity.bubbles`."""
+"""Flags and output for the bubble estimates of `baftd plan`. The estimates come from `baftd.tools.plan.bubbles`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from baftd.capacity.bubbles import (
+from baftd.cli.common.options import parse_argument
+from baftd.cli.common.render import print_line, print_table
+from baftd.cli.plan.sources import count_argument
+from baftd.errors import UsageError
+from baftd.settings import Every, parse_rate
+from baftd.text.display import format_bytes
+from baftd.tools.plan.bubbles import (
     DEFAULT_SCHEDULES,
     LOOPED_SCHEDULES,
     NO_PIPELINE,
@@ -19,13 +25,7 @@ from baftd.capacity.bubbles import (
     format_count,
     pipeline_rank_loads,
 )
-from baftd.capacity.sources import JobPacing
-from baftd.cli.common.options import parse_argument
-from baftd.cli.common.render import print_line, print_table
-from baftd.cli.plan.sources import count_argument
-from baftd.display import format_bytes
-from baftd.errors import UsageError
-from baftd.settings import Every, parse_rate
+from baftd.tools.plan.sources import JobPacing
 
 if TYPE_CHECKING:
     from baftd.checkpoint.planning.assignment import Assignment

@@ -6,16 +6,16 @@ from dataclasses import asdict
 from math import ceil, comb, isinf
 from typing import TYPE_CHECKING, Any
 
-from baftd.capacity.plan import CapacityPlan, broken_domains, join_words, steps_per_snapshot
-from baftd.capacity.rows import share_rows, stages_of
 from baftd.cli.common.render import print_line, print_table
 from baftd.cli.plan.rows import merged_saver_rows, merged_stage_rows
-from baftd.display import format_bytes, pluralize
 from baftd.errors import NoRoom
 from baftd.storage.base.retention import Limits
+from baftd.text.display import format_bytes, pluralize
+from baftd.tools.plan.plan import CapacityPlan, broken_domains, join_words, steps_per_snapshot
+from baftd.tools.plan.rows import share_rows, stages_of
 
 if TYPE_CHECKING:
-    from baftd.checkpoint.redundancy.modes import ModeEstimate
+    from baftd.tools.plan.modes import ModeEstimate
 
 __all__ = ["plan_document", "print_plan"]
 

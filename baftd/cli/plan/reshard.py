@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from baftd.capacity.reshard import ReshardEstimate
 from baftd.cli.common.render import print_line
-from baftd.display import format_bytes
+from baftd.text.display import format_bytes
+from baftd.tools.plan.reshard import ReshardEstimate
 
 __all__ = ["print_restore", "restore_document"]
 

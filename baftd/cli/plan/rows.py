@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 
-from baftd.capacity.rows import SaverRow, StageRow
-from baftd.display import format_bytes
+from baftd.text.display import format_bytes
+from baftd.tools.plan.rows import SaverRow, StageRow
 
 __all__ = ["merged_saver_rows", "merged_stage_rows"]
 

@@ -9,7 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from baftd.capacity.sources import (
+from baftd.cli.common.options import ask_daemon, integer_argument, job_name, resolve_settings, size_argument
+from baftd.errors import UsageError
+from baftd.tools.plan.sources import (
     LayoutSource,
     layout_file,
     source_from_job,
@@ -17,12 +19,10 @@ from baftd.capacity.sources import (
     source_from_model,
     source_from_size,
 )
-from baftd.cli.common.options import ask_daemon, integer_argument, job_name, resolve_settings, size_argument
-from baftd.errors import UsageError
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.mesh import ParallelDescription
-    from baftd.formats.transformer import TransformerShape
+    from baftd.tools.plan.transformer import TransformerShape
 
 __all__ = ["add_source_arguments", "count_argument", "parse_stage_layers", "read_source"]
 
@@ -173,7 +173,7 @@ def _from_dimensions(arguments: argparse.Namespace) -> LayoutSource:
 def _parse_dtype(text: str) -> str:
     """Return the safetensors name of a dtype. Raise `UsageError` if it is unknown."""
     from baftd.checkpoint.serialization.shard import NATIVE_DTYPES
-    from baftd.formats.strict_table import nearest
+    from baftd.tools.plan.strict_table import nearest
 
     name = text.upper().replace("BFLOAT", "BF").replace("FLOAT", "F").replace("FP", "F")
     if name not in NATIVE_DTYPES:
@@ -182,8 +182,8 @@ def _parse_dtype(text: str) -> str:
 
 
 def _model_shape(arguments: argparse.Namespace) -> tuple[TransformerShape, str]:
-    from baftd.formats.presets import preset
-    from baftd.formats.transformer import TransformerShape
+    from baftd.tools.plan.presets import preset
+    from baftd.tools.plan.transformer import TransformerShape
 
     dimensions = {
         _FIELDS.get(name, name): getattr(arguments, name)

@@ -19,10 +19,10 @@ import numpy as np
 
 from baftd.checkpoint.serialization.state_tree import MAX_TREE_BYTES, TreeTensor
 from baftd.checkpoint.sharding.ranges import full_box, row_major_strides
-from baftd.convert._strided import StoredBox
-from baftd.convert.dcp._zip import write_zip
 from baftd.convert.dcp.dtypes import BY_STORAGE, BY_TORCH_NAME, UNTYPED_STORAGE, DType
 from baftd.convert.dcp.pickling import Call, Global, PersistentId, dumps, loads
+from baftd.convert.dcp.zip import write_zip
+from baftd.convert.strided import StoredBox
 from baftd.errors import FormatError
 from baftd.limits import MAX_DIMENSIONS
 

@@ -27,11 +27,11 @@ from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, op
 from baftd.convert.tensor_reader import TensorReader
 from baftd.convert.to_safetensors import FILE_LIMIT, ExportResult, group_by_size
 from baftd.convert.torch_state import AUX_KIND, EXTRA_PREFIX, MODEL_PREFIX, TorchState
-from baftd.display import join_limited
 from baftd.errors import UsageError
-from baftd.formats._extra_tensors import OBJECT, REFERENCE
 from baftd.formats.dcp_state import KeyPath, StoredStateDict, flat_key
+from baftd.formats.extra_tensors import OBJECT, REFERENCE
 from baftd.storage.io.atomic_dir import NewFile
+from baftd.text.display import join_limited
 
 __all__ = ["export_dcp"]
 

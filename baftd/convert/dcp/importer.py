@@ -21,10 +21,10 @@ from baftd.convert.dcp.metadata import Item
 from baftd.convert.dcp.reader import DcpDirectory
 from baftd.convert.importer import ForeignShard, ImportPlan
 from baftd.convert.torch_state import AUX_KIND, MODEL_PREFIX
-from baftd.display import join_limited
 from baftd.errors import UsageError
 from baftd.formats.dcp_state import KeyPath, find_model_key, flat_key, store_aux_state
-from baftd.storage.base._stream import BlockReader
+from baftd.storage.base.stream import BlockReader
+from baftd.text.display import join_limited
 
 __all__ = ["ImportOptions", "plan_import", "plan_verbatim_import"]
 

@@ -8,13 +8,13 @@ from functools import cache, cached_property
 from typing import Any
 
 from baftd.checkpoint.sharding.ranges import Box
-from baftd.collector import collector_paused
 from baftd.convert.dcp.archive import parsing, sizes_of
 from baftd.convert.dcp.dtypes import BY_TORCH_NAME, DType
 from baftd.convert.dcp.pickling import DCP_METADATA, STORAGE_INFO, Call, Global, Instance, Pickled, dumps, loads
 from baftd.errors import FormatError, UsageError
 from baftd.formats.dcp_state import KeyPath, flat_key
 from baftd.limits import MAX_PICKLE_NESTING
+from baftd.system.collector import collector_paused
 
 __all__ = ["METADATA_FILE", "Chunk", "Item", "decode_metadata", "encode_metadata"]
 

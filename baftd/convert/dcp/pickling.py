@@ -16,10 +16,10 @@ from functools import partial
 from operator import length_hint
 from typing import IO, Any
 
-from baftd.collector import collector_paused
 from baftd.convert.dcp.dtypes import BY_STORAGE, BY_TORCH_NAME, UNTYPED_STORAGE
 from baftd.errors import FormatError
 from baftd.limits import MAX_PICKLE_NESTING, MAX_PICKLE_REPEATS
+from baftd.system.collector import collector_paused
 
 __all__ = ["DCP_METADATA", "STORAGE_INFO", "Call", "Global", "Instance", "PersistentId", "Pickled", "dumps", "loads"]
 

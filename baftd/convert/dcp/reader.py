@@ -16,12 +16,12 @@ import numpy as np
 from baftd.checkpoint.serialization.state_tree import TreeTensor
 from baftd.checkpoint.sharding.overlap import tiling_problem
 from baftd.checkpoint.sharding.ranges import full_box, intersection, row_major_strides, split_row_major
-from baftd.convert._strided import StoredBox
 from baftd.convert.dcp.archive import Archive, StoredTensor, check_value_size, element_type
 from baftd.convert.dcp.metadata import METADATA_FILE, Chunk, Item, decode_metadata
+from baftd.convert.strided import StoredBox
 from baftd.errors import FormatError, UsageError
-from baftd.input_files import read_input
 from baftd.limits import DCP_METADATA_FILE
+from baftd.system.input_files import read_input
 
 __all__ = ["DcpDirectory", "is_dcp_directory"]
 

@@ -26,7 +26,7 @@ from baftd.convert.rank_files import PlannedFile, TensorSlice, write_files
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.to_safetensors import ExportResult
 from baftd.errors import FormatError
-from baftd.formats._extra_tensors import stored_names
+from baftd.formats.extra_tensors import stored_names
 from baftd.formats.mindspore_checkpoint import RECORD_BYTES, crc_ending, record_beginning
 from baftd.formats.mindspore_job import JobCuts, deduce_cuts
 from baftd.formats.mindspore_safetensors import render_header

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, TypeAlias
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, format_box
-from baftd.convert._open_files import OpenFiles
 from baftd.convert.importer import ForeignShard
+from baftd.convert.open_files import OpenFiles
 from baftd.errors import FormatError, LayoutError, UsageError, VerificationFailed
 from baftd.formats.mindspore_checkpoint import CheckpointFile, Parameter, read_records
 from baftd.formats.mindspore_layout import TRANSIENT

@@ -7,13 +7,13 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from baftd.convert._unsupported import LOAD_IN_SCRIPT
 from baftd.convert.importer import ImportPlan
 from baftd.convert.mindspore.importer import OpenCheckpoint, build_shards, opened_checkpoints
 from baftd.convert.mindspore.iteration import open_iteration
-from baftd.convert.mindspore.progress import read_progress
 from baftd.convert.mindspore.steps import SavedStep, default_strategy, list_steps, read_updates
 from baftd.convert.mindspore.strategy_files import StrategyFiles, find_strategy
+from baftd.convert.mindspore.trained_steps import read_progress
+from baftd.convert.unsupported import LOAD_IN_SCRIPT
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.formats.mindformers import is_never_saved
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from baftd.convert.mindspore.file_names import FileName, index_files
 from baftd.convert.mindspore.importer import find_checkpoints, list_checkpoints, opened_checkpoints
 from baftd.convert.mindspore.iteration import has_optimizer_files
-from baftd.convert.mindspore.progress import common_counters
 from baftd.convert.mindspore.strategy_files import read_file
+from baftd.convert.mindspore.trained_steps import common_counters
 from baftd.errors import FormatError, UsageError
 from baftd.formats.mindformers import parse_common, parse_last_file
 

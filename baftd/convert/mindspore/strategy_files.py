@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.errors import LayoutError, UsageError
-from baftd.input_files import read_input
 from baftd.limits import LAYOUT_FILE
+from baftd.system.input_files import read_input
 
 if TYPE_CHECKING:
     from baftd.formats.mindspore_job import JobCuts

@@ -1,4 +1,4 @@
--- The nodes that have had ranks of the job. See baftd/checkpoint/model/_participants.py.
+-- The nodes that have had ranks of the job. See baftd/checkpoint/model/participants.py.
 
 -- Return the first epoch from which the list is complete, or false. A commit shows that all ranks have reported.
 local function listed_from()

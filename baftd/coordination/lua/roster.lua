@@ -1,4 +1,4 @@
--- The storage of a job's roster. The daemons make the decisions (`_roster.py`), and write them by compare-and-set.
+-- The storage of a job's roster. The daemons make the decisions (`rules.py`), and write them by compare-and-set.
 --
 -- KEYS: the roster with its bookkeeping, each node's report, the time of each report, and the set of all such jobs.
 -- ARGV: command, the time ("" for the server's), the server's run ID, the tag and the version of the caller's roster,

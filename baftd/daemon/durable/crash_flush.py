@@ -11,7 +11,7 @@ from math import inf
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.daemon.durable.persist import newest_persistable
-from baftd.daemon.job._attempt_end import ACTIONS
+from baftd.daemon.job.attempt_end import ACTIONS
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, Unreachable
@@ -135,7 +135,7 @@ async def flush_before_eviction(job: LocalJob) -> None:
     """Persist the newest step at once, because a node that others cannot reach may be evicted with its shards.
 
     A durable write needs no connection between daemons, so that node can still write its part. For a step that has
-    also lost a node, see `baftd.daemon.recovery._stranded`.
+    also lost a node, see `baftd.daemon.recovery.stranded`.
     """
     token, newest = job.token, newest_persistable(job)
     if job.end.has_lost_node:

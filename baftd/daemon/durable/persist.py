@@ -8,10 +8,12 @@ from typing import Any
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.recovery.planner import plan_from_memory
-from baftd.daemon.durable._operation import ShardOperation
-from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
+from baftd.daemon.durable.operation import ShardOperation
+from baftd.daemon.job.durable.requests import RECHECK_INTERVAL, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import (
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.data_movement import WRITES
+from baftd.daemon.runtime.fanout import (
     REQUEST_TIMEOUT,
     ask_node,
     expedite_writes,
@@ -20,11 +22,9 @@ from baftd.daemon.runtime._fanout import (
     memory_shards,
     until_stalled,
 )
-from baftd.daemon.runtime._progress import WRITES
-from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import Degraded, UsageError
-from baftd.wire._cluster_timing import round_seconds
+from baftd.wire.cluster_timing import round_seconds
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes.durable import ReportParent
 

@@ -20,9 +20,9 @@ from baftd.checkpoint.commit.events import (
 )
 from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.job._bad_state import find_bad_state
+from baftd.daemon.job.bad_state import find_bad_state
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication._fallback import on_round_completed, on_round_failed
+from baftd.daemon.replication.fallback import on_round_completed, on_round_failed
 from baftd.daemon.runtime.context import DaemonContext
 
 __all__ = ["CoordinatorHandler"]

@@ -26,26 +26,26 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from baftd.checkpoint.health._equality import find_difference, is_optimizer_state, state_pattern
+from baftd.checkpoint.health.equality import find_difference, is_optimizer_state, state_pattern
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import Record, token_from_record
 from baftd.checkpoint.node.pool import MIN_SLOTS
-from baftd.checkpoint.planning._compared import with_comparisons, without_unequal
+from baftd.checkpoint.planning.compared import with_comparisons, without_unequal
 from baftd.checkpoint.planning.dedup_policy import NodeSizes, is_interval_long, is_worth_switching, node_sizes
 from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, plan_node_dedup
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.checkpoint.redundancy.memory_estimate import slot_overhead
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, SlotRule, slot_counts
-from baftd.checkpoint.serialization._fingerprints import Fingerprints
+from baftd.checkpoint.serialization.fingerprints import Fingerprints
 from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for, check_entries
 from baftd.daemon.job.adaptation import recorded_text
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain
+from baftd.text.display import format_bytes
 from baftd.wire.messages import ErrorReply
-from baftd.wire.messages._equality import DeclaredFingerprints, DigestsNeeded
+from baftd.wire.messages.equality import DeclaredFingerprints, DigestsNeeded
 
 __all__ = ["DedupHandler"]
 

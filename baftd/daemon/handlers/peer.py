@@ -6,24 +6,24 @@ from collections.abc import Awaitable, Callable
 
 import msgpack
 
-from baftd.daemon.handlers._delegate import DelegateHandler
-from baftd.daemon.handlers._durable_check import local_shard_bytes
+from baftd.daemon.handlers.delegate import DelegateHandler
+from baftd.daemon.handlers.durable_check import local_shard_bytes
 from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.handlers.slot_holds import SlotHolds
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
-from baftd.daemon.recovery._inventory_request import pack_requested, read_requested
-from baftd.daemon.recovery._shard_worker import ShardWorker
+from baftd.daemon.recovery.inventory_request import pack_requested, read_requested
 from baftd.daemon.recovery.leader import RendezvousLeader
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
+from baftd.daemon.recovery.shard_worker import ShardWorker
 from baftd.daemon.replication.parity_decoder import ParityDecoder
 from baftd.daemon.replication.parity_encoder import ParityEncoder
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard
-from baftd.daemon.runtime._node_probe import call_back
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.node_probe import call_back
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.status.node_loss import available_memory
 from baftd.errors import Degraded, Fenced, ProtocolError

@@ -10,7 +10,6 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Literal
 
-from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.durable.crash_flush import flush_before_eviction
@@ -18,17 +17,18 @@ from baftd.daemon.handlers.resume_shards import ResumeShards, waiting_ranks
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.rendezvous import NODE_TIMEOUT, cutoff_error
-from baftd.daemon.recovery._rollback import find_undone_rollback, record_own_checkpoints
-from baftd.daemon.recovery._witnesses import FaultFinder, testify
-from baftd.daemon.runtime._fanout import ask_node
-from baftd.daemon.runtime._loop_stalls import StallMeter
-from baftd.daemon.runtime._notices import leave_notice
+from baftd.daemon.recovery.rollback import find_undone_rollback, record_own_checkpoints
+from baftd.daemon.recovery.witnesses import FaultFinder, testify
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.fanout import ask_node
+from baftd.daemon.runtime.loop_stalls import StallMeter
+from baftd.daemon.runtime.notices import leave_notice
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, Fenced, TryAgain, Unreachable, UsageError
-from baftd.supervision._cutoff import stalling_fault
-from baftd.wire._cluster_timing import admission_seconds
+from baftd.supervision.cutoff import stalling_fault
+from baftd.supervision.model.incident import Cutoff
+from baftd.wire.cluster_timing import admission_seconds
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages import (
     Ack,

@@ -13,12 +13,12 @@ from baftd.checkpoint.recovery.distribution import group_by_rank
 from baftd.checkpoint.recovery.planner import RestorePlan, format_ranks
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._oversized import MIN_COPIES, MIN_COPIES_WITH_REPLICAS, find_oversized
+from baftd.daemon.recovery.oversized import MIN_COPIES, MIN_COPIES_WITH_REPLICAS, find_oversized
 from baftd.daemon.recovery.partial_shards import PartialShards
 from baftd.daemon.recovery.shard_loader import LoadResult, ShardLoader
-from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import ask_node
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import Fenced, TryAgain, Unreachable
 from baftd.wire.messages import (
@@ -27,8 +27,7 @@ from baftd.wire.messages import (
     ResumeProgress,
     SlotShard,
 )
-from baftd.wire.messages._chunk_lease import ChunksLeased, LeaseChunks
-from baftd.wire.messages._shard_list import ListShards, ShardList
+from baftd.wire.messages.chunk_lease import ChunksLeased, LeaseChunks
 from baftd.wire.messages.nodes.restore import (
     BadShard,
     LoadShardsReply,
@@ -36,6 +35,7 @@ from baftd.wire.messages.nodes.restore import (
     ShardSourcesReply,
     ShardSourcesRequest,
 )
+from baftd.wire.messages.shard_list import ListShards, ShardList
 from baftd.wire.records import read_inventory, read_plan
 
 __all__ = ["ResumeShards", "waiting_ranks"]

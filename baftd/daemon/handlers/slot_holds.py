@@ -6,9 +6,9 @@ import asyncio
 from math import inf
 
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import until_stalled
-from baftd.daemon.runtime._progress import DIGESTS
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.data_movement import DIGESTS
+from baftd.daemon.runtime.fanout import until_stalled
 
 HOLD_TIMEOUT = 60.0
 """Seconds for which slots reported to another daemon are not overwritten, unless its restore plan arrives first."""

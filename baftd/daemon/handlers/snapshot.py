@@ -20,7 +20,7 @@ from baftd.daemon.durable.persist import persist_parent
 from baftd.daemon.handlers.dedup import DedupHandler
 from baftd.daemon.handlers.provision import RankSlots, SlotProvisioner
 from baftd.daemon.handlers.step_validation import check_step, is_plausible_step, is_possible_step
-from baftd.daemon.job._durable_requests import Reason, Request
+from baftd.daemon.job.durable.requests import Reason, Request
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
@@ -51,7 +51,7 @@ from baftd.wire.messages import (
     Timings,
     WireToken,
 )
-from baftd.wire.messages._equality import DeclaredFingerprints
+from baftd.wire.messages.equality import DeclaredFingerprints
 
 __all__ = ["SnapshotHandler", "layout_record", "to_entry"]
 

@@ -20,16 +20,16 @@ from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.durable.persist import newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
-from baftd.daemon.job._attempt_end import ACTIONS
-from baftd.daemon.job._bad_state import find_bad_state
-from baftd.daemon.job._durable_requests import Outcome, Reason, Request
-from baftd.daemon.job._liveness import is_alive_here
+from baftd.daemon.job.attempt_end import ACTIONS
+from baftd.daemon.job.bad_state import find_bad_state
+from baftd.daemon.job.durable.requests import Outcome, Reason, Request
+from baftd.daemon.job.liveness import is_alive_here
 from baftd.daemon.job.local_job import LocalJob, finished_step
 from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime._fanout import expedite_all_writes
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import expedite_all_writes
 from baftd.errors import BaftError, Unreachable
 from baftd.wire.messages import Ack, TerminationRequest
 

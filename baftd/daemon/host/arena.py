@@ -15,13 +15,13 @@ from pathlib import Path
 
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.state_store import StateStore
-from baftd.deadline import probe_write
 from baftd.errors import BaftError, Degraded
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.preflight import MEMORY_FILE_SYSTEMS
 from baftd.memory.slot_file import SlotFile
 from baftd.settings import Settings
+from baftd.system.deadline import probe_write
 from baftd.system.mounts import DependencyChanged, mount_of
 from baftd.system.procfs import file_id
 from baftd.telemetry import get_logger

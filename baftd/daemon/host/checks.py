@@ -13,10 +13,10 @@ from baftd.daemon.host.watcher import BlockingProbe, Check, HostWatcher, fault_e
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateAppeared
-from baftd.deadline import HUNG_TIMEOUT, probe_write
 from baftd.settings.durable_tier import TierRecord
 from baftd.storage.filesystem.sharing import MarkerFiles
 from baftd.storage.filesystem.store_id import StoreGuard
+from baftd.system.deadline import HUNG_TIMEOUT, probe_write
 
 __all__ = ["HostChecks"]
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import running_nodes
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.host.sharing import SharingCheck
 from baftd.daemon.host.watcher import BlockingProbe
@@ -17,14 +17,14 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateStore
-from baftd.deadline import probe_write
-from baftd.display import join_limited
 from baftd.errors import Unreachable
 from baftd.settings import Settings
 from baftd.settings.durable_tier import RECORD_FILE, TierRecord, read_record
 from baftd.storage.filesystem.initialized import initialized_store, missing_store_hint
 from baftd.storage.filesystem.store_id import StoreGuard
+from baftd.system.deadline import probe_write
 from baftd.system.mounts import DependencyChanged
+from baftd.text.display import join_limited
 
 __all__ = ["DirectoryCheck", "load_guard", "remember_tier"]
 

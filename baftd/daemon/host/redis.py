@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from baftd.checkpoint.model._node_view import NodeView
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable
 from baftd.system.mounts import DependencyChanged
+from baftd.text.display import join_limited
 from baftd.wire.messages.nodes.status import LeaseExpired, LeaseExpiredReply
 
 __all__ = ["RedisCheck"]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import running_nodes
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.storage.filesystem.sharing import Marker, MarkerFiles, SharingEvidence, neighbors
 from baftd.storage.filesystem.store_id import StoreGuard

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.faults import Dependency
-from baftd.deadline import HUNG_TIMEOUT, RepeatedCall
 from baftd.errors import BaftError, Degraded, TryAgain
+from baftd.system.deadline import HUNG_TIMEOUT, RepeatedCall
 from baftd.system.mounts import DependencyChanged, Mount, mount_table
 from baftd.wire.messages import HostFault
 

@@ -18,21 +18,21 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from baftd import __version__
-from baftd.checkpoint.model._incident import KINDS
-from baftd.checkpoint.model._node_view import NodeView
-from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.membership import describe_settings_mismatch
 from baftd.checkpoint.model.metadata import TierName
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.http.readiness import ReadinessProbe
 from baftd.daemon.http.status import StatusSource
 from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKETS, TIERS, JobActivity
 from baftd.daemon.runtime.faults import DEPENDENCIES, FAULT_KINDS
-from baftd.daemon.status._job_summary import summarize_record
+from baftd.daemon.status.job_summary import summarize_record
 from baftd.daemon.status.summary import private_rss_bytes
 from baftd.daemon.status.tracker import MAX_JOBS, PROBLEM_KINDS
-from baftd.inspection._incidents import incident_status, select_incident
-from baftd.inspection._roles import ROLES, RUN_STATES, describe_run
-from baftd.wire.messages.progress import REDO_PARTS, RESTART_PHASES, UNWATCHED_REASONS, NodeRole
+from baftd.inspection.incidents import incident_status, select_incident
+from baftd.inspection.roles import ROLES, RUN_STATES, describe_run
+from baftd.supervision.model.incident import KINDS
+from baftd.supervision.model.roster import Roster
+from baftd.wire.messages.job_reports import REDO_PARTS, RESTART_PHASES, UNWATCHED_REASONS, NodeRole
 
 __all__ = ["METRICS", "MetricSpec", "MetricsExporter"]
 

@@ -25,7 +25,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.summary import STATUS_TIMEOUT
 from baftd.inspection.health import RUNNING_STATES
-from baftd.wire._cluster_timing import round_seconds
+from baftd.wire.cluster_timing import round_seconds
 from baftd.wire.messages import ListRequest, NodeLossStatus
 
 __all__ = ["PageApi", "static_routes"]

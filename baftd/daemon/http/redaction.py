@@ -10,12 +10,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from baftd.input_files import read_limited
 from baftd.limits import CREDENTIALS_FILE
 from baftd.settings import SETTINGS, Settings
 from baftd.settings.redis_url import parse_sentinel_url
+from baftd.system.input_files import read_limited
 from baftd.telemetry import get_logger
-from baftd.text import decode_text
+from baftd.text.parsing import decode_text
 
 __all__ = ["Redactor", "known_secrets"]
 

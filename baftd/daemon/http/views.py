@@ -10,12 +10,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from baftd.checkpoint.model._account import END, Account
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.runtime.activity import JobActivity
-from baftd.inspection._account import all_entries, describe_entry, format_totals
-from baftd.inspection._incidents import incident_title
-from baftd.inspection._stragglers import holdback_lines, unwatched_lines
+from baftd.inspection.account import all_entries, describe_entry, format_totals
 from baftd.inspection.health import (
     RUNNING_STATES,
     Issue,
@@ -25,6 +22,9 @@ from baftd.inspection.health import (
     node_issues,
     rank_state,
 )
+from baftd.inspection.incidents import incident_title
+from baftd.inspection.stragglers import holdback_lines, unwatched_lines
+from baftd.supervision.model.account import END, Account
 from baftd.wire.messages import JobStatus, ListReply, NodeStatus, StatusReply
 
 __all__ = ["checkpoints_view", "daemon_view", "jobs_view", "nodes_view"]

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined, PublishView
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView
 from baftd.coordination.calls import Finish, Join, Submission, WantDurable, not_joined

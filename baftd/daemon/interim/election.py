@@ -12,8 +12,8 @@ from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.interim.host import REQUEST_TIMEOUT
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import ask_nodes
 from baftd.errors import Unreachable
 from baftd.wire.messages.nodes.interim import InterimProbe, InterimProbeReply
 

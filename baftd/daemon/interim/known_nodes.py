@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.checkpoint.model.node_view import NodeView
 
 __all__ = ["KnownNodes"]
 

@@ -10,8 +10,8 @@ from baftd.checkpoint.model.reports import CoordinatorReply
 from baftd.checkpoint.model.view import JobView
 from baftd.coordination.calls import Call
 from baftd.daemon.interim.codec import decode, encode
-from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import ask_node
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.errors import BaftError, Unreachable
 from baftd.wire.messages.nodes.interim import InterimCall, InterimInvitation, InterimReply

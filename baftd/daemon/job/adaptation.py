@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.health._equality import describe_per_rank
+from baftd.checkpoint.health.equality import describe_per_rank
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import token_from_record
 from baftd.daemon.job.local_job import LocalJob

@@ -40,23 +40,23 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.daemon.job._annotations import AnnotationQueue
-from baftd.daemon.job._attempt_end import AttemptEnd
-from baftd.daemon.job._durable_write import DurableWriter
-from baftd.daemon.job._equality import EqualityMonitor
-from baftd.daemon.job._final_replication import FinalReplication
-from baftd.daemon.job.divergence import DivergenceMonitor
+from baftd.daemon.job.annotations import AnnotationQueue
+from baftd.daemon.job.attempt_end import AttemptEnd
+from baftd.daemon.job.durable.write import DurableWriter
+from baftd.daemon.job.final_replication import FinalReplication
 from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.notifier import ClientCommand, ClientNotifier, grant_message
 from baftd.daemon.job.outbox import CoordinatorCommand, CoordinatorOutbox
 from baftd.daemon.job.recorder import ActivityRecorder
 from baftd.daemon.job.rendezvous import Rendezvous
 from baftd.daemon.job.salvage import SnapshotSalvager
+from baftd.daemon.job.validation.divergence import DivergenceMonitor
+from baftd.daemon.job.validation.equality import EqualityMonitor
 from baftd.daemon.job.verifier import SlotVerifier
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.scheduling.planner import SnapshotPlanner
-from baftd.daemon.scheduling.progress import StepProgress
+from baftd.daemon.scheduling.step_progress import StepProgress
 from baftd.daemon.scheduling.step_stats import StepStats
 from baftd.daemon.slots.backing import SlotBacker
 from baftd.daemon.slots.files import SlotFiles

@@ -1,4 +1,4 @@
-"""Observation of one rank's steps, pauses, work and CPU use, from which `_liveness` detects a stall."""
+"""Observation of one rank's steps, pauses, work and CPU use, from which `liveness.py` detects a stall."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from baftd.supervision.liveness import RankWork
 from baftd.supervision.rank_state import STOPPED_STATES
 from baftd.system.procfs import stat_fields
 from baftd.wire.messages import Ping
-from baftd.wire.messages.progress import RankReport
+from baftd.wire.messages.job_reports import RankReport
 
 __all__ = ["RankWatch"]
 

@@ -13,7 +13,7 @@ from baftd.checkpoint.model.metadata import TierName
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.recovery.planner import is_skipped_as_diverged
 from baftd.checkpoint.serialization.header import PREFIX_BYTES, read_saved_at
-from baftd.daemon.job._compute_meter import ComputeMeter
+from baftd.daemon.job.compute_meter import ComputeMeter
 from baftd.daemon.job.rank_watch import RankWatch
 from baftd.daemon.runtime.activity import (
     MAX_EVENTS,
@@ -31,7 +31,7 @@ from baftd.daemon.runtime.goodput import GoodputLedger
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import FormatError
 from baftd.wire.messages import Ping, Timings
-from baftd.wire.messages.progress import RankReport
+from baftd.wire.messages.job_reports import RankReport
 
 __all__ = ["ActivityRecorder"]
 

@@ -18,12 +18,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from baftd.checkpoint.model._incident import Cutoff
 from baftd.checkpoint.recovery.planner import format_ranks
-from baftd.daemon.job._restore_spec import RestoreSpec
-from baftd.display import join_limited
+from baftd.daemon.job.restore_spec import RestoreSpec
 from baftd.errors import BaftError, RankError, TryAgain
-from baftd.wire._cluster_timing import admission_seconds
+from baftd.supervision.model.incident import Cutoff
+from baftd.text.display import join_limited
+from baftd.wire.cluster_timing import admission_seconds
 from baftd.wire.messages.nodes.rendezvous import RankPresence
 
 __all__ = ["Phase", "Predecessor", "Rendezvous", "cutoff_error", "validate_new_rank"]

@@ -30,13 +30,13 @@ from baftd.checkpoint.node.commands import NodeCommand, SalvageSlot
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DAEMON, Slot
 from baftd.checkpoint.recovery.salvage import SalvagePlan, plan_salvage
-from baftd.daemon.job._equality import EqualityMonitor
-from baftd.daemon.job._replica_digests import differing_names, groups_differ, tensors_of
-from baftd.daemon.job.divergence import DivergenceMonitor
+from baftd.daemon.job.validation.divergence import DivergenceMonitor
+from baftd.daemon.job.validation.equality import EqualityMonitor
+from baftd.daemon.job.validation.replica_digests import differing_names, groups_differ, tensors_of
 from baftd.daemon.job.verifier import SlotVerifier
-from baftd.daemon.runtime._fanout import Answers, ask_any_delegate, memory_shards
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.fanout import Answers, ask_any_delegate, memory_shards
 from baftd.daemon.slots.fetch import fetch_from_node
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.partial import (

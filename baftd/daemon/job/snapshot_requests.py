@@ -13,9 +13,9 @@ from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import running_nodes
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.job.local_job import LocalJob, finished_step
-from baftd.daemon.runtime._fanout import ask_any_delegate, ask_nodes
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import ask_any_delegate, ask_nodes
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.wire.messages import Ack, SnapshotRequest
 from baftd.wire.messages.nodes.delegates import SpreadSnapshot

@@ -17,14 +17,14 @@ from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import CancelVerify, NodeCommand, VerifySlot
 from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.daemon.job._equality import EqualityMonitor
-from baftd.daemon.job._report_meter import ReportMeter
-from baftd.daemon.job.divergence import DivergenceMonitor
+from baftd.daemon.job.report_meter import ReportMeter
+from baftd.daemon.job.validation.divergence import DivergenceMonitor
+from baftd.daemon.job.validation.equality import EqualityMonitor
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.slots.files import SlotFiles
-from baftd.damage import is_damage
 from baftd.errors import BaftError, Degraded, FormatError, VerificationFailed
+from baftd.storage.base.damage import is_damage
 from baftd.telemetry.counters import Counters
 from baftd.telemetry.spans import Spans
 

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.runtime._fanout import ask_node, ask_nodes, gather_all
-from baftd.daemon.runtime._progress import LOADS, Kinds
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.data_movement import LOADS, Kinds
+from baftd.daemon.runtime.fanout import ask_node, ask_nodes, gather_all
 from baftd.daemon.runtime.stores import nodes_by_store
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.storage.base.tags import PIN

@@ -13,13 +13,13 @@ from baftd.checkpoint.model.divergence import DIVERGED
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
 from baftd.daemon.management.pins import hold_durable
-from baftd.daemon.runtime._fanout import ask_node, gather_all
-from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.data_movement import WRITES
+from baftd.daemon.runtime.fanout import ask_node, gather_all
 from baftd.errors import BaftError, UsageError, VerificationFailed
-from baftd.storage.base._temporary_pins import describe_temporary_pins
 from baftd.storage.base.interface import ShardRecord
 from baftd.storage.base.tags import INEXACT
+from baftd.storage.base.temporary_pins import describe_temporary_pins
 from baftd.wire.messages import ForkReply, ForkRequest, WireToken
 from baftd.wire.messages.nodes.durable import FinalizeRequest
 from baftd.wire.messages.nodes.management import CommitFork, CopyShard, DeleteDurable, ShardCopied, UpdateTags, WireTag

@@ -11,18 +11,18 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.daemon.durable.persist import newest_persistable, persist_newest
-from baftd.daemon.job.finalize import CheckpointFinalizer
+from baftd.daemon.job.durable.finalize import CheckpointFinalizer
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.reclaim import has_trainers
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.errors import TryAgain, UsageError
-from baftd.storage.base._throttling import run_waiting
 from baftd.storage.base.forking import copy_shard
 from baftd.storage.base.interface import DurableCheckpoint, Tier
 from baftd.storage.base.retention import stored_bytes
 from baftd.storage.base.tags import PIN, Tag
+from baftd.storage.base.throttling import run_waiting
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes.durable import PersistCheckpoint, PersistNewest
 from baftd.wire.messages.nodes.management import (
@@ -62,7 +62,7 @@ class LocalOperations:
     async def copy_shard(self, request: CopyShard) -> ShardCopied:
         """Copy a shard to a fork, from the store or from a slot."""
         if request.from_slot and request.job in self._jobs:
-            from baftd.daemon.management._partial_fork import copy_slot  # imports NumPy
+            from baftd.daemon.management.partial_fork import copy_slot  # imports NumPy
 
             record = await copy_slot(self._jobs[request.job], request)
             return ShardCopied(msgpack.packb([record.to_fields()]))

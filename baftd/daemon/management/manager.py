@@ -19,12 +19,12 @@ from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.pins import pin, unpin
 from baftd.daemon.management.remove import Remover
 from baftd.daemon.management.save import JobSaver
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.recovery.replica_flush import ReplicaFlusher
-from baftd.daemon.runtime._fanout import ask_node
-from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.data_movement import WRITES
+from baftd.daemon.runtime.fanout import ask_node
 from baftd.daemon.runtime.stores import keep_requested
 from baftd.errors import Fenced, Unreachable, UsageError
 from baftd.wire.messages import (
@@ -150,7 +150,7 @@ class CheckpointManager:
 
     async def fork_partial(self, peer: Peer, request: PartialForkRequest) -> Reply:
         """Make a new job from the shards that have survived, and older ones in place of the lost ones."""
-        from baftd.daemon.management._partial_fork import fork_partial  # imports NumPy
+        from baftd.daemon.management.partial_fork import fork_partial  # imports NumPy
 
         await check_name_unused(self._context, check_job_name(request.new_job), request.job)
         (await read_catalog(self._context, request.job)).check_exists()

@@ -11,11 +11,11 @@ from collections.abc import AsyncIterator
 
 from baftd.checkpoint.model.ids import CheckpointId, check_pin_label
 from baftd.daemon.management.catalog import Catalog, broadcast, noting_on_error, read_catalog, select_checkpoint
-from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.data_movement import WRITES
 from baftd.errors import BaftError, Degraded, UsageError
-from baftd.storage.base._temporary_pins import TEMPORARY_PREFIX
 from baftd.storage.base.tags import PIN
+from baftd.storage.base.temporary_pins import TEMPORARY_PREFIX
 from baftd.wire.messages import PinReply, PinRequest, RemovedPin, UnpinReply, UnpinRequest
 from baftd.wire.messages.nodes.durable import PersistCheckpoint
 from baftd.wire.messages.nodes.management import UpdateTags, WireTag

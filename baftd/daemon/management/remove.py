@@ -9,15 +9,15 @@ from dataclasses import replace
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.restore_spec import RestoreSpec
 from baftd.daemon.management.catalog import Catalog, broadcast, noting_on_error, read_catalog
 from baftd.daemon.management.pins import persist
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import join_limited
 from baftd.errors import NothingRestorable, TryAgain, UsageError
+from baftd.text.display import join_limited
 from baftd.wire.messages import RemovedCheckpoint, RemoveReply, RemoveRequest, Tier
 from baftd.wire.messages.nodes.management import DeleteDurable, DropMemory
 

@@ -10,12 +10,12 @@ from msgspec import structs
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import format_ranks
-from baftd.daemon.job._durable_write import required_view
+from baftd.daemon.job.durable.write import required_view
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import METADATA_TIMEOUT, Catalog, read_catalog
-from baftd.daemon.runtime._fanout import LONG_DELEGATE_TIMEOUT, ask_delegates, ask_node, find_delegates, idle_seconds
-from baftd.daemon.runtime._progress import ALL_WORK, WRITES
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.data_movement import ALL_WORK, WRITES
+from baftd.daemon.runtime.fanout import LONG_DELEGATE_TIMEOUT, ask_delegates, ask_node, find_delegates, idle_seconds
 from baftd.daemon.runtime.stores import keep_requested
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain

@@ -13,14 +13,14 @@ import asyncio
 import os
 from dataclasses import dataclass
 
-from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.verify import verify_slot
+from baftd.daemon.slots.verify_slot import verify_slot
 from baftd.errors import BaftError
 from baftd.memory.slot_file import SlotFile
+from baftd.supervision.model.roster import Roster
 
 __all__ = ["EarlyVerifier"]
 

@@ -2,7 +2,7 @@
 
 The coordinator elects it (`lead`): the first daemon to ask leads for as long as it lives and can be reached. All of its
 state is reported to it repeatedly, so another daemon can take over at any time. A leader that has no contact
-with a node finds out which of them is at fault (`_witnesses`). If neither is, it passes the lead to a third member.
+with a node finds out which of them is at fault (`witnesses.py`). If neither is, it passes the lead to a third member.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from contextlib import closing
 from math import inf
 from typing import Any
 
-from baftd.checkpoint.model._incident import Cutoff
-from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.rendezvous import LOAD_TIMEOUT, NODE_TIMEOUT, Phase, Predecessor, cutoff_error
-from baftd.daemon.recovery._planning import Restorer
-from baftd.daemon.recovery._witnesses import FaultFinder
+from baftd.daemon.job.restore_spec import RestoreSpec
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
-from baftd.daemon.runtime._fanout import idle_seconds
-from baftd.daemon.runtime._loop_stalls import StallMeter
-from baftd.daemon.runtime._notices import read_notice
-from baftd.daemon.runtime._progress import ALL_WORK
+from baftd.daemon.recovery.witnesses import FaultFinder
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.data_movement import ALL_WORK
+from baftd.daemon.runtime.fanout import idle_seconds
+from baftd.daemon.runtime.loop_stalls import StallMeter
+from baftd.daemon.runtime.notices import read_notice
 from baftd.errors import BaftError, NothingRestorable, RankError, TryAgain, Unreachable
-from baftd.supervision._cutoff import Fault
+from baftd.supervision.cutoff import Fault
+from baftd.supervision.model.incident import Cutoff
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages.nodes.rendezvous import RendezvousReply, RendezvousRequest
 

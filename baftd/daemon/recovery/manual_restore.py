@@ -14,10 +14,10 @@ from baftd.checkpoint.model.ids import MANUAL_SUFFIX
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.coordination.cancellation import cancel_and_wait
-from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._planning import Restorer, format_searched_tier
-from baftd.daemon.recovery._selection import Selection
+from baftd.daemon.job.restore_spec import RestoreSpec
+from baftd.daemon.recovery.planning import Restorer, format_searched_tier
+from baftd.daemon.recovery.selection import Selection
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import NothingRestorable, TryAgain
 from baftd.wire.messages import Progress, RestoreReply, RestoreRequest, RestoreSource, ResumeProgress

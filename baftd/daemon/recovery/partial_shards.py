@@ -28,23 +28,23 @@ from itertools import accumulate
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredShard
-from baftd.checkpoint.recovery._chunk_cache import ChunkCache
+from baftd.checkpoint.recovery.chunk_cache import ChunkCache
 from baftd.checkpoint.serialization.header import PREFIX_BYTES, header_length, read_aux_length
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.shard_loader import describe_bad_shard
 from baftd.daemon.recovery.sources import fetch_into
-from baftd.daemon.runtime._fanout import gather_all
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import gather_all
 from baftd.daemon.slots.fetch import FetchedChunks, run_until_stopped
-from baftd.damage import is_damage
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, UsageError
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size, release_range
 from baftd.peers.file_range import FileRange
+from baftd.storage.base.damage import is_damage
 from baftd.storage.base.interface import ChunkSelector, ChunkTable
 from baftd.wire.messages import SlotShard
-from baftd.wire.messages._chunk_lease import Chunk, ChunkRun, LeaseChunks, by_rank, to_runs
+from baftd.wire.messages.chunk_lease import Chunk, ChunkRun, LeaseChunks, by_rank, to_runs
 from baftd.wire.messages.nodes.restore import BadShard
 
 __all__ = ["PartialShards"]

@@ -22,15 +22,15 @@ from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._oversized import find_oversized
 from baftd.daemon.recovery.early_verification import MAX_AGE, slot_version
+from baftd.daemon.recovery.oversized import find_oversized
 from baftd.daemon.recovery.sources import fetch_into, slot_capacity
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
 from baftd.daemon.replication.parity_decoder import PartUnavailable
-from baftd.daemon.runtime._fanout import gather_all, has_memory_shards, live_peers, sample_peers
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import gather_all, has_memory_shards, live_peers, sample_peers
 from baftd.daemon.slots.fetch import run_until_stopped
-from baftd.daemon.slots.verify import read_image_header
+from baftd.daemon.slots.verify_slot import read_image_header
 from baftd.errors import BaftError, NothingRestorable
 from baftd.memory import freeing
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size

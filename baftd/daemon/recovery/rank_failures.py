@@ -8,19 +8,19 @@ from __future__ import annotations
 import asyncio
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.daemon.job._attempt_end import RankFailure
+from baftd.daemon.job.attempt_end import RankFailure
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._death_notices import DeathNotices
-from baftd.daemon.runtime._fanout import ask_any_delegate
-from baftd.daemon.runtime._notices import leave_notice, read_notice
+from baftd.daemon.recovery.death_notices import DeathNotices
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import ask_any_delegate
+from baftd.daemon.runtime.notices import leave_notice, read_notice
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Fenced
 from baftd.wire.messages import Ack, RankLost
-from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.nodes.delegates import SpreadDeath, SpreadReply
 from baftd.wire.messages.nodes.rendezvous import RankDied
+from baftd.wire.messages.stop import StopNotice
 
 __all__ = ["RankFailureNotifier"]
 

@@ -9,14 +9,14 @@ from baftd.checkpoint.node.eviction import checkpoint_at_risk
 from baftd.checkpoint.node.leftovers import Purpose
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._optional_slots import optional_bytes
-from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.eviction import evict_leftovers
+from baftd.daemon.recovery.optional_slots import optional_bytes
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError
 from baftd.memory.arena import JobArena
+from baftd.text.display import format_bytes, join_limited
 
 __all__ = ["MemoryReclaimer", "has_trainers"]
 

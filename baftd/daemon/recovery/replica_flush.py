@@ -13,17 +13,17 @@ import secrets
 
 from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.durable._operation import ShardOperation
 from baftd.daemon.durable.crash_flush import is_crashed
+from baftd.daemon.durable.operation import ShardOperation
 from baftd.daemon.durable.persist import newest_persistable, persist_newest
-from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.job.restore_spec import RestoreSpec
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import RETRY_DELAY, JobSurvey
-from baftd.daemon.runtime._fanout import LONG_DELEGATE_TIMEOUT, ask_delegates, find_delegates
-from baftd.daemon.runtime._progress import ALL_WORK
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.data_movement import ALL_WORK
+from baftd.daemon.runtime.fanout import LONG_DELEGATE_TIMEOUT, ask_delegates, find_delegates
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain, Unreachable
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes.delegates import DelegatedFlush

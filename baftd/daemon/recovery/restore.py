@@ -1,9 +1,9 @@
 """One restore of a job across its nodes, in order. `Restore.run` has steps 2 to 5.
 
 1. All ranks of an attempt arrive at the rendezvous (`leader`), which takes the job's restore lease. `baftd restore`
-   uses these steps in another order (`_selection`), and a crash flush only fences (`replica_flush`).
+   uses these steps in another order (`selection.py`), and a crash flush only fences (`replica_flush`).
 2. `_choose` surveys the nodes and the durable tier, and plans the checkpoint and the source of each shard. A restart
-   does not repeat a fresh start (`_launch`).
+   does not repeat a fresh start (`launch.py`).
 3. `open_epoch` fences all older attempts, before any shard is fetched.
 4. `_read_with_fallback` has each node verify or fetch its shards (`shard_loader`, `sources`). If a shard is damaged, it
    is quarantined, the restore is planned again, and the epoch may get an older parent.
@@ -11,8 +11,8 @@
 6. Each node gives its ranks their slots (`baftd.daemon.handlers.resume_shards`). They train once all have loaded.
 
 Opening an epoch, or giving it an older parent, abandons all newer steps. Neither happens while a newer step is merely
-unavailable (`baftd.damage`), unless an operator has selected the step. The restore retries and then refuses. A step
-whose transfer would take far longer than redoing it is abandoned (`_slow_sources`).
+unavailable (`baftd.storage.base.damage`), unless an operator has selected the step. The restore retries and then
+refuses. A step whose transfer would take far longer than redoing it is abandoned (`slow_sources.py`).
 
 An attempt with another world size reads from all saved ranks. Each node opens the shards that are not in its slots as
 partial shards (`baftd.daemon.recovery.partial_shards`). With the same world size, only the ranks can tell whether their
@@ -45,21 +45,20 @@ from baftd.checkpoint.recovery.distribution import (
     split_plan,
 )
 from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, newest_restorable, restorable
-from baftd.daemon.durable._operation import ShardOperation
-from baftd.daemon.job._restore_spec import RestoreSpec
+from baftd.daemon.durable.operation import ShardOperation
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._bystanders import find_replaced
-from baftd.daemon.recovery._launch import LaunchDecision, decide_launch
-from baftd.daemon.recovery._planning import Restorer
-from baftd.daemon.recovery._preserve import find_abandoned, preserve
-from baftd.daemon.recovery._rollback import with_rollback
-from baftd.daemon.recovery._slow_sources import TransferLimit, find_limit, plan_without
+from baftd.daemon.job.restore_spec import RestoreSpec
+from baftd.daemon.recovery.bystanders import find_replaced
+from baftd.daemon.recovery.launch import LaunchDecision, decide_launch
+from baftd.daemon.recovery.planning import Restorer
+from baftd.daemon.recovery.preserve import find_abandoned, preserve
 from baftd.daemon.recovery.retry import RetryWindow
+from baftd.daemon.recovery.rollback import with_rollback
+from baftd.daemon.recovery.slow_sources import TransferLimit, find_limit, plan_without
 from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey
-from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
-from baftd.daemon.runtime._progress import LOADS
+from baftd.daemon.runtime.data_movement import LOADS
+from baftd.daemon.runtime.fanout import ask_node, gather_from_live_nodes
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.display import join_limited
 from baftd.errors import (
     BaftError,
     Fenced,
@@ -69,12 +68,13 @@ from baftd.errors import (
     Unreachable,
     UsageError,
 )
-from baftd.storage.base._launch import launch_tag
-from baftd.storage.base._rollback import rollback_tag
+from baftd.storage.base.launch import launch_tag
 from baftd.storage.base.lineage import StoredLineage
 from baftd.storage.base.recovery import NO_INSTANCE_ID
+from baftd.storage.base.rollback import rollback_tag
 from baftd.storage.base.tags import Tag
-from baftd.supervision._text import name_nodes
+from baftd.supervision.node_names import name_nodes
+from baftd.text.display import join_limited
 from baftd.wire.messages.nodes.management import UpdateTags, WireTag
 from baftd.wire.messages.nodes.restore import BadShard, LoadShardsReply, LoadShardsRequest
 from baftd.wire.records import inventory_record, plan_record

@@ -1,7 +1,7 @@
 """Loading verified shards into this node's slots, from its own slots, other nodes or the durable tier.
 
-A source that fails is reported as damaged or as unavailable (`baftd.damage`), and nothing else is discarded. The
-restore's leader then plans again without that source.
+A source that fails is reported as damaged or as unavailable (`baftd.storage.base.damage`), and nothing else is
+discarded. The restore's leader then plans again without that source.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from baftd.checkpoint.node.slots import DAEMON
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._spare import Spare
-from baftd.daemon.recovery._transfer_watch import SlowTransfers, stop_if_slow
 from baftd.daemon.recovery.early_verification import EarlyVerifier
 from baftd.daemon.recovery.prefetch import PrefetchedShard, Prefetcher
 from baftd.daemon.recovery.sources import fetch_into, slot_capacity
+from baftd.daemon.recovery.spare import Spare
+from baftd.daemon.recovery.transfer_watch import SlowTransfers, stop_if_slow
 from baftd.daemon.replication.parity_decoder import PartUnavailable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import run_until_stopped
-from baftd.daemon.slots.verify import verify_slot
-from baftd.damage import is_damage, using_destination
+from baftd.daemon.slots.verify_slot import verify_slot
 from baftd.errors import BaftError, NoRoom, Unreachable, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.peers.file_range import FileRange
+from baftd.storage.base.damage import is_damage, using_destination
 from baftd.wire.messages import RankShard, SlotShard
 from baftd.wire.messages.nodes.restore import BadShard
 

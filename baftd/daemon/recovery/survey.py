@@ -9,18 +9,18 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from baftd.checkpoint.model._epoch_digests import digest_epochs
+from baftd.checkpoint.model.epoch_digests import digest_epochs
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, StoredShard, TierName
-from baftd.checkpoint.recovery._unread import find_unread, next_to_read
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.checkpoint.recovery.planner import format_ranks, newest_restorable
-from baftd.daemon.job._liveness import judge_attempt
-from baftd.daemon.recovery._bystanders import find_bystanders, find_replaced, find_stalling
-from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
-from baftd.daemon.runtime._progress import DIGESTS, LOADS
+from baftd.checkpoint.recovery.unread import find_unread, next_to_read
+from baftd.daemon.job.liveness import judge_attempt
+from baftd.daemon.recovery.bystanders import find_bystanders, find_replaced, find_stalling
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.data_movement import DIGESTS, LOADS
+from baftd.daemon.runtime.fanout import ask_node, gather_from_live_nodes
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
@@ -176,7 +176,7 @@ class Surveyor:
         """Ask every live node for its trainers of a job and, with `shards`, for its shards.
 
         The history that the replies prove is forwarded to the coordinator. A node that does not answer is left out if
-        it has no part in the job, or has been replaced for that. See `_bystanders`.
+        it has no part in the job, or has been replaced for that. See `bystanders.py`.
 
         Args:
             name: Name of the job.

@@ -14,7 +14,7 @@ from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication._good_replicas import is_doubtful
+from baftd.daemon.replication.good_replicas import is_doubtful
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError

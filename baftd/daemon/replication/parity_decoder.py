@@ -25,8 +25,8 @@ from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT
 from baftd.daemon.replication.replicator import poll_until_done
-from baftd.daemon.runtime._fanout import gather_all
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.fanout import gather_all
 from baftd.daemon.slots.fetch import (
     ChunkCollector,
     FetchedChunks,

@@ -12,11 +12,11 @@ from typing import TypeVar
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
-from baftd.checkpoint.redundancy._transfer_pace import Transfer
 from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock
+from baftd.checkpoint.redundancy.transfer_pace import Transfer
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication._capacity import admit_parity
+from baftd.daemon.replication.capacity import admit_parity
 from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT, cancel_if_abandoned, validate_shards
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import read_token

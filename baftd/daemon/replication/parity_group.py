@@ -1,7 +1,7 @@
 """Protection of this node's shards with parity stored on the other members of its group.
 
 A member whose link is slow delays its whole group. It asks the delegate for groups without it, and aborts the round,
-since some parity may already be complete. It is then left out (`_bypass`) until the delegate seats it again.
+since some parity may already be complete. It is then left out (`bypass.py`) until the delegate seats it again.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from msgspec.structs import replace as replace_fields
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy._replica_budget import Priority
-from baftd.checkpoint.redundancy._slow_member import EncoderProgress, SlowMemberSearch
-from baftd.checkpoint.redundancy._transfer_pace import WINDOW_SECONDS
+from baftd.checkpoint.redundancy.replica_budget import Priority
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
-from baftd.daemon.replication._bypass import RETRY_SECONDS, LinkFailure
-from baftd.daemon.replication._census import MEMBERSHIP_TTL, REQUEST_TIMEOUT, describe_unresponsive
+from baftd.checkpoint.redundancy.slow_member import EncoderProgress, SlowMemberSearch
+from baftd.checkpoint.redundancy.transfer_pace import WINDOW_SECONDS
+from baftd.daemon.replication.bypass import RETRY_SECONDS, LinkFailure
+from baftd.daemon.replication.census import MEMBERSHIP_TTL, REQUEST_TIMEOUT, describe_unresponsive
 from baftd.daemon.replication.replicator import Replicator, poll_until_done
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable
+from baftd.text.display import format_bytes
 from baftd.wire.messages.nodes.replication import EncodeParityRequest, ReplicateReply
 
 __all__ = ["ParityReplicator"]

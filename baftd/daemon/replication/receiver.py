@@ -12,11 +12,11 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.records import replicated_from_record
 from baftd.checkpoint.node.leftovers import Purpose
-from baftd.checkpoint.redundancy._job_placement import make_sketch
+from baftd.checkpoint.redundancy.job_placement import make_sketch
 from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication._capacity import admit, measure_capacity
+from baftd.daemon.replication.capacity import admit, measure_capacity
 from baftd.daemon.replication.patches import PatchFetcher
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.throttle import TransferThrottle

@@ -17,26 +17,27 @@ from baftd.checkpoint.health.node_loss import MEMORY_FAILURE
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy._holder_search import (
+from baftd.checkpoint.redundancy.holder_search import (
     MAX_FAILED_LINKS,
     Exposure,
     HolderRequest,
     HolderSearch,
     SlowHolder,
 )
-from baftd.checkpoint.redundancy._job_placement import is_outside, sketch_stride
-from baftd.checkpoint.redundancy._transfer_pace import Transfer, TransferPace
+from baftd.checkpoint.redundancy.job_placement import is_outside, sketch_stride
 from baftd.checkpoint.redundancy.placement import HolderChoice, PlacementCandidate
+from baftd.checkpoint.redundancy.transfer_pace import Transfer, TransferPace
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication._bypass import Bypass, LinkFailure
-from baftd.daemon.replication._census import COMPARED_NODES, MEMBERSHIP_TTL, REQUEST_TIMEOUT, describe_unresponsive
-from baftd.daemon.replication._good_replicas import is_doubtful, wait_for_next_update, wait_until_replaceable
-from baftd.daemon.runtime._fanout import ask_delegates, ask_node, ask_nodes, find_delegates
+from baftd.daemon.replication.bypass import Bypass, LinkFailure
+from baftd.daemon.replication.census import COMPARED_NODES, MEMBERSHIP_TTL, REQUEST_TIMEOUT, describe_unresponsive
+from baftd.daemon.replication.good_replicas import is_doubtful, wait_for_next_update, wait_until_replaceable
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import ask_delegates, ask_node, ask_nodes, find_delegates
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
-from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded, NoRoom, ProtocolError, TryAgain, Unreachable
+from baftd.text.display import format_bytes
+from baftd.wire.messages.job_reports import PlacementReport
 from baftd.wire.messages.nodes.delegates import PlacementReply, PlacementRequest
 from baftd.wire.messages.nodes.replication import (
     EncodeParityRequest,
@@ -46,7 +47,6 @@ from baftd.wire.messages.nodes.replication import (
     ReplicateRequest,
 )
 from baftd.wire.messages.nodes.transfer import RebuildOffer, RebuildRequest
-from baftd.wire.messages.progress import PlacementReport
 
 __all__ = ["Replicator", "poll_until_done", "replication_request"]
 

@@ -13,7 +13,7 @@ from functools import partial
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication._bulk_address import resolve_bulk_address
+from baftd.daemon.replication.bulk_address import resolve_bulk_address
 from baftd.daemon.replication.patches import held_slot, offer_patches
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import TransferThrottle

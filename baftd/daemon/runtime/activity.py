@@ -15,12 +15,12 @@ from typing import Literal, get_args
 import msgspec
 from msgspec import Struct
 
-from baftd.checkpoint.model._account import Account
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import TierName
 from baftd.daemon.runtime.goodput import GoodputLedger
-from baftd.pipeline.records import CpuUsage
-from baftd.wire.messages.progress import RestartCost
+from baftd.scheduling.records import CpuUsage
+from baftd.supervision.model.account import Account
+from baftd.wire.messages.job_reports import RestartCost
 
 __all__ = [
     "JOB_STATES",

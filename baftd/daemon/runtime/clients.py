@@ -12,14 +12,14 @@ import enum
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.ids import FencingToken, WriterId
 from baftd.checkpoint.model.launch import Launch
+from baftd.checkpoint.model.rollback import Choice
 from baftd.errors import RankError
 from baftd.memory.processes import Liveness, watch
-from baftd.wire._duplicates import DuplicateFilter
+from baftd.wire.duplicates import DuplicateFilter
 from baftd.wire.messages.keepalive import Stall
 from baftd.wire.server import Peer
 

@@ -7,14 +7,13 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
-from baftd.checkpoint.model._roster import Roster
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.coordination.interface import Coordinator
-from baftd.daemon.runtime._incidents import IncidentBoard
 from baftd.daemon.runtime.activity import ActivityLog
 from baftd.daemon.runtime.faults import FaultTable
+from baftd.daemon.runtime.incidents import IncidentBoard
 from baftd.daemon.runtime.state_store import StateStore
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.workers import WorkerPools
@@ -23,17 +22,18 @@ from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.journal import FileOps
 from baftd.memory.reclaim import reclaim
-from baftd.peers._streams import StreamBudget
 from baftd.peers.server import BulkServer
+from baftd.peers.streams import StreamBudget
 from baftd.settings import Settings
 from baftd.storage.base.interface import Tier
 from baftd.storage.base.limiter import TokenBucket
-from baftd.storage.objectstore._parts import BUFFER_BYTES, buffer_budget
+from baftd.storage.objectstore.parts import BUFFER_BYTES, buffer_budget
+from baftd.supervision.model.roster import Roster
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters
 from baftd.telemetry.log import Logger
+from baftd.wire.messages.job_reports import JobReport
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
-from baftd.wire.messages.progress import JobReport
 from baftd.wire.server import Server
 
 __all__ = ["BackgroundTasks", "ControlChannel", "DaemonContext", "start_optional_task"]
@@ -155,7 +155,7 @@ class DaemonContext:
     releasable_bytes: Callable[[str], int] | None = None
     """`MemoryReclaimer.releasable_bytes`. Set by the garbage collector."""
     take_optional_slots: Callable[[str, int], Awaitable[bool]] | None = None
-    """See `baftd.daemon.recovery._optional_slots`. Set by the garbage collector."""
+    """See `baftd.daemon.recovery.optional_slots`. Set by the garbage collector."""
 
     handle_peer_request: Callable[[str, NodeRequest], Awaitable[NodeReply]] = field(init=False)
     """Handles a request from the daemon of the named node. Set by the service."""

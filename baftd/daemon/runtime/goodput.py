@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from baftd.checkpoint.model._account import MAX_STOP
-from baftd.wire.messages.progress import REDO_PARTS, RESTART_PHASES, RestartCost
+from baftd.supervision.model.account import MAX_STOP
+from baftd.wire.messages.job_reports import REDO_PARTS, RESTART_PHASES, RestartCost
 
 __all__ = ["GoodputLedger"]
 

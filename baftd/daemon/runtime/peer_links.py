@@ -8,8 +8,8 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeInfo
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.errors import Unreachable
 from baftd.settings import Settings
 from baftd.settings.addresses import is_loopback, join_address, parse_address

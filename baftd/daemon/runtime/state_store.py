@@ -21,8 +21,8 @@ from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.serialization.framing import encode_record
 from baftd.coordination.files import OpenedLog
 from baftd.daemon.runtime.state_files import JournalFiles
-from baftd.deadline import HUNG_TIMEOUT, call_with_deadline
 from baftd.memory.journal import FileOps, is_worth_rewriting, parse_journal
+from baftd.system.deadline import HUNG_TIMEOUT, call_with_deadline
 from baftd.system.mounts import DependencyChanged, Mount, mount_of
 from baftd.telemetry import get_logger
 

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeLease
-from baftd.daemon.runtime._fanout import ask_any_delegate, ask_delegates, gather_all
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import ask_any_delegate, ask_delegates, gather_all
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError
 from baftd.storage.base.retention import requested_tag

@@ -12,10 +12,10 @@ from baftd.checkpoint.model.membership import (
     running_nodes,
 )
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import format_trainers
 from baftd.errors import Unreachable, UsageError
 from baftd.memory.arena import ArenaRoot
 from baftd.protocol import PROTOCOL
+from baftd.text.display import format_trainers
 
 __all__ = ["check_cluster", "check_trainers", "list_mismatches"]
 

@@ -22,16 +22,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from baftd.daemon.runtime._progress import DataProgress, Kind
+from baftd.daemon.runtime.data_movement import DataProgress, Kind
 from baftd.daemon.runtime.priority import ThreadPriorities
 from baftd.daemon.runtime.storage_reads import MAX_READ_THREADS, StorageReads
 from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.runtime.write_progress import WriteProgress
 from baftd.errors import Degraded
 from baftd.memory.numa import run_on_node
-from baftd.storage.base._throttling import Waiter, run_waiting
-from baftd.system._cgroups import usable_cores
-from baftd.system._threads import ThreadBudget
+from baftd.storage.base.throttling import Waiter, run_waiting
+from baftd.system.cgroups import usable_cores
+from baftd.system.threads import ThreadBudget
 
 __all__ = ["STORAGE_TIMEOUT", "WorkerPools"]
 

@@ -9,7 +9,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.scheduling.progress import StepProgress
+from baftd.daemon.scheduling.step_progress import StepProgress
 from baftd.memory.manifest import NodeManifest
 from baftd.telemetry.counters import Counters
 from baftd.telemetry.log import Logger

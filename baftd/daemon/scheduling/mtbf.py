@@ -12,7 +12,7 @@ from collections import deque
 
 from baftd.checkpoint.model.view import JobView
 from baftd.daemon.scheduling.interface import ScheduledJob
-from baftd.pipeline.interval import daly
+from baftd.scheduling.interval import daly
 
 __all__ = ["FailureStats"]
 
@@ -51,7 +51,7 @@ class FailureStats:
         return statistics.median(self._write_durations) if self._write_durations else None
 
     def young_daly(self) -> float | None:
-        """Return the durable checkpoint interval that minimizes the expected loss (`pipeline.interval.daly`)."""
+        """Return the durable checkpoint interval that minimizes the expected loss (`scheduling.interval.daly`)."""
         mtbf, write = self.mtbf, self.write_seconds
         return None if mtbf is None or not write else daly(write, mtbf)
 

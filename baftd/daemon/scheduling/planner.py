@@ -1,6 +1,6 @@
 """The planning loop of a job on this node: turns rank timings into copy plans and a snapshot interval.
 
-The policy lives in `baftd.pipeline.governor`, which has no clock. This module feeds it and executes its decisions:
+The policy lives in `baftd.scheduling.governor`, which has no clock. This module feeds it and executes its decisions:
 
     Declare, Timings  ->  validate, sample events  ->  Governor.add     at every step of every rank
     a timer           ->  Governor.decide          ->  CopyPlan to ranks, proposal to the coordinator
@@ -30,11 +30,11 @@ from baftd.daemon.scheduling.sampling import CPU_BUDGET, REPLAN_DENSE_STEPS, WAR
 from baftd.daemon.scheduling.schedules import build_schedules
 from baftd.daemon.scheduling.trace_store import TraceStore
 from baftd.errors import BaftError, FormatError
-from baftd.pipeline._turnaround import Turnaround
-from baftd.pipeline.events import EVENT_BYTES
-from baftd.pipeline.governor import Decision, Governor, RankSetup, StepRecord
-from baftd.pipeline.interval import Interval
-from baftd.system._cgroups import usable_cores
+from baftd.scheduling.events import EVENT_BYTES
+from baftd.scheduling.governor import Decision, Governor, RankSetup, StepRecord
+from baftd.scheduling.interval import Interval
+from baftd.scheduling.turnaround import Turnaround
+from baftd.system.cgroups import usable_cores
 from baftd.wire import codec
 from baftd.wire.messages import CopyPlan, DeviceInfo, RankStep, ScheduleInfo, Timings, WireToken
 

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from baftd.checkpoint.model.records import Record
 from baftd.errors import BaftError, FormatError, UsageError
-from baftd.pipeline.events import unpack_order
-from baftd.pipeline.operations import Schedule
-from baftd.pipeline.schedules import build
+from baftd.scheduling.events import unpack_order
+from baftd.scheduling.operations import Schedule
+from baftd.scheduling.schedules import build
 from baftd.wire.messages import ScheduleInfo
 
 __all__ = ["build_schedules", "schedule_from_record", "schedule_to_record"]

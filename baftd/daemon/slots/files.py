@@ -11,7 +11,7 @@ from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, root_digest
-from baftd.daemon.slots.verify import (
+from baftd.daemon.slots.verify_slot import (
     check_fetched_shard,
     metadata_from_header,
     read_sealed,
@@ -23,7 +23,7 @@ from baftd.memory.arena import JobArena
 from baftd.memory.control import ControlPage
 from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
-from baftd.system._threads import CALLING_THREAD, ThreadBudget
+from baftd.system.threads import CALLING_THREAD, ThreadBudget
 from baftd.wire.messages import SlotShard
 
 __all__ = ["SlotFiles"]

@@ -16,12 +16,12 @@ from baftd.checkpoint.redundancy.parity import ParityBlock, relevant_parity
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS, choose_buffer
 from baftd.errors import Degraded, NoRoom
 from baftd.memory import freeing
-from baftd.memory._memory_file import MemoryFile
 from baftd.memory.arena import JobArena
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.copy_files import BufferFile, open_sized
+from baftd.memory.memory_file import MemoryFile
 from baftd.peers.xor import XorAccumulator
-from baftd.system._threads import ThreadBudget
+from baftd.system.threads import ThreadBudget
 
 __all__ = ["ParityStore", "ScratchBuffer"]
 

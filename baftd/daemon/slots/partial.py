@@ -15,14 +15,14 @@ import xxhash
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.recovery.salvage import SalvagePlan, boundary_chunks, boundary_digest, tensor_digests
-from baftd.checkpoint.serialization._fingerprints import sample_stored, tensor_id
+from baftd.checkpoint.serialization.fingerprints import sample_stored, tensor_id
 from baftd.checkpoint.serialization.header import ShardHeader
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, ShardChunk, root_digest
-from baftd.daemon.slots.verify import read_fingerprints, read_sealed, shard_metadata
+from baftd.daemon.slots.verify_slot import read_fingerprints, read_sealed, shard_metadata
 from baftd.errors import VerificationFailed
 from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import SlotFile
-from baftd.system._threads import ThreadBudget
+from baftd.system.threads import ThreadBudget
 
 __all__ = ["PartialSnapshot", "complete_after_fetch", "complete_from_slots", "complete_in_place", "read_partial"]
 

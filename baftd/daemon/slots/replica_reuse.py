@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import xxhash
 
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
-from baftd.memory._memory_file import MemoryFile
 from baftd.memory.copy_files import ChunkKey, ReplicaFiles, StoredReplica, list_chunks
-from baftd.system._threads import CALLING_THREAD, ThreadBudget
+from baftd.memory.memory_file import MemoryFile
+from baftd.system.threads import CALLING_THREAD, ThreadBudget
 
 __all__ = ["ReusableChunks"]
 

@@ -18,8 +18,8 @@ from baftd.checkpoint.node.leftovers import Buffer
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS, NUM_BUFFERS, are_obsolete, choose_buffer
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
-from baftd.daemon.slots._placement import Placement
 from baftd.daemon.slots.files import SlotFiles
+from baftd.daemon.slots.placement import Placement
 from baftd.errors import Degraded
 from baftd.memory.arena import JobArena
 from baftd.memory.copy_files import ChunkKey, ReplicaFiles, StoredReplica

@@ -13,9 +13,9 @@ from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.scheduling.planner import AttemptTimings
 from baftd.errors import BaftError
-from baftd.pipeline.foretell import times_of
-from baftd.pipeline.operations import GapKind, Schedule, StageTimes, Times
-from baftd.pipeline.simulate import simulate
+from baftd.scheduling.foretell import times_of
+from baftd.scheduling.operations import GapKind, Schedule, StageTimes, Times
+from baftd.scheduling.simulate import simulate
 from baftd.wire.messages import BubbleRow, BubblesReply, BubblesRequest, PacingStatus, RankPacing
 
 __all__ = ["bubble_report", "pacing_status"]

@@ -11,13 +11,13 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable
 from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.rows import checkpoint_row, inexact_reason, pin_names
 from baftd.storage.base.interface import Tier
+from baftd.text.display import join_limited
 from baftd.wire.messages import CheckpointRow, ListReply, ListRequest
 
 __all__ = ["CheckpointLister"]

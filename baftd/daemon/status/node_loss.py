@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from baftd.checkpoint.health.node_loss import Pace, node_loss_cost, shares_one_store
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeLease
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import recovery_points
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.status._job_summary import resumable_view
+from baftd.daemon.status.job_summary import resumable_view
 from baftd.errors import BaftError
+from baftd.wire.messages.job_reports import PlacementReport
 from baftd.wire.messages.operator import IncompleteStatus, NodeLossStatus
-from baftd.wire.messages.progress import PlacementReport
 
 __all__ = [
     "available_memory",

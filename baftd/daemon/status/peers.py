@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import running_nodes
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
-from baftd.wire._cluster_timing import round_seconds
+from baftd.wire.cluster_timing import round_seconds
 from baftd.wire.messages.nodes.status import NodeStatusReply, NodeStatusRequest
 
 __all__ = ["REPORT_TIMEOUT", "PeerReports"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
@@ -16,7 +16,7 @@ from baftd.daemon.status.layouts import describe_layout
 from baftd.daemon.status.listing import CheckpointLister
 from baftd.daemon.status.summary import StatusReporter
 from baftd.daemon.status.tracker import ActivityTracker
-from baftd.daemon.status.verify import CheckpointVerifier
+from baftd.daemon.status.verify_request import CheckpointVerifier
 from baftd.errors import UsageError
 from baftd.wire.messages import (
     BubblesReply,
@@ -28,8 +28,8 @@ from baftd.wire.messages import (
     TraceReply,
     TraceRequest,
 )
-from baftd.wire.messages._roster import RosterReply
 from baftd.wire.messages.keepalive import Problem
+from baftd.wire.messages.roster import RosterReply
 from baftd.wire.server import Peer
 
 __all__ = ["QueryHandler"]

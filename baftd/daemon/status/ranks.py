@@ -6,11 +6,11 @@ from collections.abc import Mapping
 
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
-from baftd.daemon.runtime._fanout import REQUEST_TIMEOUT
-from baftd.daemon.runtime._gatherer import ask_gatherer
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.fanout import REQUEST_TIMEOUT
+from baftd.daemon.runtime.gatherer import ask_gatherer
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.wire.messages._gathering import RanksQuery, RanksSummary
+from baftd.wire.messages.gathering import RanksQuery, RanksSummary
 from baftd.wire.messages.operator import RankProgress
 
 __all__ = ["notable_ranks", "rank_progress"]

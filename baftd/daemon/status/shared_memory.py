@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.deadline import start_call
 from baftd.errors import BaftError
+from baftd.system.deadline import start_call
 from baftd.system.procfs import file_id
 
 __all__ = ["JobMemory", "MemoryReading", "SharedMemoryReader"]

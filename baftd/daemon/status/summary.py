@@ -14,35 +14,35 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from baftd import __version__
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import describe_settings_mismatch
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.checkpoint.model.records import token_from_record
-from baftd.daemon.durable._shutdown import format_pending
-from baftd.daemon.job._liveness import RUNNING
+from baftd.daemon.durable.shutdown import format_pending
 from baftd.daemon.job.adaptation import recorded_adaptation
+from baftd.daemon.job.liveness import RUNNING
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.replication.replicator import Replicator
-from baftd.daemon.runtime._node_probe import probe_nodes
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.node_probe import probe_nodes
 from baftd.daemon.runtime.versions import list_mismatches
-from baftd.daemon.status._final_save import final_save_status
-from baftd.daemon.status._job_summary import limit_to_surveyed
 from baftd.daemon.status.bubbles import pacing_status
+from baftd.daemon.status.final_save import final_save_status
 from baftd.daemon.status.health import job_problems
+from baftd.daemon.status.job_progress import summarize_job
+from baftd.daemon.status.job_summary import limit_to_surveyed
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, recoverable_state
 from baftd.daemon.status.peers import REPORT_TIMEOUT
-from baftd.daemon.status.progress import summarize_job
 from baftd.daemon.status.ranks import notable_ranks, rank_progress
 from baftd.daemon.status.tracker import MAX_JOBS, RETENTION, ActivityTracker
-from baftd.inspection._account import has_moved_on
-from baftd.inspection._runs import with_account, with_last_commit, with_roster
+from baftd.inspection.account import has_moved_on
 from baftd.inspection.health import RUNNING_STATES
+from baftd.inspection.runs import with_account, with_last_commit, with_roster
 from baftd.settings import SETTINGS
 from baftd.system.procfs import status_fields, status_size
-from baftd.wire._cluster_timing import round_seconds
+from baftd.wire.cluster_timing import round_seconds
 from baftd.wire.messages import (
     ClientStatus,
     JobStatus,
@@ -52,8 +52,8 @@ from baftd.wire.messages import (
     StatusReply,
     StatusRequest,
 )
+from baftd.wire.messages.job_reports import JobProgress, JobReport
 from baftd.wire.messages.nodes.status import NodeStatusReply
-from baftd.wire.messages.progress import JobProgress, JobReport
 
 __all__ = ["StatusReporter", "private_rss_bytes"]
 

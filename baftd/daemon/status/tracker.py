@@ -13,31 +13,31 @@ from math import inf
 
 import msgspec
 
-from baftd.checkpoint.model._account import Account
-from baftd.checkpoint.model._node_view import NodeView
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.checkpoint.model.view import JobView
-from baftd.daemon.job._compute_meter import ComputeMeter
+from baftd.daemon.job.compute_meter import ComputeMeter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.activity import JobActivity, JobState
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
-from baftd.daemon.status._durable_lookup import DurableLookup
-from baftd.daemon.status._job_summary import has_memory, summarize_record, update_checkpoints
-from baftd.daemon.status._stragglers import slowest_of_each_stage
 from baftd.daemon.status.bubbles import pacing_status
+from baftd.daemon.status.durable_lookup import DurableLookup
 from baftd.daemon.status.health import job_problems
+from baftd.daemon.status.job_progress import STALL_TIMEOUT, summarize_job
+from baftd.daemon.status.job_summary import has_memory, summarize_record, update_checkpoints
 from baftd.daemon.status.node_loss import node_loss_status, placement_report, sending_seconds
 from baftd.daemon.status.peers import PeerReports
-from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
 from baftd.daemon.status.shared_memory import SharedMemoryReader
+from baftd.daemon.status.stragglers import slowest_of_each_stage
 from baftd.errors import BaftError
-from baftd.inspection._account import final_entry, has_moved_on
-from baftd.inspection._incidents import incident_status
-from baftd.inspection._node_loss import needs_attention, node_loss_line
-from baftd.inspection._runs import may_have_vanished
-from baftd.pipeline.records import CpuUsage
-from baftd.wire.messages._roster import RosterReply
-from baftd.wire.messages.progress import AttemptFailure, ComputeTime, JobProgress, JobReport
+from baftd.inspection.account import final_entry, has_moved_on
+from baftd.inspection.incidents import incident_status
+from baftd.inspection.node_loss import needs_attention, node_loss_line
+from baftd.inspection.runs import may_have_vanished
+from baftd.scheduling.records import CpuUsage
+from baftd.supervision.model.account import Account
+from baftd.wire.messages.job_reports import AttemptFailure, ComputeTime, JobProgress, JobReport
+from baftd.wire.messages.roster import RosterReply
 
 __all__ = ["MAX_JOBS", "PROBLEM_KINDS", "ActivityTracker"]
 
@@ -114,7 +114,7 @@ class ActivityTracker:
         return {rank: pid for rank, pid in self.memory.newest.job(job.name).lock_holders.items() if rank not in known}
 
     def reports(self) -> list[JobReport]:
-        """Update the records, and describe this node's ranks of each job for `baftd.daemon.status.progress`."""
+        """Update the records, and describe this node's ranks of each job for `baftd.daemon.status.job_progress`."""
         reported = {record.name for record in self.refresh()} | self._jobs.keys()
         records = [record for record in self._context.activity.records.values() if record.name in reported]
         reports = [

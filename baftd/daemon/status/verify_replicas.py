@@ -13,12 +13,12 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.replicator import replication_request
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.replica_store import LocalShard
-from baftd.damage import is_damage
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.inspection.locations import CheckpointLocations
-from baftd.inspection.verify import Finding
-from baftd.memory._memory_file import MemoryFile
+from baftd.inspection.verify_report import Finding
 from baftd.memory.copy_files import StoredReplica
+from baftd.memory.memory_file import MemoryFile
+from baftd.storage.base.damage import is_damage
 from baftd.wire.messages.nodes.replication import ReplicateReply
 
 __all__ = ["verify_replicas"]

@@ -8,8 +8,8 @@ from itertools import chain, islice
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.header import header_length, parse_shard_header, plan_shard
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, digest
-from baftd.storage.base._stream import verified_chunks
 from baftd.storage.base.interface import Cancel, ShardRecord, ShardWrite, Tier
+from baftd.storage.base.stream import verified_chunks
 
 __all__ = ["copy_shard"]
 

@@ -177,7 +177,7 @@ class DurableCheckpoint:
     job: str
     checkpoint: CheckpointId
     state: Literal["complete", "incomplete", "damaged", "unavailable"]
-    """The state is "unavailable" if a read failed, so it may be complete. See `baftd.damage`."""
+    """The state is "unavailable" if a read failed, so it may be complete. See `baftd.storage.base.damage`."""
     path: str
     reason: str = ""
     """What is missing, damaged or unreadable, if the checkpoint is not complete."""

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.framing import HEADER_BYTES, MAX_RECORD
-from baftd.display import join_limited
 from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest
 from baftd.storage.base.paths import CHECKPOINT_MANIFEST
 from baftd.storage.base.relocated import JobNameMismatch
+from baftd.text.display import join_limited
 
 __all__ = [
     "CHECKPOINT_LIMIT",

@@ -12,10 +12,10 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
 from baftd.errors import FormatError
-from baftd.storage.base._launch import recover_launch
-from baftd.storage.base._rollback import read_rollback
 from baftd.storage.base.interface import DurableCheckpoint, Tier
+from baftd.storage.base.launch import recover_launch
 from baftd.storage.base.lineage import StoredLineage
+from baftd.storage.base.rollback import read_rollback
 from baftd.storage.base.tags import Tag
 
 __all__ = ["NO_INSTANCE_ID", "StoredJob", "assume_epoch", "divergence_tag", "durable_inventory"]

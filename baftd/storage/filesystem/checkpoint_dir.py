@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, step_directory
 from baftd.errors import BaftError, Fenced, FormatError, UsageError, VerificationFailed
-from baftd.storage.base._manifest_cache import ManifestCache
 from baftd.storage.base.interface import ShardRecord
 from baftd.storage.base.inventory import check_same_commit, check_stored_shard, missing_manifest_error
+from baftd.storage.base.manifest_cache import ManifestCache
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest
 from baftd.storage.base.os_errors import translate_os_error
 from baftd.storage.base.paths import (

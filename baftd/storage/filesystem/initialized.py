@@ -9,10 +9,10 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from baftd.deadline import call_with_deadline, reporting_unreadable
 from baftd.settings import Settings
 from baftd.settings.durable_tier import TierRecord, read_record
 from baftd.storage.filesystem.store_id import STORE_ID_FILE, missing_store_error
+from baftd.system.deadline import call_with_deadline, reporting_unreadable
 
 __all__ = ["check_not_missing", "initialized_store", "missing_store_hint", "record_path"]
 

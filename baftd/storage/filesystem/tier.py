@@ -18,9 +18,7 @@ from pathlib import Path
 from typing import Literal
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
-from baftd.display import format_bytes
 from baftd.errors import JobNameError, NoRoom, UsageError
-from baftd.storage.base._manifest_cache import ManifestCache
 from baftd.storage.base.interface import (
     Cancel,
     ChunkSelector,
@@ -36,6 +34,7 @@ from baftd.storage.base.interface import (
     SweepResult,
     VerifyResult,
 )
+from baftd.storage.base.manifest_cache import ManifestCache
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import (
@@ -48,7 +47,7 @@ from baftd.storage.base.paths import (
 )
 from baftd.storage.base.relocated import check_not_relocated
 from baftd.storage.base.tags import Tag
-from baftd.storage.base.verify import verify_checkpoint
+from baftd.storage.base.verify_checkpoint import verify_checkpoint
 from baftd.storage.filesystem.checkpoint_dir import VISIBILITY_TIMEOUT, CheckpointDir, WriteTransaction
 from baftd.storage.filesystem.delete import CheckpointDeleter
 from baftd.storage.filesystem.fence import Fence, OpenFences
@@ -56,11 +55,12 @@ from baftd.storage.filesystem.incremental import IncrementalWrite, LinksUnsuppor
 from baftd.storage.filesystem.shard_data import ShardData
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.filesystem.tag_files import TagFiles
-from baftd.storage.filesystem.verify import verify_shard
+from baftd.storage.filesystem.verify_shard import verify_shard
 from baftd.storage.io.file_ops import FileOps, OsFiles
 from baftd.storage.io.mkdir import make_job_directory
 from baftd.storage.io.reader import ShardRead, read_file
 from baftd.storage.io.writer import BLOCK, PAGE, THREADS, BulkWriter, TransferControl
+from baftd.text.display import format_bytes
 
 __all__ = ["DirectoryTier"]
 

@@ -19,7 +19,7 @@ import xxhash
 from baftd.errors import NoRoom, VerificationFailed
 from baftd.storage.base.interface import ChunkSelector, ChunkTable, Sink
 from baftd.storage.base.manifests import ShardManifest
-from baftd.storage.base.verify import describe_damage
+from baftd.storage.base.verify_checkpoint import describe_damage
 from baftd.storage.io.file_ops import FileOps, enable_direct_io
 from baftd.storage.io.writer import PAGE, TransferControl, share_work
 

@@ -27,8 +27,8 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from baftd.errors import BaftError, Degraded, VerificationFailed
-from baftd.storage.base._stream import BlockReader
 from baftd.storage.base.interface import Cancel, Limiter, ShardWrite
+from baftd.storage.base.stream import BlockReader
 from baftd.storage.io.file_ops import FileOps, enable_direct_io
 
 __all__ = ["BLOCK", "PAGE", "BulkWriter", "TransferControl", "check_slot_chunk", "read_slot", "run_niced", "share_work"]

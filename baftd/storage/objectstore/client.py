@@ -17,12 +17,9 @@ from functools import cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from baftd._advice import format_install_command
-from baftd.deadline import call_with_deadline
 from baftd.errors import BaftError, Degraded, FormatError, UsageError
-from baftd.storage.base._throttling import LONG_WAIT, SHORT_WAIT, Waiter, current_waiter
+from baftd.storage.base.throttling import LONG_WAIT, SHORT_WAIT, Waiter, current_waiter
 from baftd.storage.io.writer import run_niced
-from baftd.storage.objectstore._retry import FIRST_DELAY, LONG_RETRY_TIMEOUT, MAX_DELAY, Retrier, WaitPolicy
 from baftd.storage.objectstore.addressing import find_endpoint, is_virtual_hosted
 from baftd.storage.objectstore.credentials import CredentialProvider, find_keys, find_region
 from baftd.storage.objectstore.errors import (
@@ -35,7 +32,10 @@ from baftd.storage.objectstore.errors import (
     is_timeout,
     translate_store_error,
 )
+from baftd.storage.objectstore.retry import FIRST_DELAY, LONG_RETRY_TIMEOUT, MAX_DELAY, Retrier, WaitPolicy
+from baftd.system.deadline import call_with_deadline
 from baftd.telemetry import get_logger
+from baftd.text.advice import format_install_command
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore, RetryConfig
@@ -76,7 +76,7 @@ _RETRY_CONFIGS: dict[Retries, RetryConfig] = {
         },
     },
 }
-"""The retries that obstore makes by itself, with jitter. See `_retry`."""
+"""The retries that obstore makes by itself, with jitter. See `retry.py`."""
 
 
 @dataclass(frozen=True)

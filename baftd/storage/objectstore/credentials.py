@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.errors import UsageError
-from baftd.input_files import read_input
 from baftd.limits import CREDENTIALS_FILE
+from baftd.system.input_files import read_input
 from baftd.telemetry import get_logger
-from baftd.text import decode_lossy
+from baftd.text.parsing import decode_lossy
 
 if TYPE_CHECKING:
     from obstore.store import S3Credential

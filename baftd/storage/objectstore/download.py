@@ -8,9 +8,9 @@ from collections.abc import Callable, Coroutine
 from baftd.errors import BaftError, Degraded, VerificationFailed
 from baftd.storage.io.reader import ShardRead
 from baftd.storage.io.writer import TransferControl
-from baftd.storage.objectstore._retry import Retrier
 from baftd.storage.objectstore.client import ObjectStoreClient, run_abortable
 from baftd.storage.objectstore.errors import is_invalid_range, is_missing, translate_store_error
+from baftd.storage.objectstore.retry import Retrier
 from baftd.storage.objectstore.upload import TransferWatchdog
 
 __all__ = ["download", "download_range"]

@@ -14,8 +14,6 @@ from msgspec.structs import asdict
 
 from baftd.checkpoint.model.ids import CheckpointId, step_directory
 from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
-from baftd.storage.base._manifest_cache import ManifestCache
-from baftd.storage.base._throttling import StoreThrottled
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.inventory import (
     CHECKPOINT_LIMIT,
@@ -27,6 +25,7 @@ from baftd.storage.base.inventory import (
     describe_header,
     describe_uncommitted,
 )
+from baftd.storage.base.manifest_cache import ManifestCache
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
 from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
@@ -37,6 +36,7 @@ from baftd.storage.base.paths import (
     shard_name,
 )
 from baftd.storage.base.relocated import JobNameMismatch
+from baftd.storage.base.throttling import StoreThrottled
 from baftd.storage.objectstore.client import ObjectInfo, ObjectStoreClient
 
 __all__ = ["ObjectInventory"]

@@ -6,7 +6,7 @@ directory: `<prefix>/<job>/step-<k>.e<epoch>/rank-00000.safetensors` and so on.
 
 Differences from a directory:
 
-- The store may throttle requests. `baftd.storage.base._throttling` says for how long each call then waits.
+- The store may throttle requests. `baftd.storage.base.throttling` says for how long each call then waits.
 - Readers take no lease. A read fails if the checkpoint is deleted meanwhile.
 - A sweep removes incomplete checkpoints of superseded epochs, which can never be completed.
 - The parts of a killed upload appear in no listing. On S3 with static keys, a sweep aborts such uploads (see
@@ -27,7 +27,6 @@ import xxhash
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
 from baftd.checkpoint.serialization.header import header_length
 from baftd.errors import BaftError, Degraded, Fenced, FormatError, JobNameError, NoRoom, UsageError, VerificationFailed
-from baftd.storage.base._manifest_cache import ManifestCache
 from baftd.storage.base.interface import (
     Cancel,
     ChunkSelector,
@@ -44,6 +43,7 @@ from baftd.storage.base.interface import (
     VerifyResult,
 )
 from baftd.storage.base.inventory import check_same_commit, check_stored_shard, missing_manifest_error
+from baftd.storage.base.manifest_cache import ManifestCache
 from baftd.storage.base.manifests import (
     CheckpointManifest,
     ShardManifest,
@@ -71,7 +71,7 @@ from baftd.storage.base.tags import (
     tag_file_name,
     tags_of,
 )
-from baftd.storage.base.verify import failed_result, shard_result, verify_checkpoint
+from baftd.storage.base.verify_checkpoint import failed_result, shard_result, verify_checkpoint
 from baftd.storage.io.reader import ShardRead
 from baftd.storage.io.writer import TransferControl
 from baftd.storage.objectstore.client import REQUEST_TIMEOUT, ObjectStoreClient

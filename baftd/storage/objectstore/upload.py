@@ -2,7 +2,7 @@
 
 A process that can write to the slot can change or truncate it at any time. Each part is therefore copied with `preadv`
 into a private buffer, so that the hashed bytes are the bytes sent. The store assembles the object only after the last
-part, so partial objects are never visible. `_parts` bounds the memory.
+part, so partial objects are never visible. `parts.py` bounds the memory.
 
 obstore at first repeats a failed part only briefly, so that a full or unreachable store fails fast. If the cause turns
 out to be throttling, the upload begins again, and each part now backs off for minutes. If the keys may not
@@ -24,10 +24,10 @@ from math import inf
 from baftd.errors import BaftError, Degraded
 from baftd.storage.base.interface import ShardWrite
 from baftd.storage.io.writer import SequentialReader, TransferControl
-from baftd.storage.objectstore._parts import buffer_budget, plan_parts
-from baftd.storage.objectstore._retry import LONG_RETRY_TIMEOUT, Retrier
 from baftd.storage.objectstore.client import ObjectStoreClient, Retries, run_abortable
 from baftd.storage.objectstore.errors import is_abort_denied, is_throttled, translate_store_error
+from baftd.storage.objectstore.parts import buffer_budget, plan_parts
+from baftd.storage.objectstore.retry import LONG_RETRY_TIMEOUT, Retrier
 
 __all__ = ["STALL_TIMEOUT", "TransferWatchdog", "Upload"]
 

@@ -4,7 +4,7 @@ A message is a `msgspec.Struct` with a `type` tag, encoded as a MessagePack map.
 version) and `id` (chosen by the requester and echoed in the reply; 0 for one-way messages). Trainer messages also have
 `token`, the fencing token. Steps, epochs, slots and generations are non-negative integers. Sizes are in bytes and times
 in seconds, unless stated otherwise. After a reconnect, a trainer may resend any message unchanged, and it takes effect
-once (`baftd.wire._duplicates`).
+once (`baftd.wire.duplicates`).
 
 Any change to a message takes the next `baftd.protocol.PROTOCOL`. Unknown types and other protocols get an `ErrorReply`.
 """
@@ -13,15 +13,6 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from baftd.wire.messages._chunk_lease import ChunksLeased, LeaseChunks
-from baftd.wire.messages._durable_check import CheckDurable, DurableChecked
-from baftd.wire.messages._equality import Comparison, PerRankState
-from baftd.wire.messages._idle import IdleReply, IdleRequest
-from baftd.wire.messages._incidents import IncidentSync, IncidentSyncReply
-from baftd.wire.messages._operating import RunsReply, RunsRequest
-from baftd.wire.messages._roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply
-from baftd.wire.messages._shard_list import ListShards, ShardList
-from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.answers import (
     Ack,
     Cadence,
@@ -41,11 +32,16 @@ from baftd.wire.messages.answers import (
     SlotShard,
     Welcome,
 )
+from baftd.wire.messages.chunk_lease import ChunksLeased, LeaseChunks
 from baftd.wire.messages.common import (
     Message,
     Tier,
     WireToken,
 )
+from baftd.wire.messages.durable_check import CheckDurable, DurableChecked
+from baftd.wire.messages.equality import Comparison, PerRankState
+from baftd.wire.messages.idle import IdleReply, IdleRequest
+from baftd.wire.messages.incidents import IncidentSync, IncidentSyncReply
 from baftd.wire.messages.keepalive import Ping, Pong
 from baftd.wire.messages.management import (
     ForkReply,
@@ -61,6 +57,7 @@ from baftd.wire.messages.management import (
     UnpinReply,
     UnpinRequest,
 )
+from baftd.wire.messages.operating import RunsReply, RunsRequest
 from baftd.wire.messages.operator import (
     CheckpointRow,
     ClientStatus,
@@ -106,7 +103,10 @@ from baftd.wire.messages.pipeline import (
     TraceReply,
     TraceRequest,
 )
+from baftd.wire.messages.roster import RosterReply, RosterRequest, RosterSync, RosterSyncReply
 from baftd.wire.messages.saving import SaveReply, SaveRequest, SaveSignalNotice, SnapshotRequest
+from baftd.wire.messages.shard_list import ListShards, ShardList
+from baftd.wire.messages.stop import StopNotice
 from baftd.wire.messages.supervision import (
     AttemptEnded,
     FailuresReply,

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from baftd.checkpoint.model._rollback import Rollback
+from baftd.checkpoint.model.rollback import Rollback
 from baftd.wire.messages.common import (
     Count,
     Digest,

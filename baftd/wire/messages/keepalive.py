@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from baftd.checkpoint.model._overflows import OverflowReport
+from baftd.checkpoint.model.overflows import OverflowReport
 from baftd.wire.messages.common import Count, Message, Name, Text
 
 _Findings = Annotated[tuple[Name, ...], Meta(max_length=64)]

@@ -7,8 +7,8 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from baftd.wire.messages.common import Count, Epoch, Job, Message, Name, Rank, Text, Tier
+from baftd.wire.messages.job_reports import JobProgress
 from baftd.wire.messages.pipeline import PacingStatus
-from baftd.wire.messages.progress import JobProgress
 
 __all__ = [
     "CheckpointRow",

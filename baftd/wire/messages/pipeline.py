@@ -43,7 +43,7 @@ class ScheduleInfo(Struct, frozen=True, kw_only=True):
     pieces: Count = 1
     """Number of pieces into which each micro-batch's sequence is split (SeqPipe)."""
     order: Annotated[bytes, Meta(max_length=1 << 20)] = b""
-    """This rank's operations, packed by `baftd.pipeline.events.pack_order`. If empty, `name` determines them."""
+    """This rank's operations, packed by `baftd.scheduling.events.pack_order`. If empty, `name` determines them."""
     idle: float = 0.0
     """Profiled fraction of a step that the rank spends waiting for other stages. 0 or out of range means unknown."""
 
@@ -63,7 +63,7 @@ class Timings(Message, tag="timings"):
     period: Count
     """Duration until the next boundary returned."""
     events: Annotated[bytes, Meta(max_length=1 << 22)] = b""
-    """Records of `baftd.pipeline.events`."""
+    """Records of `baftd.scheduling.events`."""
     lost: Count = 0
     """Number of events dropped because the buffer was full."""
     plan: Count = 0

@@ -49,7 +49,7 @@ class FailuresRequest(Message, tag="failures_request"):
 
 
 class FailuresReply(Message, tag="failures_reply"):
-    """The fields of `baftd.launch.liveness.Failures`. All are empty if the daemon does not know the attempt."""
+    """The fields of `baftd.run.liveness.Failures`. All are empty if the daemon does not know the attempt."""
 
     ended_on: Text = ""
     died: tuple[Rank, Name] | None = None

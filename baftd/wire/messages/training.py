@@ -6,12 +6,12 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from baftd.checkpoint.model._overflows import OverflowReport
-from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.launch import Launch
-from baftd.wire.messages._equality import DeclaredFingerprints
+from baftd.checkpoint.model.overflows import OverflowReport
+from baftd.checkpoint.model.rollback import Choice
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
+from baftd.wire.messages.equality import DeclaredFingerprints
 from baftd.wire.messages.pipeline import ScheduleInfo
 
 __all__ = [

@@ -20,7 +20,7 @@ from baft_client.source import DeferredAuxState, Source, SourceTable
 from baftd.checkpoint.serialization.shard import MAX_NAME, TensorEntry
 from baftd.checkpoint.serialization.state_tree import MAX_TREE_BYTES, TreeTensor
 from baftd.checkpoint.sharding.ranges import row_major_strides
-from baftd.formats._extra_tensors import FORMAT_SUFFIX, KIND, NAMES_KEY, REFERENCE, dtype_tag, map_leaves
+from baftd.formats.extra_tensors import FORMAT_SUFFIX, KIND, NAMES_KEY, REFERENCE, dtype_tag, map_leaves
 from baftd.settings.isolation import check_directory
 
 __all__ = [

@@ -22,7 +22,7 @@ from typing import Any, Literal
 from baft_client.adapter._counters import ScriptCounters
 from baft_client.adapter._large_tensors import LargeTensors
 from baft_client.adapter._step_record import HostReader, StepRecord
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.process.exit_reason import current_error
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.standby_budget import BUDGET_SHARE, StandbyBudget, Stopwatch

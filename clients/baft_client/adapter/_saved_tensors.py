@@ -20,7 +20,7 @@ from baftd.checkpoint.planning.reshard import SavedSet
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.serialization.state_tree import TreeTensor
 from baftd.errors import FormatError
-from baftd.formats._extra_tensors import FORMAT_SUFFIX, NAMES_KEY, map_leaves, stored_names
+from baftd.formats.extra_tensors import FORMAT_SUFFIX, NAMES_KEY, map_leaves, stored_names
 
 __all__ = ["SavedTensors"]
 

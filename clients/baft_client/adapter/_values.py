@@ -14,7 +14,7 @@ from baft_client.adapter import rng
 from baft_client.adapter._large_tensors import LiveTensor, as_live_tensor
 from baftd.checkpoint.serialization.state_tree import TreeTensor
 from baftd.errors import FormatError, ModelMismatch, StateTreeError
-from baftd.formats._extra_tensors import ATOMS, KIND, OBJECT, REFERENCE
+from baftd.formats.extra_tensors import ATOMS, KIND, OBJECT, REFERENCE
 
 __all__ = ["DICTS", "Accessors", "Walker", "accessors", "restore_in_place"]
 

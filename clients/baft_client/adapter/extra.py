@@ -13,7 +13,7 @@ from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter._values import Walker, accessors
 from baftd.checkpoint.serialization.state_tree import check_size, validate
 from baftd.errors import ModelMismatch, StateTreeError, UsageError
-from baftd.formats._extra_tensors import map_leaves
+from baftd.formats.extra_tensors import map_leaves
 
 __all__ = ["TRAINING_RECORD", "ExtraState", "Walker", "is_iterable"]
 

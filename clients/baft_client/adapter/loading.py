@@ -14,8 +14,8 @@ from baft_client.source import Resumed, Source
 from baftd.checkpoint.planning.reshard import ReadRequest, plan_reads
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import format_box, full_box
-from baftd.display import join_limited
 from baftd.errors import FormatError, ModelMismatch
+from baftd.text.display import join_limited
 
 __all__ = ["Put", "copy_tensor", "in_host_memory", "load_aux_state", "load_own_shard", "load_resharded", "load_shards",
            "read_aux_states"]  # fmt: skip

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import nan
 
-from baftd.checkpoint.model._overflows import OverflowTracker
+from baftd.checkpoint.model.overflows import OverflowTracker
 
 __all__ = ["OverflowTracker", "ScaleReadings"]
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 
 from baft_client.adapter._private_names import PRIVATE_NAMES, Names
-from baftd._releases import DISTRIBUTIONS, SUPPORTED, release_numbers, unsupported_release
+from baftd.releases import DISTRIBUTIONS, SUPPORTED, release_numbers, unsupported_release
 from baftd.telemetry import get_logger
 
 __all__ = ["check_features", "check_objects", "report_if_untested", "supports_feature"]

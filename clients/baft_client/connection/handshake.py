@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from typing import Literal, TypeVar
 
 from baft_client.connection.io_thread import IoThread
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.engine.base import CopyEngine
 from baft_client.engine.factory import load_engine
 from baft_client.restore._own_checkpoint import OwnCheckpoint
@@ -32,8 +32,8 @@ from baftd.wire.messages import (
     ResumePlan,
     ResumeProgress,
 )
-from baftd.wire.messages._chunk_lease import Chunk, ChunksLeased, LeaseChunks, to_runs
-from baftd.wire.messages._shard_list import ListShards, ShardList
+from baftd.wire.messages.chunk_lease import Chunk, ChunksLeased, LeaseChunks, to_runs
+from baftd.wire.messages.shard_list import ListShards, ShardList
 
 __all__ = ["Handshake", "ProgressLogger", "request_reply"]
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from baftd.errors import UsageError
 from baftd.system.procfs import file_id
 from baftd.wire.messages import Declared, RankShard, Reply, ResumePlan, Welcome
-from baftd.wire.messages._shard_list import ShardList
+from baftd.wire.messages.shard_list import ShardList
 
 __all__ = ["SharedMemoryMount"]
 

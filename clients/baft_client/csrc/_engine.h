@@ -105,13 +105,13 @@ void baft_bulk(const uint8_t *from, uint8_t *to, size_t n, uint8_t *digests);
 
 /* ------------------------------------------------------------------ the thread (_worker.c, _windows.c) */
 
-/* Kinds of copying. A span's kind is BAFT_SPAN_KIND plus one of these; see EventKind in pipeline/events.py. */
+/* Kinds of copying. A span's kind is BAFT_SPAN_KIND plus one of these; see EventKind in scheduling/events.py. */
 enum { BAFT_INSIDE = 0, BAFT_OUTSIDE, BAFT_FENCE, BAFT_KINDS };
 #define BAFT_SPAN_KIND 49
 #define BAFT_SPANS 1024 /* capacity for each of the two copying threads */
 #define BAFT_SPANS_CAPACITY (2 * BAFT_SPANS)
 
-typedef struct { /* a record of pipeline/events.py */
+typedef struct { /* a record of scheduling/events.py */
     uint8_t kind, zero;
     int16_t stage;
     int32_t micro;

@@ -9,7 +9,7 @@ from __future__ import annotations
 from baft_client.device.interface import WindowTiming
 from baftd.checkpoint.model.cadence import crosses
 from baftd.wire.messages import CopyPlan
-from baftd.wire.messages.progress import COMPUTE_SAMPLES
+from baftd.wire.messages.job_reports import COMPUTE_SAMPLES
 
 SETTLING_SNAPSHOTS = COMPUTE_SAMPLES
 """Snapshots that a plan must serve before it counts as stable. They suffice for a first comparison of the nodes."""

@@ -23,9 +23,9 @@ import numpy as np
 from baft_client.device.interface import SlotMemory
 from baft_client.device.runtime import Copies, DeviceRuntime
 from baft_client.device.streams import DeviceWarnings, poll_until
-from baftd.display import format_bytes
 from baftd.errors import Degraded
 from baftd.memory import preflight
+from baftd.text.display import format_bytes
 
 __all__ = ["HostMemory", "split_at_pieces"]
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from baft_client.device.interface import WindowTiming
-from baftd.pipeline.events import OPERATIONS, WAITS, Event, EventKind, pack_event, unpack_events
+from baftd.scheduling.events import OPERATIONS, WAITS, Event, EventKind, pack_event, unpack_events
 from baftd.wire.messages import Timings
 
 __all__ = ["DeviceStep", "Span", "retime"]

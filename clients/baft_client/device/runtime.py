@@ -13,7 +13,7 @@ from itertools import accumulate, chain
 from typing import NamedTuple, Protocol, TypeAlias
 
 from baft_client.device.library import Library
-from baftd.checkpoint.serialization._fingerprints import SAMPLE_WIDTH
+from baftd.checkpoint.serialization.fingerprints import SAMPLE_WIDTH
 
 __all__ = [
     "COPY_KINDS", "SAMPLE_WIDTH", "SIZE", "SOURCE", "TARGET", "ComputeStream", "Copies", "Device", "DeviceRuntime",

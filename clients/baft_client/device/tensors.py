@@ -18,7 +18,7 @@ from baft_client.device.runtime import SAMPLE_WIDTH, Copies, Sample, Stream, pac
 from baft_client.device.selection import SPLIT_ALIGNMENT, Selection
 from baft_client.device.streams import DeviceStreams
 from baft_client.source import Source, SourceTable
-from baftd.checkpoint.serialization._fingerprints import SAMPLE_ROWS, sample_shape
+from baftd.checkpoint.serialization.fingerprints import SAMPLE_ROWS, sample_shape
 
 __all__ = ["DeviceTensors", "Staging"]
 

@@ -229,7 +229,7 @@ class CopyEngine(Protocol):
         """
 
     def spans(self) -> bytes:
-        """Return the periods of copying since the last call, as `baftd.pipeline.events` records sorted by start.
+        """Return the periods of copying since the last call, as `baftd.scheduling.events` records sorted by start.
 
         The kind is COPY_INSIDE, COPY_OUTSIDE or COPY_FENCE, `stage` is -1 and `amount` is in bytes. `micro` is the
         window number, or -2 - index for a timed window, or -1 outside windows. A span ends with its window, after 5 ms

@@ -33,11 +33,11 @@ from baft_client.engine.base import (
     pack_segments,
 )
 from baft_client.engine.fallback_gate import BLOCK, BlockGrant, CopyGate, SpanLog
-from baftd.checkpoint.serialization._fingerprints import hash_elements, sample_indices
+from baftd.checkpoint.serialization.fingerprints import hash_elements, sample_indices
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage, Gate
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 
 __all__ = ["PythonEngine", "PythonTable", "digest_chunks"]
 

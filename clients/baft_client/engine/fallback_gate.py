@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from baft_client.engine.base import MAX_SPANS, NO_LIMIT
 from baftd.memory.control import Gate
-from baftd.pipeline.events import Event, EventKind, pack_event
+from baftd.scheduling.events import Event, EventKind, pack_event
 
 __all__ = ["BLOCK", "BlockGrant", "CopyGate", "SpanLog"]
 

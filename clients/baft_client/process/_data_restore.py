@@ -8,8 +8,8 @@ from time import monotonic
 
 from baft_client.process import fork_hooks
 from baft_client.process._pauses import pause_while, reading
-from baftd.display import format_age
 from baftd.telemetry import get_logger
+from baftd.text.display import format_age
 
 SLOW_REPLAY = 60.0
 """Seconds of replay above which a run is warned."""

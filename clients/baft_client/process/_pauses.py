@@ -17,8 +17,8 @@ from typing import Any
 
 from baft_client.process import fork_hooks
 from baft_client.process.run_reporter import FLAG_TIMEOUT
-from baftd.deadline import call_with_deadline
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, PAUSED_SUFFIX
+from baftd.system.deadline import call_with_deadline
 from baftd.system.procfs import io_counters
 
 WINDOW = 15.0

@@ -1,4 +1,4 @@
-"""Report a rank's snapshots to the `baftd check` that started it, and stop where it says. See `baftd.check`."""
+"""Report a rank's snapshots to the `baftd check` that started it, and stop where it says. See `baftd.tools.check`."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from typing import Any, NoReturn
 import msgspec
 import xxhash
 
-from baftd.check import protocol
 from baftd.checkpoint.serialization import state_tree
 from baftd.settings.isolation import check_directory
 from baftd.telemetry import log
+from baftd.tools.check import protocol
 
 __all__ = ["CheckProbe", "flatten"]
 

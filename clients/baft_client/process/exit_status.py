@@ -34,7 +34,7 @@ from baftd.wire.client import Connection
 from baftd.wire.messages import ListReply, ListRequest
 
 if TYPE_CHECKING:
-    from baft_client.connection.state import Identity
+    from baft_client.connection.session_state import Identity
 
 __all__ = ["JobEnd", "SharedCounters", "on_attach", "record_saved", "record_unsaved"]
 

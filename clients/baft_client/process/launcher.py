@@ -17,7 +17,7 @@ from baft_client.process._nodes import check_spans_nodes, without_node_ranks
 from baftd.checkpoint.model import launch
 from baftd.checkpoint.model.ids import MAX_WORLD, check_incarnation
 from baftd.errors import RankError
-from baftd.supervision._environment import LAUNCHER_VARIABLE, RESTART_VARIABLE
+from baftd.supervision.environment import LAUNCHER_VARIABLE, RESTART_VARIABLE
 
 __all__ = [
     "INCARNATION_VARIABLE",

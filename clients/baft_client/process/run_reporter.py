@@ -19,11 +19,10 @@ from baft_client.device import failure_report
 from baft_client.process import _stack
 from baft_client.process._device_watch import DeviceWatch
 from baft_client.process._empty_loop import EmptyLoop
-from baft_client.process._progress import SAMPLE_INTERVAL, ProgressWatch
+from baft_client.process._work_between_steps import SAMPLE_INTERVAL, ProgressWatch
 from baft_client.process.exit_reason import current_error, describe_error
 from baftd import errors
-from baftd.deadline import call_with_deadline
-from baftd.supervision._errors import quote_reports, without_stacks
+from baftd.supervision.rank_errors import quote_reports, without_stacks
 from baftd.supervision.rank_file import (
     AUDITED_SUFFIX,
     DIRECTORY_VARIABLE,
@@ -34,6 +33,7 @@ from baftd.supervision.rank_file import (
     Reporting,
 )
 from baftd.supervision.rank_state import MAX_TRACEBACK, Phase, Probe, RankError, RankResult
+from baftd.system.deadline import call_with_deadline
 from baftd.system.fast_exit import exit_after_handlers, has_crashed
 from baftd.telemetry import Logger, get_logger
 from baftd.wire.messages.keepalive import Work

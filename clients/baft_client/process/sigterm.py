@@ -26,7 +26,7 @@ from types import FrameType
 from typing import Protocol
 
 from baft_client.process.save_signal import SaveSignal
-from baftd.supervision._environment import RESTART_VARIABLE
+from baftd.supervision.environment import RESTART_VARIABLE
 from baftd.telemetry import get_logger
 
 __all__ = [

@@ -12,7 +12,7 @@ from itertools import chain, islice
 from typing import TypeAlias
 
 from baftd.errors import ProtocolError
-from baftd.wire.messages._chunk_lease import Chunk
+from baftd.wire.messages.chunk_lease import Chunk
 
 ChunkLeaser: TypeAlias = Callable[[Sequence[Chunk], Sequence[Chunk] | None, Sequence[Chunk]], int]
 """Takes the wanted, planned and finished chunks of `LeaseChunks`, and returns how many of the wanted are readable."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.model._rollback import Choice, Rollback, choose_checkpoint
+from baftd.checkpoint.model.rollback import Choice, Rollback, choose_checkpoint
 from baftd.errors import UsageError
 
 __all__ = ["USE_NEW_JOB", "OwnCheckpoint"]

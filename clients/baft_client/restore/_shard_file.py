@@ -10,8 +10,8 @@ import weakref
 import numpy as np
 import numpy.typing as npt
 
-from baftd.checkpoint.serialization._outline import ShardOutline, TensorRow, read_outline
 from baftd.checkpoint.serialization.header import ShardHeader, header_length
+from baftd.checkpoint.serialization.outline import ShardOutline, TensorRow, read_outline
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, digest, root_digest
 from baftd.errors import FormatError, TryAgain, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile

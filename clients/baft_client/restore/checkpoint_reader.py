@@ -37,7 +37,6 @@ from baft_client.restore._shard_file import scan_shard
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict, job_plan, shards_to_load
-from baftd.checkpoint.planning._shard_index import ShardIndex
 from baftd.checkpoint.planning.reshard import (
     RangeRead,
     ReadGeometry,
@@ -47,13 +46,14 @@ from baftd.checkpoint.planning.reshard import (
     SavedTensor,
     read_geometry,
 )
+from baftd.checkpoint.planning.shard_index import ShardIndex
 from baftd.checkpoint.serialization import state_tree
-from baftd.checkpoint.serialization._outline import ShardOutline
+from baftd.checkpoint.serialization.outline import ShardOutline
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, format_box, split_row_major, volume
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.wire.messages import RankShard, SlotShard
-from baftd.wire.messages._chunk_lease import Chunk
+from baftd.wire.messages.chunk_lease import Chunk
 
 __all__ = ["SavedShards", "split_aux_state"]
 

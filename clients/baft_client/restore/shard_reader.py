@@ -28,7 +28,7 @@ from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntr
 from baftd.errors import FormatError, ModelMismatch, UsageError, VerificationFailed
 from baftd.memory.slot_file import SlotFile
 from baftd.wire.messages import SlotShard
-from baftd.wire.messages._chunk_lease import Chunk
+from baftd.wire.messages.chunk_lease import Chunk
 
 __all__ = ["ShardReader"]
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.standby import Standby
 from baft_client.source import SourceTable
 from baft_client.windows.step_timings import StepTimings
-from baftd.checkpoint.health._equality import PASSES_PER_COMPARISON
-from baftd.checkpoint.serialization._fingerprints import Fingerprints
+from baftd.checkpoint.health.equality import PASSES_PER_COMPARISON
+from baftd.checkpoint.serialization.fingerprints import Fingerprints
 from baftd.errors import Degraded
 
 

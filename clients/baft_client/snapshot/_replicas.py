@@ -17,7 +17,7 @@ from baft_client.engine.fallback import digest_chunks
 from baft_client.snapshot._segments import consecutive_segments
 from baft_client.snapshot.audit import digest_segments
 from baft_client.source import Source, SourceTable
-from baftd.checkpoint.serialization._fingerprints import Fingerprints, tensor_id
+from baftd.checkpoint.serialization.fingerprints import Fingerprints, tensor_id
 
 CHEAP_BYTES = 4 << 20
 """Bytes of replicas in host memory up to which every snapshot compares all of them."""

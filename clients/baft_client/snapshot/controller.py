@@ -15,7 +15,7 @@ from typing import ParamSpec
 
 from baft_client.connection._step_state import StepState
 from baft_client.connection.io_thread import IoThread, LinkState
-from baft_client.connection.state import Identity, SessionState
+from baft_client.connection.session_state import Identity, SessionState
 from baft_client.device._window_sampling import WindowSampler
 from baft_client.device.copy import StreamCopy
 from baft_client.device.interface import CopyOptions

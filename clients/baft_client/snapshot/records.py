@@ -13,7 +13,7 @@ from baft_client.snapshot.frozen import SkipPlan
 from baft_client.snapshot.gate_trust import Overlap
 from baft_client.snapshot.standby_budget import Stopwatch
 from baft_client.source import Outcome, Source
-from baftd.checkpoint.serialization._fingerprints import Fingerprints
+from baftd.checkpoint.serialization.fingerprints import Fingerprints
 from baftd.memory.header import SlotHeader
 
 __all__ = ["Capture", "Sealed", "Snapshot", "Torn"]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.device.copier import StreamCopier
 from baft_client.policy import Obstacle
 from baft_client.snapshot._replicas import Peek, ReplicaReader
@@ -20,7 +20,7 @@ from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.spare_slots import SpareSlots
 from baft_client.source import Source, SourceTable
-from baftd.checkpoint.health._equality import is_optimizer_state
+from baftd.checkpoint.health.equality import is_optimizer_state
 from baftd.checkpoint.planning.node_dedup import can_deduplicate
 from baftd.errors import (
     BaftError,
@@ -34,11 +34,11 @@ from baftd.errors import (
     UsageError,
 )
 from baftd.settings import Settings
-from baftd.settings._explicit import is_explicit
+from baftd.settings.explicit import is_explicit
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Declare, Declared, ReserveBuffers, ScheduleInfo, WireToken
-from baftd.wire.messages._durable_check import CheckDurable, DurableChecked
-from baftd.wire.messages._equality import DeclaredFingerprints, DigestsNeeded
+from baftd.wire.messages.durable_check import CheckDurable, DurableChecked
+from baftd.wire.messages.equality import DeclaredFingerprints, DigestsNeeded
 
 __all__ = ["LayoutRegistrar", "RankDescription"]
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
-from baft_client.connection.state import Identity
+from baft_client.connection.session_state import Identity
 from baft_client.device.copier import StreamCopier, StreamLayoutCopier
 from baft_client.engine.base import CopyEngine, EngineHooks
 from baft_client.engine.factory import load_engine
@@ -16,7 +16,7 @@ from baft_client.snapshot.dedup import DedupFilter, Recheck
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.source import Source, SourceTable
 from baft_client.windows.step_timings import CopyStats
-from baftd.checkpoint.serialization._fingerprints import max_record_bytes
+from baftd.checkpoint.serialization.fingerprints import max_record_bytes
 from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.memory.control import ControlPage

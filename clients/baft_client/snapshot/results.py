@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.snapshot.audit import AuditPolicy
 from baft_client.snapshot.pending import Result
 from baft_client.snapshot.records import Snapshot, Torn

@@ -28,7 +28,7 @@ from baft_client.windows.step_timings import CopyStats
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.recovery.salvage import boundary_digest
-from baftd.checkpoint.serialization._fingerprints import ON_DEVICE, Fingerprints, tensor_id
+from baftd.checkpoint.serialization.fingerprints import ON_DEVICE, Fingerprints, tensor_id
 from baftd.checkpoint.serialization.header import ShardLayout
 from baftd.checkpoint.serialization.shard import (
     CHUNK,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from baft_client.connection.health import BACKPRESSURE
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.snapshot.shard_writer import Snapshot, Torn
 from baft_client.source import Counters, Outcome, OutcomeKind
 from baftd.errors import BaftError, Degraded, StateTreeError, TornSnapshot

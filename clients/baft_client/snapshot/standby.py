@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from baft_client.connection._step_state import StepPhase, StepState
-from baft_client.connection.state import SessionState
+from baft_client.connection.session_state import SessionState
 from baft_client.device.streams import Marker
 from baft_client.engine.base import CopyEngine
 from baft_client.snapshot.audit import AuditPolicy

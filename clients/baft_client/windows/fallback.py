@@ -12,7 +12,7 @@ from threading import get_ident
 from time import monotonic_ns
 
 from baft_client.engine.base import DeviceGate, EngineGate
-from baftd.pipeline.events import EVENT_BYTES, EventKind, pack_event_into
+from baftd.scheduling.events import EVENT_BYTES, EventKind, pack_event_into
 
 __all__ = ["PythonRecorder", "PythonWindowState"]
 
@@ -35,7 +35,7 @@ class PythonRecorder:
         """Number of events in this step that were dropped because the buffer was full or they were invalid."""
 
     def add(self, kind: EventKind, stage: int, micro: int, begin: int, end: int, amount: int = 0, /) -> None:
-        """Record an event. See `baftd.pipeline.events` for the fields. Times are CLOCK_MONOTONIC ns."""
+        """Record an event. See `baftd.scheduling.events` for the fields. Times are CLOCK_MONOTONIC ns."""
         try:
             offset = self._next()
         except StopIteration:

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baftd.pipeline.events import EventKind, pack_event, raw_events, unpack_events
-from baftd.system import _run_queue
-from baftd.system._cgroups import usable_cores
+from baftd.scheduling.events import EventKind, pack_event, raw_events, unpack_events
+from baftd.system import run_queue
+from baftd.system.cgroups import usable_cores
 from baftd.wire.messages import CopyPlan, Timings, WireToken
 
 __all__ = ["CopyStats", "StepTimings", "count_overruns", "record_work"]
@@ -140,13 +140,13 @@ class StepTimings:
 
     def record_snapshot_start(self) -> None:
         """Start to measure how long the training thread waits for a core. Steps without a snapshot skip that."""
-        self._core_wait_at_start = _run_queue.core_wait_ns()
+        self._core_wait_at_start = run_queue.core_wait_ns()
 
     def record_cpu_time(self) -> None:
         """Read the CPU time for `advance`, before a copy starts. Reading it can hand the core to a waiting thread."""
         self._cpu_at_boundary = time.process_time_ns()
         if self._core_wait_at_start is not None:
-            self._core_wait_ns = max(0, _run_queue.core_wait_ns() - self._core_wait_at_start)
+            self._core_wait_ns = max(0, run_queue.core_wait_ns() - self._core_wait_at_start)
             self._core_wait_at_start = None
 
     def record_boundary_end(self, step: int) -> None:

@@ -30,7 +30,7 @@ from threading import get_ident
 from baft_client.engine.base import NO_LIMIT, DeviceGate, EngineGate
 from baft_client.engine.native import NativeEngine
 from baft_client.windows.recorder import Recorder
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 
 __all__ = ["NO_LIMIT", "Windows", "is_native_thread"]
 

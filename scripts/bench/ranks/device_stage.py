@@ -25,10 +25,10 @@ from baft_client.device.copy import StreamCopy
 from baft_client.device.runtime import SAMPLE_WIDTH, Direction, Sample, pack
 from baft_client.device.timeline import DeviceTimeline
 from baft_torch._device.devices import open_device
-from baftd.checkpoint.serialization._fingerprints import SAMPLE_ROWS
-from baftd.pipeline.operations import StageTimes, Times
-from baftd.pipeline.schedules import build
-from baftd.pipeline.simulate import simulate
+from baftd.checkpoint.serialization.fingerprints import SAMPLE_ROWS
+from baftd.scheduling.operations import StageTimes, Times
+from baftd.scheduling.schedules import build
+from baftd.scheduling.simulate import simulate
 from scripts.harness.daemon import wait_until
 from scripts.harness.device.simulator import Kind
 from scripts.harness.device.torch_backend import Backend, install

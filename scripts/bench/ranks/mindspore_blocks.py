@@ -21,7 +21,7 @@ os.dup2(2, 1)  # MindSpore prints its runtime settings to stdout, and MindFormer
 from mindspore.train import Callback
 from mindspore.train.callback._checkpoint import _wait_async_save_ckpt
 
-from baftd.pipeline.events import unpack_events
+from baftd.scheduling.events import unpack_events
 from scripts.harness.auto_parallel import kernels
 
 

@@ -16,7 +16,7 @@ from baft_client.device.copier import StreamCopier
 from baft_client.session import Session
 from baft_client.source import Outcome, Source
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from scripts.harness.device.simulator import Simulator
 
 __all__ = ["DEFAULT_TENSORS", "DeviceTrainer", "Tensor"]

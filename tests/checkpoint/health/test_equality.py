@@ -2,7 +2,7 @@
 
 import pytest
 
-from baftd.checkpoint.health._equality import Difference, EqualityState, is_optimizer_state
+from baftd.checkpoint.health.equality import Difference, EqualityState, is_optimizer_state
 
 MOMENTUM, VARIANCE = "optim.0.w.momentum", "optim.0.w.variance"
 

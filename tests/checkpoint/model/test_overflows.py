@@ -6,10 +6,10 @@ from math import inf
 import pytest
 
 from baft_client.adapter.overflows import ScaleReadings
-from baftd.checkpoint.model._overflows import OverflowTracker
 from baftd.checkpoint.model.divergence import Divergence, merge_divergences
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.overflows import OverflowTracker
 
 
 def overflows_until_verdict(scales, tracker=None):

@@ -8,8 +8,8 @@ import pytest
 
 from baftd.checkpoint.model.ids import ReplicatedCheckpoint
 from baftd.checkpoint.node.leftovers import Buffer, Loss, Purpose
-from baftd.checkpoint.redundancy._replica_budget import Priority
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
+from baftd.checkpoint.redundancy.replica_budget import Priority
 from tests.checkpoint.node_machine import NodeMachine
 
 

@@ -14,8 +14,8 @@ from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.checkpoint.sharding.ranges import full_box, volume
 from baftd.errors import LayoutError
-from baftd.formats.megatron import megatron_layout
-from baftd.formats.transformer import TransformerShape
+from baftd.tools.plan.megatron import megatron_layout
+from baftd.tools.plan.transformer import TransformerShape
 from tests.checkpoint.reshard_cases import Tensor, tensor_of
 from tests.support.byte_runs import byte_runs
 

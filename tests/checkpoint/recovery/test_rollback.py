@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec import structs
 
-from baftd.checkpoint.model._rollback import choose_checkpoint
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, FencingToken
-from baftd.checkpoint.recovery._rollback import next_rollback
-from baftd.daemon.recovery._rollback import record_own_checkpoints
+from baftd.checkpoint.model.rollback import choose_checkpoint
+from baftd.checkpoint.recovery.rollback import next_rollback
+from baftd.daemon.recovery.rollback import record_own_checkpoints
 
 
 class Job:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from baftd.checkpoint.redundancy._holder_search import MAX_FULL_NODES, Exposure, HolderSearch
-from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority
+from baftd.checkpoint.redundancy.holder_search import MAX_FULL_NODES, Exposure, HolderSearch
 from baftd.checkpoint.redundancy.placement import HolderChoice
+from baftd.checkpoint.redundancy.replica_budget import RETRY_SECONDS, Priority
 from baftd.errors import NoRoom, Unreachable
 
 OUTSIDE = ["far", "x", "y", "z"]

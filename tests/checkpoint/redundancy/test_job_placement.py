@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
-from baftd.checkpoint.redundancy import _job_placement
-from baftd.checkpoint.redundancy._holder_search import MAX_FULL_NODES, MAX_SUBSTITUTES
-from baftd.checkpoint.redundancy._job_placement import JobPlacement, is_outside, make_sketch, sketch_stride
+from baftd.checkpoint.redundancy import job_placement
+from baftd.checkpoint.redundancy.holder_search import MAX_FULL_NODES, MAX_SUBSTITUTES
+from baftd.checkpoint.redundancy.job_placement import JobPlacement, is_outside, make_sketch, sketch_stride
 from baftd.checkpoint.redundancy.placement import HolderRing, PlacementCandidate
 from tests.support.placement import choose_holders
 
@@ -77,7 +77,7 @@ def test_the_work_per_node_does_not_grow(twins: int, monkeypatch: pytest.MonkeyP
                 work["holders"] += 1
                 yield holder
 
-    monkeypatch.setattr(_job_placement, "HolderRing", CountedRing)
+    monkeypatch.setattr(job_placement, "HolderRing", CountedRing)
     members = [PlacementCandidate(f"n{index}", f"rack{index // 16}") for index in range(512)]
     placement = place(members, {f"n{index}": chunks(index // twins, 4) for index in range(512)})
     choices = [placement.choose(member.node, 1, min_overlap=0, whole=False).holders for member in members]

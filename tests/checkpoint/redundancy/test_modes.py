@@ -13,15 +13,15 @@ from baftd.checkpoint.redundancy.memory_estimate import (
     memory_per_node,
 )
 from baftd.checkpoint.redundancy.memory_policy import slot_counts
-from baftd.checkpoint.redundancy.modes import MODES, ModeComparison, ModeEstimate, compare_modes
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, ReplicaPlan
 from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.display import format_bytes
 from baftd.errors import UsageError
+from baftd.text.display import format_bytes
+from baftd.tools.plan.modes import MODES, ModeComparison, ModeEstimate, compare_modes
 from scripts.harness.daemon import RunDirs
 
 MIB = 1 << 20

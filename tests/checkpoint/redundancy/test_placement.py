@@ -6,8 +6,8 @@ from collections import Counter
 import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.redundancy._replica_budget import RETRY_SECONDS, Priority, ReplicaBudget
 from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups
+from baftd.checkpoint.redundancy.replica_budget import RETRY_SECONDS, Priority, ReplicaBudget
 from tests.support.placement import rank_holders
 
 

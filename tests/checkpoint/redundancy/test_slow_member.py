@@ -1,7 +1,7 @@
 """Which member leaves a parity group whose transfers are slow."""
 
-from baftd.checkpoint.redundancy._slow_member import EncoderProgress, SlowMemberSearch
-from baftd.checkpoint.redundancy._transfer_pace import WINDOW_SECONDS
+from baftd.checkpoint.redundancy.slow_member import EncoderProgress, SlowMemberSearch
+from baftd.checkpoint.redundancy.transfer_pace import WINDOW_SECONDS
 
 GB = 10**9
 

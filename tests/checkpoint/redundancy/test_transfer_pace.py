@@ -2,7 +2,7 @@
 
 import pytest
 
-from baftd.checkpoint.redundancy._transfer_pace import WINDOW_SECONDS, Transfer, TransferPace, exceeds_limit
+from baftd.checkpoint.redundancy.transfer_pace import WINDOW_SECONDS, Transfer, TransferPace, exceeds_limit
 
 GB = 10**9
 

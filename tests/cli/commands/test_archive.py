@@ -14,8 +14,8 @@ import pytest
 from safetensors.numpy import load_file
 
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.convert._quantize import RowCodec
-from baftd.convert._rounding import from_float32, to_floats
+from baftd.convert.quantize import RowCodec
+from baftd.convert.rounding import from_float32, to_floats
 from tests.support.cli import Cli
 from tests.support.torch_saved import WEIGHT, half, local, save_ranks
 

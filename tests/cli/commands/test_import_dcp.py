@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from baftd.convert.dcp._zip import write_zip
 from baftd.convert.dcp.archive import Archive, value_archive
 from baftd.convert.dcp.metadata import Chunk, Item, encode_metadata
 from baftd.convert.dcp.pickling import Call, Global, PersistentId, dumps, loads
 from baftd.convert.dcp.reader import DcpDirectory
+from baftd.convert.dcp.zip import write_zip
 from baftd.errors import FormatError
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.cli import Cli

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.commands import _init
+from baftd.cli.commands import init
 from baftd.cli.doctor.host import check_keys
 from baftd.cli.doctor.redis_server import check_redis
 from baftd.settings import load_settings
-from baftd.system._interfaces import Interface
+from baftd.system.interfaces import Interface
 from scripts.harness.daemon import wait_until
 from scripts.harness.redis_server import free_port, needs_server
 
@@ -37,7 +37,7 @@ def host(cli, tmp_path, monkeypatch):
     """An empty directory on a host with three interfaces, whose name resolves to loopback."""
     addresses = {"lo": "127.0.0.1", "eth0": "10.0.0.5", "docker0": "172.17.0.1"}
     interfaces = [Interface(name, (ip_address(address),)) for name, address in sorted(addresses.items())]
-    monkeypatch.setattr(_init, "list_interfaces", lambda: interfaces)
+    monkeypatch.setattr(init, "list_interfaces", lambda: interfaces)
     monkeypatch.setattr(socket, "if_nametoindex", list(addresses).index)
     monkeypatch.setattr(socket, "gethostbyname", lambda name: "127.0.1.1")
     monkeypatch.delenv("BAFTD_DURABLE_DIR", raising=False)

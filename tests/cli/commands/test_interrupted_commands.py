@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.daemon.service import ServiceHooks
 from baftd.errors import Degraded, Unreachable
 from baftd.formats.mindspore_safetensors import render_header
@@ -19,7 +19,7 @@ from baftd.storage.base.tags import PIN, Tag
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.wire.client import Connection
 from baftd.wire.messages import ForkRequest, GcRequest, PinRequest, RemoveRequest, UnpinRequest, VerifyRequest
-from baftd.wire.messages._roster import RosterRequest
+from baftd.wire.messages.roster import RosterRequest
 from scripts.harness.daemon import Daemon
 from tests.support.images import make_slot, token
 from tests.support.own_daemon import own_daemon
@@ -27,7 +27,7 @@ from tests.support.torch_saved import WEIGHT, save_sharded_job
 
 SIGNAL_WHILE_WRITING = """
 import os, sys
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.cli.main import main
 
 number = int(sys.argv.pop())

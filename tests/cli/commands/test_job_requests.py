@@ -2,13 +2,13 @@
 
 import pytest
 
-from baftd.checkpoint.model._account import END, Account, Entry
-from baftd.checkpoint.model._incident import Request
-from baftd.checkpoint.model._roster import Roster
-from baftd.cli.common import _job_request
-from baftd.cli.common._route import Route
-from baftd.wire.messages._operating import RunsReply, RunState
-from baftd.wire.messages._roster import RosterReply, RosterRequest
+from baftd.cli.common import job_request
+from baftd.cli.common.route import Route
+from baftd.supervision.model.account import END, Account, Entry
+from baftd.supervision.model.incident import Request
+from baftd.supervision.model.roster import Roster
+from baftd.wire.messages.operating import RunsReply, RunState
+from baftd.wire.messages.roster import RosterReply, RosterRequest
 
 RUNNING = RunState(True, Account(), None)
 CANCELED = {"kind": END, "status": 125, "action": "step 7 is durable"}
@@ -27,8 +27,8 @@ def answer(monkeypatch):
         queue = [RosterReply(), *replies]
         monkeypatch.setattr(Route, "ask", lambda *_: queue.pop(0) if queue[1:] else queue[0])
 
-    monkeypatch.setattr(_job_request, "SILENCE_TIMEOUT", 0)
-    monkeypatch.setattr(_job_request, "POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(job_request, "SILENCE_TIMEOUT", 0)
+    monkeypatch.setattr(job_request, "POLL_INTERVAL", 0.001)
     return install
 
 

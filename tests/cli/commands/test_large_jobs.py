@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from safetensors.numpy import load_file
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.convert import _strided, tensor_reader
+from baftd.convert import strided, tensor_reader
 from baftd.convert.dcp import reader
 from baftd.convert.shard_files import durable_shards, open_export
-from baftd.daemon.handlers import _keepalive
+from baftd.daemon.handlers import keepalive
 from baftd.daemon.service import ServiceHooks
 from baftd.errors import TryAgain
 from baftd.storage.filesystem.tier import DirectoryTier
@@ -111,16 +111,16 @@ def test_a_box_is_read_in_bounded_pieces_with_any_strides(order, max_read, start
     box = tuple((10, 10 + size) for size in tensor.shape)
     block = np.zeros((4 - start,) * 3, np.uint32)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_strided, "MAX_READ", max_read)
-        patch.setattr(_strided, "MAX_GAP", max(4, max_read // 4))
-        stored = _strided.StoredBox(box, read, 0, [stride // 4 for stride in tensor.strides])
+        patch.setattr(strided, "MAX_READ", max_read)
+        patch.setattr(strided, "MAX_GAP", max(4, max_read // 4))
+        stored = strided.StoredBox(box, read, 0, [stride // 4 for stride in tensor.strides])
         stored.copy_to(block, ((10 + start, 14),) * 3)
     assert np.array_equal(block, tensor[start:4, start:4, start:4])
 
 
 @pytest.mark.parametrize("request_type", [ListRequest, GcRequest])
 def test_a_command_keeps_waiting_while_the_daemon_reads_manifests(run_dirs, monkeypatch, request_type):
-    monkeypatch.setattr(_keepalive, "INTERVAL", 0.01)
+    monkeypatch.setattr(keepalive, "INTERVAL", 0.01)
     may_answer = threading.Event()
     may_answer.set()
 

@@ -5,12 +5,12 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._account import END, Account, Entry, Total
-from baftd.checkpoint.model._roster import Eviction, Roster, Unavailability
-from baftd.daemon.status.progress import with_roster
+from baftd.daemon.status.job_progress import with_roster
+from baftd.supervision.model.account import END, Account, Entry, Total
+from baftd.supervision.model.roster import Eviction, Roster, Unavailability
 from baftd.wire.messages import NodeStatus, StatusRequest
-from baftd.wire.messages._roster import RosterReply, RosterRequest
-from baftd.wire.messages.progress import AttemptFailure, JobProgress, JobSummary, Straggler
+from baftd.wire.messages.job_reports import AttemptFailure, JobProgress, JobSummary, Straggler
+from baftd.wire.messages.roster import RosterReply, RosterRequest
 from tests.cli.samples import STATUS
 
 BUSY = Unavailability("busy", "job x uses it")

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from baftd import __version__
-from baftd.launch.daemon import query_daemon
-from baftd.launch.reviver import MAX_REVIVALS
+from baftd.run.daemon import query_daemon
+from baftd.run.reviver import MAX_REVIVALS
 from scripts.harness.daemon import Daemon, RunDirs, processes_with, wait_until
 from scripts.harness.redis_server import RedisServer
 from tests.support.supervised import daemon_pid
@@ -183,7 +183,7 @@ def test_a_daemon_that_is_not_wanted_stays_down(shell: Shell, how: str) -> None:
 
 CRASH_LOOP = """
 import os, pathlib, sys
-from baftd.launch import reviver
+from baftd.run import reviver
 reviver.FIRST_DELAY = reviver.MAX_DELAY = 0.0
 def serve():
     lock = reviver.DaemonLock(pathlib.Path(sys.argv[1]))

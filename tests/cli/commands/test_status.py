@@ -21,7 +21,7 @@ from baftd.wire.messages import (
     StatusReply,
     StatusRequest,
 )
-from baftd.wire.messages.progress import JobProgress
+from baftd.wire.messages.job_reports import JobProgress
 from tests.cli.samples import PACING, STATUS, status, summary_of
 from tests.support.cli import Cli, Serve
 

@@ -31,8 +31,8 @@ from baftd.wire.messages import (
     VerifyReply,
     VerifyRequest,
 )
-from baftd.wire.messages._operating import RunsReply, RunsRequest
-from baftd.wire.messages._roster import RosterReply, RosterRequest
+from baftd.wire.messages.operating import RunsReply, RunsRequest
+from baftd.wire.messages.roster import RosterReply, RosterRequest
 from scripts.harness.daemon import RunDirs
 from tests.cli.samples import STATUS
 from tests.support.cli import Cli, Serve

@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._account import Account
-from baftd.checkpoint.model._incident import Request
-from baftd.checkpoint.model._roster import SAVING, Roster
-from baftd.cli.common import _supervision
-from baftd.cli.common._route import Route
+from baftd.cli.common import supervision
+from baftd.cli.common.route import Route
+from baftd.supervision.model.account import Account
+from baftd.supervision.model.incident import Request
+from baftd.supervision.model.roster import SAVING, Roster
 from baftd.wire.messages import RestoreReply, RestoreRequest
-from baftd.wire.messages._operating import RunsReply, RunState, TrainerState
-from baftd.wire.messages._roster import RosterReply, RosterRequest
+from baftd.wire.messages.operating import RunsReply, RunState, TrainerState
+from baftd.wire.messages.roster import RosterReply, RosterRequest
 
 WATCHING = RunState(True, Account(), None, TrainerState(epoch=2, has_run=True, is_watched=True))
 UNAWARE = replace(WATCHING, trainers=TrainerState(epoch=2, has_run=True))
@@ -46,7 +46,7 @@ def answer(monkeypatch):
         monkeypatch.setattr(Route, "ask", ask)
         return changes
 
-    monkeypatch.setattr(_supervision, "POLL_INTERVAL", 0)
+    monkeypatch.setattr(supervision, "POLL_INTERVAL", 0)
     return install
 
 
@@ -89,7 +89,7 @@ def test_restore_says_what_follows(cli, answer, roster, replies, restarts, warni
     ],
 )
 def test_a_command_that_a_run_would_ignore_changes_nothing(cli, answer, monkeypatch, roster, reply, commands, text):
-    monkeypatch.setattr(_supervision, "REPORT_TIMEOUT", 0)
+    monkeypatch.setattr(supervision, "REPORT_TIMEOUT", 0)
     changes = answer(roster, reply)
     for command in commands:
         code, _, err = cli(*command.split(), "--job=j")

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from baftd.pipeline.events import Event, EventKind, pack_event
+from baftd.scheduling.events import Event, EventKind, pack_event
 from baftd.wire.messages import (
     BubbleRow,
     BubblesReply,

@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from baftd.cli.commands import start, version
-from baftd.cli.common._interrupt import on_interrupt
+from baftd.cli.common.interrupt import on_interrupt
 from baftd.cli.main import main
 
 HANDLERS = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL, signal.SIGHUP: signal.SIG_DFL}

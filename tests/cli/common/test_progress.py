@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.progress_display import ProgressLine
 from baftd.daemon.runtime.write_progress import WriteProgress
 from tests.compat import archive
 from tests.compat.release import V010
@@ -49,7 +49,7 @@ def test_pipe_gets_only_waits(capsys, monkeypatch):
 
 def test_pipe_gets_a_line_now_and_then(capsys, monkeypatch):
     clock = Mock(**{"monotonic.return_value": 0})
-    monkeypatch.setattr("baftd.cli.common.progress.time", clock)
+    monkeypatch.setattr("baftd.cli.common.progress_display.time", clock)
     line = ProgressLine(logs_amounts=True)
     for second in range(25):
         clock.monotonic.return_value = second

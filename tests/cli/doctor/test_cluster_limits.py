@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.doctor._cluster_limits import NodeLimits, check_node_limits, check_redis_limits, read_node_limits
+from baftd.cli.doctor.cluster_limits import NodeLimits, check_node_limits, check_redis_limits, read_node_limits
 from baftd.cli.doctor.redis_server import check_redis
 from scripts.harness.daemon import RunDirs
 from scripts.harness.redis_server import RedisServer

@@ -19,7 +19,7 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.cli.doctor import durable_tier, host
 from baftd.cli.doctor.replication import check_replication
 from baftd.cli.main import main
-from baftd.daemon.runtime._node_probe import probe_nodes
+from baftd.daemon.runtime.node_probe import probe_nodes
 from baftd.memory.preflight import CgroupLimit, MemoryLimits
 from baftd.settings import load_settings
 from baftd.wire.keys import make_keys

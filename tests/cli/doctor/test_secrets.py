@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.doctor import _secrets
+from baftd.cli.doctor import secrets
 from baftd.settings import load_settings
 
 
@@ -13,8 +13,8 @@ from baftd.settings import load_settings
 def home(cli, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(_secrets, "_SERVICE_ENVIRONMENT", "environment")
-    for name in (*_secrets._STORE_VARIABLES, "AWS_SHARED_CREDENTIALS_FILE"):
+    monkeypatch.setattr(secrets, "_SERVICE_ENVIRONMENT", "environment")
+    for name in (*secrets._STORE_VARIABLES, "AWS_SHARED_CREDENTIALS_FILE"):
         monkeypatch.delenv(name, raising=False)
 
 
@@ -49,7 +49,7 @@ def test_only_readable_secrets_are_reported(name, text, is_secret, tmp_path, mon
     Path(name).write_text(text)
     for mode in (0o600, 0o640, 0o604):
         Path(name).chmod(mode)
-        findings = list(_secrets.check_secrets(load_settings(flags, environ={})))
+        findings = list(secrets.check_secrets(load_settings(flags, environ={})))
         assert [name in one.text for one in findings] == [True] * (is_secret and mode != 0o600)
         assert "hunter2" not in str(findings)
 

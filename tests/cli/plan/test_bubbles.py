@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from baftd.capacity import bubbles as plan_bubbles
-from baftd.pipeline.schedules import _MODELS
+from baftd.scheduling.schedules import _MODELS
+from baftd.tools.plan import bubbles as plan_bubbles
 from scripts.harness.daemon import ROOT
 from tests.cli.samples import FOUR_STAGES
 from tests.support.cli import Cli

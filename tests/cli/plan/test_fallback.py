@@ -2,9 +2,9 @@
 
 import pytest
 
-from baftd.checkpoint.redundancy.modes import compare_modes
 from baftd.checkpoint.sharding.layout import LayoutBuilder
 from baftd.memory import journal
+from baftd.tools.plan.modes import compare_modes
 
 JOB = ("--rank-bytes=10GB", "--world=4", "--ranks-per-node=1", "--step-ms=6000", "--accelerator", "--durable")
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from baftd.capacity import reshard
 from baftd.checkpoint.planning.assignment import assign_to_all_holders
 from baftd.checkpoint.redundancy.placement import PlacementCandidate
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, ReplicaPlan
 from baftd.checkpoint.sharding.layout import LayoutBuilder
+from baftd.tools.plan import reshard
 from tests.support.cli import Cli
 from tests.support.placement import rank_holders
 

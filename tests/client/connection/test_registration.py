@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from baft_client.connection.state import Identity, SessionState
+from baft_client.connection.session_state import Identity, SessionState
 from baftd.wire.messages import Cadence, Declared, ErrorReply, Grant, Reply, SlotInfo, WireToken
 
 TOKEN = WireToken(1, "a" * 32)

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from baft_client.connection.state import SLOT_WORK_PHASES, SLOT_WORK_TIMEOUT, Identity, SessionState
+from baft_client.connection.session_state import SLOT_WORK_PHASES, SLOT_WORK_TIMEOUT, Identity, SessionState
 from baftd.errors import Unreachable
 from baftd.wire.messages import NoGrant, WireToken
-from baftd.wire.messages._idle import IdleReply
+from baftd.wire.messages.idle import IdleReply
 
 TOKEN = WireToken(1, "a" * 32)
 BACKSTOP = SLOT_WORK_PHASES * (1 + SLOT_WORK_TIMEOUT)

@@ -9,9 +9,9 @@ import pytest
 from baft_client.device.retiming import DeviceStep, retime
 from baft_client.source import DeviceCounters
 from baft_client.windows.tracker import NO_LIMIT
-from baftd.pipeline.governor import Governor, RankSetup, StepRecord
-from baftd.pipeline.interval import Interval
-from baftd.selftest.measure import measure_device
+from baftd.scheduling.governor import Governor, RankSetup, StepRecord
+from baftd.scheduling.interval import Interval
+from baftd.tools.selftest.measure import measure_device
 from baftd.wire.messages import Timings
 from scripts.harness.device.training import Tensor
 from tests.client.device.test_retiming import report

@@ -13,7 +13,7 @@ import pytest
 
 from baft_client.process import run_reporter
 from baftd.errors import Degraded
-from baftd.supervision._errors import Weight, classify, signature, weigh
+from baftd.supervision.rank_errors import Weight, classify, signature, weigh
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory, RankIdentity
 from baftd.supervision.rank_state import Phase, RankError
 from scripts.harness.daemon import wait_until

@@ -3,8 +3,8 @@
 import random
 
 from baft_client.device.retiming import DeviceStep, retime
-from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
-from baftd.pipeline.timeline import Step
+from baftd.scheduling.events import Event, EventKind, pack_event, unpack_events
+from baftd.scheduling.timeline import Step
 from baftd.wire.messages import Timings, WireToken
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from baft_client.device import script_errors
-from baftd.pipeline.events import EventKind, unpack_events
-from baftd.pipeline.timeline import Step
+from baftd.scheduling.events import EventKind, unpack_events
+from baftd.scheduling.timeline import Step
 from baftd.wire.messages import Timings
 from scripts.harness.device.simulator import Kind
 from scripts.harness.device.training import Tensor

@@ -11,7 +11,7 @@ import pytest
 
 from baft_client.device import tensors, transfer
 from baft_client.snapshot.audit import RECENT_SNAPSHOTS
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.wire.messages import Seal, Skip
 from scripts.harness.device.training import Tensor
 

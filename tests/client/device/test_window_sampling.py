@@ -5,7 +5,7 @@ import pytest
 from baft_client.device import _window_sampling
 from baft_client.device._window_sampling import SETTLING_SNAPSHOTS, WindowSampler
 from baft_client.device.interface import WindowTiming
-from baftd.pipeline.events import EventKind, unpack_events
+from baftd.scheduling.events import EventKind, unpack_events
 from baftd.wire.messages import CopyPlan
 
 

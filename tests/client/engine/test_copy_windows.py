@@ -16,7 +16,7 @@ import pytest
 from baft_client.engine.base import MAX_SPANS, NO_LIMIT, EngineHooks, EngineState
 from baftd.errors import UsageError
 from baftd.memory.control import Gate
-from baftd.pipeline.events import Event, EventKind, unpack_events
+from baftd.scheduling.events import Event, EventKind, unpack_events
 from tests.support.engines import MIB, Rig, noise, soon
 
 Name = Literal["native", "python"]

@@ -19,7 +19,7 @@ from baft_client import _engine
 from baft_client.engine.base import CHUNK, MAX_SPANS, EngineState
 from baftd.memory import control
 from baftd.memory.control import FIELDS, ControlPage, Gate
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from tests.support.engines import MIB, Rig, expected_digests, noise, set_pace, soon
 from tests.support.scheduling import slice_of
 from tests.support.threads import thread_names
@@ -279,7 +279,7 @@ spec.loader.exec_module(module)
 import baft_client
 baft_client._engine = module
 from pathlib import Path
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from tests.support.engines import Rig, noise, expected_digests
 rig = Rig(Path({str(tmp_path)!r}), "native")
 assert not rig.engine.digests

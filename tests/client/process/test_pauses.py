@@ -12,7 +12,7 @@ import pytest
 
 from baft_client.process import _pauses, fork_hooks
 from baft_client.session import Session
-from baftd.launch._last_step import ExpectedStep
+from baftd.run.last_step import ExpectedStep
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory, RankFile, RankIdentity, Reporting
 from baftd.supervision.rank_state import Phase
 from scripts.harness.daemon import RunDirs, wait_until

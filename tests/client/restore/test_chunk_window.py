@@ -18,14 +18,14 @@ from baft_client.engine.base import CopyEngine
 from baft_client.engine.factory import load_engine
 from baft_client.restore.checkpoint_reader import SavedShards
 from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest, SavedTensor, plan_reads
-from baftd.checkpoint.recovery import _chunk_cache
-from baftd.checkpoint.recovery._chunk_cache import ChunkCache
+from baftd.checkpoint.recovery import chunk_cache
+from baftd.checkpoint.recovery.chunk_cache import ChunkCache
 from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, full_box
 from baftd.errors import TryAgain
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.wire.messages import RankShard
-from baftd.wire.messages._chunk_lease import Chunk
+from baftd.wire.messages.chunk_lease import Chunk
 from tests.client.slot_files import write_slot
 
 SHAPE = (3, 701, 1501)
@@ -154,7 +154,7 @@ def test_lease_survives_the_reads_and_the_exit_of_other_ranks(tmp_path: Path, en
 def test_plentiful_memory_keeps_chunks_until_their_last_read(
     tmp_path: Path, engine: CopyEngine, monkeypatch: pytest.MonkeyPatch, ranks: int, reads: int
 ) -> None:
-    monkeypatch.setattr(_chunk_cache, "MIN_LEASE_LIMIT", CHUNK)
+    monkeypatch.setattr(chunk_cache, "MIN_LEASE_LIMIT", CHUNK)
     node = Node(tmp_path, PLENTY, w=random_array())
     for shards in [node.open(engine, rank) for rank in range(ranks)]:
         with shards:

@@ -18,10 +18,10 @@ from baft_client.restore import shard_reader
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.source import Source
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.planning._shard_index import MAX_REPLICAS, ShardIndex
 from baftd.checkpoint.planning.reshard import Problem, ReadRequest, SavedSet, find_reads, plan_reads
-from baftd.checkpoint.serialization._outline import read_outline
+from baftd.checkpoint.planning.shard_index import MAX_REPLICAS, ShardIndex
 from baftd.checkpoint.serialization.header import parse_shard_header, plan_shard, read_aux_length
+from baftd.checkpoint.serialization.outline import read_outline
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntry
 from baftd.errors import FormatError, LayoutError, UsageError
 from tests.checkpoint.reshard_cases import Held, entry_of, layouts, shapes, tensor_of, wanted_of

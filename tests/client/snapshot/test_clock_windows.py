@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from baft_client.source import OutcomeKind
-from baftd.pipeline.events import EventKind, unpack_events
+from baftd.scheduling.events import EventKind, unpack_events
 from baftd.wire.messages import CopyPlan, Skip, Timings
 from tests.support.engines import soon
 from tests.support.fakes.scripted_daemon import ScriptedDaemon

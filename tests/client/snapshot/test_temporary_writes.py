@@ -16,7 +16,7 @@ from baft_client.engine.base import EngineState
 from baft_client.snapshot.audit import RECENT_SNAPSHOTS
 from baft_client.snapshot.records import Sealed, Torn
 from baft_client.source import OutcomeKind
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from tests.support.engines import MIB, Rig, expected_digests, noise, soon
 from tests.support.shard_rank import SIZES, SLOTS, Rank
 from tests.support.trainer import Trainer

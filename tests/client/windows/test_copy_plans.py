@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from baft_client import OutcomeKind, attach_arrays
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 
 NBYTES = 1 << 20

@@ -8,7 +8,7 @@ import pytest
 
 from baft_client.windows.fallback import PythonRecorder
 from baft_client.windows.recorder import Recorder
-from baftd.pipeline.events import EVENT_BYTES, Event, EventKind, unpack_events
+from baftd.scheduling.events import EVENT_BYTES, Event, EventKind, unpack_events
 
 
 @pytest.fixture(params=[Recorder, PythonRecorder])

@@ -17,9 +17,9 @@ from baft_client.windows.recorder import Recorder
 from baft_client.windows.step_timings import CopyStats, StepTimings, count_overruns, record_work
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.memory.control import Gate
-from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
-from baftd.system import _run_queue
-from baftd.system._cgroups import usable_cores
+from baftd.scheduling.events import Event, EventKind, pack_event, unpack_events
+from baftd.system import run_queue
+from baftd.system.cgroups import usable_cores
 from baftd.wire.messages import Begin, CopyPlan, Declare, Declared, Fence, ScheduleInfo, Seal, Timings, WireToken
 from tests.support.engines import soon
 from tests.support.fakes.scripted_daemon import ScriptedDaemon
@@ -574,7 +574,7 @@ def test_timings_report_the_cpu_time_of_their_period() -> None:
 
 def test_timings_report_waits_for_a_core_and_work_outside_the_boundary(monkeypatch: pytest.MonkeyPatch) -> None:
     waits, now = iter([1000, 1700]), [0]
-    monkeypatch.setattr(_run_queue, "core_wait_ns", lambda: next(waits))
+    monkeypatch.setattr(run_queue, "core_wait_ns", lambda: next(waits))
     reports: list[Timings] = []
     recorder = Recorder()
     steps = StepTimings(
@@ -598,5 +598,5 @@ def test_the_wait_for_a_core_is_read_from_the_kernel() -> None:
     path = Path("/proc/thread-self/schedstat")
     if not path.exists():
         pytest.skip("the kernel has no scheduler statistics")
-    before, wait, after = int(path.read_text().split()[1]), _run_queue.core_wait_ns(), int(path.read_text().split()[1])
+    before, wait, after = int(path.read_text().split()[1]), run_queue.core_wait_ns(), int(path.read_text().split()[1])
     assert before <= wait <= after

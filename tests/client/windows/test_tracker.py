@@ -13,7 +13,7 @@ from baft_client.engine.factory import load_engine
 from baft_client.windows.fallback import PythonRecorder
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baftd.pipeline.events import Event, EventKind, unpack_events
+from baftd.scheduling.events import Event, EventKind, unpack_events
 from tests.support.engines import noise, soon
 from tests.support.threads import in_native_thread
 

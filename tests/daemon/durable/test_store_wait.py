@@ -2,7 +2,7 @@
 
 import pytest
 
-from baftd.daemon.job._store_wait import StoreWait
+from baftd.daemon.job.durable.store_wait import StoreWait
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.daemon.handlers.dedup import MIN_MEASURED_STEPS, DedupHandler
-from baftd.wire.messages._equality import DeclaredFingerprints
+from baftd.wire.messages.equality import DeclaredFingerprints
 from scripts.harness.daemon import RunDirs
 
 GIB = 1 << 30

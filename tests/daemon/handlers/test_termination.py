@@ -11,13 +11,13 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.handlers import termination
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
-from baftd.daemon.job._attempt_end import AttemptEnd
+from baftd.daemon.job.attempt_end import AttemptEnd
 from baftd.daemon.job.recorder import TERMINATION_TIMEOUT, ActivityRecorder
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier

@@ -2,7 +2,7 @@
 
 import threading
 
-from baftd.deadline import RepeatedCall
+from baftd.system.deadline import RepeatedCall
 
 
 def test_a_repeated_call_keeps_its_thread_until_that_hangs():

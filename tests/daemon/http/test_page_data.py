@@ -18,7 +18,7 @@ from baftd.daemon.http.redaction import Redactor, known_secrets
 from baftd.daemon.http.timeline import select_timeline
 from baftd.daemon.runtime.context import BackgroundTasks
 from baftd.errors import Unreachable, UsageError
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from baftd.settings import load_settings
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import DAEMON_COUNTERS, Counters

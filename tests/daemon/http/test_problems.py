@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.http.views import daemon_view, jobs_view
 from baftd.wire.messages import ClientStatus, IncompleteStatus, NodeLossStatus
-from baftd.wire.messages.progress import JobProgress
+from baftd.wire.messages.job_reports import JobProgress
 from tests.cli.samples import STATUS
 
 

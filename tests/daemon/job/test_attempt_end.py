@@ -2,7 +2,7 @@
 
 import pytest
 
-from baftd.daemon.job._attempt_end import AttemptEnd, RankFailure
+from baftd.daemon.job.attempt_end import AttemptEnd, RankFailure
 
 
 @pytest.mark.parametrize(

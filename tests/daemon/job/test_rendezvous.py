@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from baftd.checkpoint.model.launch import Launch
-from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.rendezvous import (
     LOAD_TIMEOUT,
     MAX_ENDED_ATTEMPTS,
@@ -19,7 +18,8 @@ from baftd.daemon.job.rendezvous import (
     Rendezvous,
     validate_new_rank,
 )
-from baftd.daemon.scheduling.progress import StepProgress
+from baftd.daemon.job.restore_spec import RestoreSpec
+from baftd.daemon.scheduling.step_progress import StepProgress
 from baftd.errors import BaftError, RankError, TryAgain
 from baftd.wire.messages.nodes.rendezvous import RankPresence
 

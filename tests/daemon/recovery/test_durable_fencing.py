@@ -12,7 +12,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.job._restore_spec import RestoreSpec
+from baftd.daemon.job.restore_spec import RestoreSpec
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.workers import WorkerPools

@@ -16,12 +16,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from baftd.checkpoint.model._rollback import choose_checkpoint
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.recovery import _selection, retry
-from baftd.daemon.recovery._planning import Restorer
-from baftd.daemon.recovery._preserve import Abandoned, preserve
+from baftd.checkpoint.model.rollback import choose_checkpoint
+from baftd.daemon.recovery import retry
+from baftd.daemon.recovery import selection as _selection
+from baftd.daemon.recovery.planning import Restorer
+from baftd.daemon.recovery.preserve import Abandoned, preserve
 from baftd.daemon.service import Service, ServiceHooks
 from baftd.errors import NothingRestorable, TryAgain
 from baftd.storage.base.retention import requested_tag

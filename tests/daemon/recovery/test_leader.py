@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from baftd.checkpoint.model.metadata import ShardInventory
-from baftd.daemon.job._restore_spec import RestoreSpec
+from baftd.daemon.job.restore_spec import RestoreSpec
 from baftd.daemon.recovery.leader import LONG_POLL_TIMEOUT
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.runtime.wire_convert import wire_token

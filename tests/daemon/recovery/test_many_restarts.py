@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from baftd.checkpoint.model import history as history_module
-from baftd.checkpoint.model._epoch_digests import BLOCK, digest_epochs, omit_known_epochs
+from baftd.checkpoint.model.epoch_digests import BLOCK, digest_epochs, omit_known_epochs
 from baftd.checkpoint.model.history import History
 from scripts.bench._nodes_leader import make_epochs, measure_resume
 

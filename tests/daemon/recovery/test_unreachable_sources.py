@@ -15,8 +15,8 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardAddress
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.job._restore_spec import RestoreSpec
-from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.job.restore_spec import RestoreSpec
+from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.shard_loader import ShardLoader
 from baftd.daemon.recovery.survey import JobSurvey

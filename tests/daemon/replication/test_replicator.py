@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.node.slots import Slot
-from baftd.daemon.replication._census import MEMBERSHIP_TTL, REQUEST_TIMEOUT, UNRESPONSIVE_NODE_TIMEOUT
-from baftd.daemon.replication._placement_service import PlacementService
+from baftd.daemon.replication.census import MEMBERSHIP_TTL, REQUEST_TIMEOUT, UNRESPONSIVE_NODE_TIMEOUT
+from baftd.daemon.replication.placement_service import PlacementService
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.replicator import Replicator
 from baftd.errors import TryAgain, Unreachable

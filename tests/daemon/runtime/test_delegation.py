@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.daemon.runtime._delegation import SharedRounds, rank_candidates, round_spacing
-from baftd.daemon.runtime._fanout import ask_delegates, find_delegates
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.runtime.context import BackgroundTasks
+from baftd.daemon.runtime.delegation import SharedRounds, rank_candidates, round_spacing
+from baftd.daemon.runtime.fanout import ask_delegates, find_delegates
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes.delegates import SpreadEnd

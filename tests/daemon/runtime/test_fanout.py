@@ -11,8 +11,8 @@ import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
-from baftd.daemon.runtime._fanout import ask_nodes, has_memory_shards, memory_shards, until_stalled
-from baftd.daemon.runtime._progress import WRITES, DataProgress
+from baftd.daemon.runtime.data_movement import WRITES, DataProgress
+from baftd.daemon.runtime.fanout import ask_nodes, has_memory_shards, memory_shards, until_stalled
 from baftd.errors import Degraded, ProtocolError, Unreachable
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import NodeReply, NodeRequest

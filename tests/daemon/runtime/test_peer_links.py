@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.model._node_view import NodeView
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.runtime.peer_links import find_node, open_links, resolve_listen_address
 from baftd.errors import Unreachable, UsageError
 from baftd.settings import Settings

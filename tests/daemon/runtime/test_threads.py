@@ -9,8 +9,8 @@ import time
 import pytest
 
 from baftd.daemon.runtime.workers import WorkerPools
-from baftd.system._cgroups import usable_cores
-from baftd.system._threads import ThreadBudget
+from baftd.system.cgroups import usable_cores
+from baftd.system.threads import ThreadBudget
 
 
 @pytest.mark.parametrize(

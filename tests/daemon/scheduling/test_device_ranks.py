@@ -6,8 +6,8 @@ import pytest
 
 from baft_client.snapshot.registration import wire_entry
 from baftd.checkpoint.commit.cadence import CADENCE_MARGIN
-from baftd.pipeline.device_planner import REPORT_DELAY
-from baftd.pipeline.events import Event, EventKind, pack_event
+from baftd.scheduling.device_planner import REPORT_DELAY
+from baftd.scheduling.events import Event, EventKind, pack_event
 from baftd.wire.messages import Declare, Declared, DeviceInfo, Timings
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.daemon.pacing_helpers import MIB, job_of, paced

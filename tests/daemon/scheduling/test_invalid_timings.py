@@ -14,9 +14,9 @@ import pytest
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.scheduling.planner import SnapshotPlanner
-from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
-from baftd.pipeline.governor import Decision
-from baftd.pipeline.pacing import NO_LIMIT, RankPlan
+from baftd.scheduling.events import Event, EventKind, pack_event, unpack_events
+from baftd.scheduling.governor import Decision
+from baftd.scheduling.pacing import NO_LIMIT, RankPlan
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.wire.messages import CopyPlan, JobStatus, Ping, Pong, Timings
 from scripts.harness.daemon import Daemon, RunDirs, wait_until

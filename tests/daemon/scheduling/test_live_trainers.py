@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from baftd.pipeline.events import EventKind, unpack_events
+from baftd.scheduling.events import EventKind, unpack_events
 from baftd.wire.messages import BubblesReply, BubblesRequest, TraceReply, TraceRequest
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from baftd.errors import FormatError, ProtocolError
-from baftd.pipeline.events import EVENT_BYTES
+from baftd.scheduling.events import EVENT_BYTES
 from baftd.wire.messages import (
     BubblesReply,
     BubblesRequest,

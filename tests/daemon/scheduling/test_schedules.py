@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from baftd.daemon.scheduling.schedules import build_schedules, schedule_from_record, schedule_to_record
 from baftd.errors import FormatError
-from baftd.pipeline.events import pack_order
-from baftd.pipeline.schedules import build
+from baftd.scheduling.events import pack_order
+from baftd.scheduling.schedules import build
 from baftd.wire.messages import ScheduleInfo
 
 

@@ -8,8 +8,8 @@ import time
 import msgspec
 import pytest
 
-from baftd.pipeline.foretell import clock_gaps
-from baftd.pipeline.schedules import build
+from baftd.scheduling.foretell import clock_gaps
+from baftd.scheduling.schedules import build
 from baftd.wire.messages import ScheduleInfo
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.fakes.paced_rank import Machine, PacedRank

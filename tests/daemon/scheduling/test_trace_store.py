@@ -8,7 +8,7 @@ import pytest
 
 from baftd.daemon.scheduling import trace_store
 from baftd.daemon.scheduling.trace_store import MAX_EVENT_BYTES, MAX_STEPS, TraceStore
-from baftd.pipeline.events import EVENT_BYTES, Event, EventKind, pack_event
+from baftd.scheduling.events import EVENT_BYTES, Event, EventKind, pack_event
 from baftd.telemetry.spans import Spans
 from baftd.wire.codec import decode_reply, encode
 from baftd.wire.messages import RankStep, TraceReply, TraceRequest

@@ -18,8 +18,8 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.recovery.shard_loader import fill_slot
 from baftd.daemon.slots.fetch import run_transfers
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable, VerificationFailed
-from baftd.peers._streams import StreamBudget
 from baftd.peers.server import BulkServer
+from baftd.peers.streams import StreamBudget
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest
 from tests.support.bulk import SHORT_TIMEOUTS

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry, map_shard
-from baftd.daemon.slots._nan_spread import NanSpread
+from baftd.daemon.slots.nan_spread import NanSpread
 from baftd.daemon.slots.nonfinite import float_regions, sample_regions, scan
 from baftd.memory.slot_file import SlotFile
 

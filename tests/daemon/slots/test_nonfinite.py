@@ -19,7 +19,7 @@ from baftd.daemon.slots.nonfinite import (
 )
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 from baftd.storage.base import hasher
-from baftd.system._threads import ThreadBudget
+from baftd.system.threads import ThreadBudget
 
 DTYPES = {
     "F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16", "F8_E5M2": "float8_e5m2",
@@ -140,8 +140,8 @@ def test_samples_cover_every_tensor_within_the_budget():
 
 @pytest.mark.parametrize("native", sorted({False, hasher.NATIVE}))
 def test_only_parts_with_nonfinite_values_are_suspect(shm_path, monkeypatch, native):
-    monkeypatch.setattr("baftd.memory._memory_file.NATIVE", native)
-    monkeypatch.setattr("baftd.memory._memory_file.BATCH_BYTES", 1024)
+    monkeypatch.setattr("baftd.memory.memory_file.NATIVE", native)
+    monkeypatch.setattr("baftd.memory.memory_file.BATCH_BYTES", 1024)
     monkeypatch.setattr("baftd.daemon.slots.nonfinite.SUSPECT_BYTES", 512)
     regions = []
     with SlotFile.create(shm_path / "slot", 3 * 8192) as slot:

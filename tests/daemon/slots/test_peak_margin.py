@@ -13,11 +13,11 @@ import pytest
 from baft_client import attach_arrays
 from baftd.cli.main import main
 from baftd.daemon.service import ServiceHooks
-from baftd.memory._kernel import CgroupLimit, Kernel
-from baftd.memory._peaks import Trainer
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
-from baftd.storage.objectstore._parts import BufferBudget
+from baftd.memory.kernel import CgroupLimit, Kernel
+from baftd.memory.peaks import Trainer
+from baftd.storage.objectstore.parts import BufferBudget
 from scripts.harness.daemon import RunDirs, wait_until
 from tests.support.idle_job import MIB, slot_files
 from tests.support.own_daemon import own_daemon

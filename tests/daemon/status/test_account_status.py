@@ -6,13 +6,13 @@ import time
 
 import pytest
 
-from baftd.checkpoint.model._account import END, Account, Entry
-from baftd.checkpoint.model._incident import Progress
-from baftd.inspection._account import format_totals
-from baftd.inspection._runs import with_account
-from baftd.supervision._account import carry_over
-from baftd.wire.messages._incidents import IncidentSync
-from baftd.wire.messages.progress import JobProgress
+from baftd.inspection.account import format_totals
+from baftd.inspection.runs import with_account
+from baftd.supervision.accounting import carry_over
+from baftd.supervision.model.account import END, Account, Entry
+from baftd.supervision.model.incident import Progress
+from baftd.wire.messages.incidents import IncidentSync
+from baftd.wire.messages.job_reports import JobProgress
 from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import Daemon, wait_until
 from tests.support.prometheus import get, scrape_until

@@ -6,16 +6,16 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._incident import Evidence, History, Incident, RankEvidence
-from baftd.checkpoint.model._roster import Roster, RunReport
-from baftd.daemon.runtime._incidents import RUN_TIMEOUT, IncidentBoard
-from baftd.daemon.status.progress import summarize_job
-from baftd.inspection._incidents import incident_status, select_incident
-from baftd.inspection._roles import describe_run
-from baftd.supervision._inquiry import make_inquiry
-from baftd.wire.messages._incidents import IncidentSync
-from baftd.wire.messages._roster import RosterSync
-from baftd.wire.messages.progress import AttemptFailure, JobReport, RankReport
+from baftd.daemon.runtime.incidents import RUN_TIMEOUT, IncidentBoard
+from baftd.daemon.status.job_progress import summarize_job
+from baftd.inspection.incidents import incident_status, select_incident
+from baftd.inspection.roles import describe_run
+from baftd.supervision.inquiry import make_inquiry
+from baftd.supervision.model.incident import Evidence, History, Incident, RankEvidence
+from baftd.supervision.model.roster import Roster, RunReport
+from baftd.wire.messages.incidents import IncidentSync
+from baftd.wire.messages.job_reports import AttemptFailure, JobReport, RankReport
+from baftd.wire.messages.roster import RosterSync
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from tests.support.prometheus import get, scrape_until

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.status._job_summary import limit_to_surveyed, select_summary
+from baftd.daemon.status.job_summary import limit_to_surveyed, select_summary
 from baftd.inspection.rows import checkpoint_row
 from baftd.storage.base.interface import DurableCheckpoint
-from baftd.wire.messages.progress import JobReport, JobSummary, TierCheckpoint
+from baftd.wire.messages.job_reports import JobReport, JobSummary, TierCheckpoint
 
 
 def report(state="training", epoch=3, has_memory=True, **summary):

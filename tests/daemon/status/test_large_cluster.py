@@ -5,14 +5,14 @@ import time
 import msgspec
 import pytest
 
-from baftd.checkpoint.model._roster import Roster
 from baftd.cli.commands.status import _print_status
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.http.views import daemon_view, jobs_view, nodes_view
-from baftd.daemon.status.progress import summarize_job
-from baftd.inspection._runs import with_roster
+from baftd.daemon.status.job_progress import summarize_job
+from baftd.inspection.runs import with_roster
+from baftd.supervision.model.roster import Roster
 from baftd.wire.messages import HostFault, NodeStatus, StatusReply
-from baftd.wire.messages.progress import CommitTimes, ComputeTime, JobReport, PlacementReport, RankReport
+from baftd.wire.messages.job_reports import CommitTimes, ComputeTime, JobReport, PlacementReport, RankReport
 
 RANKS = 8
 

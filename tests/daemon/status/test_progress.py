@@ -12,10 +12,10 @@ import pytest
 
 from baftd.daemon.job import rank_watch
 from baftd.daemon.job.rank_watch import RankWatch
-from baftd.daemon.status.progress import STALL_TIMEOUT, summarize_job
+from baftd.daemon.status.job_progress import STALL_TIMEOUT, summarize_job
 from baftd.wire.messages import Ping
+from baftd.wire.messages.job_reports import AttemptFailure, JobReport, RankReport
 from baftd.wire.messages.keepalive import Work
-from baftd.wire.messages.progress import AttemptFailure, JobReport, RankReport
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, wait_until
 from tests.support.prometheus import get

@@ -7,12 +7,12 @@ from statistics import median
 import msgspec
 import pytest
 
-from baftd.daemon.job._compute_meter import ComputeMeter
-from baftd.daemon.status._stragglers import _median_without, compare_nodes, slowest_of_each_stage
-from baftd.inspection._stragglers import straggler_warning, unwatched_lines
-from baftd.pipeline.events import Event, EventKind, pack_event
+from baftd.daemon.job.compute_meter import ComputeMeter
+from baftd.daemon.status.stragglers import _median_without, compare_nodes, slowest_of_each_stage
+from baftd.inspection.stragglers import straggler_warning, unwatched_lines
+from baftd.scheduling.events import Event, EventKind, pack_event
 from baftd.wire.messages import Timings
-from baftd.wire.messages.progress import ComputeTime, JobProgress, JobReport, RunStatus, Straggler
+from baftd.wire.messages.job_reports import ComputeTime, JobProgress, JobReport, RunStatus, Straggler
 
 
 def timings(number, busy, period, stage=0, wait=EventKind.WAIT_RECV, **fields):

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from baftd.daemon.status.progress import STALL_TIMEOUT
+from baftd.daemon.status.job_progress import STALL_TIMEOUT
 from baftd.wire.messages import StatusRequest
 from scripts.harness.daemon import ROOT, Daemon, wait_until
 from tests.support.framework_jobs import framework_path

@@ -16,7 +16,7 @@ import pytest
 
 from baft_mindspore._launch.build import VERIFIED_BUILDS, build_library
 from baft_mindspore._versions import installed_version
-from baftd.selftest.record import Record, cache_dir, identify_node, write_record
+from baftd.tools.selftest.record import Record, cache_dir, identify_node, write_record
 from scripts.harness.daemon import Daemon
 from tests.support.framework_jobs import framework_path
 from tests.support.rank_launch import Ended, Launcher, losses

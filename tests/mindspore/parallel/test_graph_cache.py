@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from baftd.supervision._environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
+from baftd.supervision.environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
 from tests.support.auto_parallel import GraphJobs, assert_same_steps, graph_zygote, losses_of, steps_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from baft_mindspore.integrations import mindformers as integration
-from baftd.supervision._environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
+from baftd.supervision.environment import GRAPH_CACHE_VARIABLE, RUN_ID_VARIABLE
 from scripts.harness.auto_parallel import environment
 from scripts.harness.daemon import ROOT, Daemon
 from scripts.harness.zygote import Zygote

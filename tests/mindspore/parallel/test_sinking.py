@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from baftd.launch.auto_attach import AutoAttach
+from baftd.run.auto_attach import AutoAttach
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.zygote import Zygote
 from tests.support.auto_parallel import CACHE, GraphJobs, assert_resumes, assert_same_steps, steps_of

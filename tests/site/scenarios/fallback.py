@@ -70,8 +70,8 @@ def expect_fallback(site, attempts=1):
 
 def plan(site):
     """Return what `baftd plan` predicts for nodes like the first."""
-    from baftd.checkpoint.redundancy.modes import compare_modes
     from baftd.checkpoint.sharding.layout import LayoutBuilder
+    from baftd.tools.plan.modes import compare_modes
 
     spec, settings = site.spec, site.nodes[0].settings
     builder = LayoutBuilder(spec.world)
@@ -172,7 +172,7 @@ for mode in ("auto", "parity"):
 
 @limited(2.6, 2.6)
 def replication_does_not_resume_in_the_memory_of_a_peak(site):
-    from baftd.memory._peaks import HOST
+    from baftd.memory.peaks import HOST
 
     expect_fallback(site)
     margins = Counter({HOST: 1 << 40})
@@ -191,7 +191,7 @@ def replication_does_not_resume_in_the_memory_of_a_peak(site):
 def named_memory_includes_the_peaks(site):
     """The host is the limit here, because `memory_limit` does not apply to the trainers."""
     from baftd.memory import preflight
-    from baftd.memory._peaks import HOST
+    from baftd.memory.peaks import HOST
     from baftd.settings.units import parse_size
 
     host_bytes, read = int(2.6 * SLOT), preflight.read

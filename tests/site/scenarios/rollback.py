@@ -117,7 +117,7 @@ def job_finishes_without_a_good_step(site):
 @scenario(nodes=[1, 2], **FLOATS | {"shard_gb": 0.01}, step_seconds=0.2, steps=4, polls_slowly=False)
 def job_diverges_between_two_observations(site):
     """The interval is stretched, so that `baftd run` does not read the ranks' files while the job runs."""
-    from baftd.launch import monitor
+    from baftd.run import monitor
 
     replace(monitor, OBSERVE_INTERVAL=10)
     site.inject("nan", every=4, once=True)

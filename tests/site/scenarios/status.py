@@ -211,7 +211,7 @@ def ranks_that_an_operator_ends_have_not_died(site):
 def add_work(site, seconds):
     """Make each rank compute for `seconds(node name)` more in each step, and then wait for the others in a window."""
     from baft_client.session import Session
-    from baftd.pipeline.events import EventKind
+    from baftd.scheduling.events import EventKind
 
     def fence(session, *args, real=Session.fence):
         kernel.sleep(seconds(kernel.process.node.name))

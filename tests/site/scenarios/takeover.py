@@ -19,7 +19,7 @@ def idle():
 
 
 def read_batch(seconds=1):
-    from baft_client.process._progress import note_progress
+    from baft_client.process._work_between_steps import note_progress
 
     kernel.sleep(seconds)
     note_progress()

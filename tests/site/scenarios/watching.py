@@ -131,7 +131,7 @@ def status_names_a_node_that_skips(site):
 
 @scenario(nnodes=(2, 2), **SMALL)
 def daemon_polls_only_its_own_jobs(site):
-    from baftd.checkpoint.model._roster import Roster
+    from baftd.supervision.model.roster import Roster
     from baftd.wire.messages import StatusRequest
 
     first, second = start(site, spares=0)

@@ -1,11 +1,11 @@
 """What a daemon learns from the durable tier after it has lost a job's history."""
 
-from baftd.checkpoint.model._rollback import Rollback
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.recovery._rollback import next_rollback
-from baftd.storage.base._rollback import rollback_tag
+from baftd.checkpoint.model.rollback import Rollback
+from baftd.checkpoint.recovery.rollback import next_rollback
 from baftd.storage.base.recovery import StoredJob
+from baftd.storage.base.rollback import rollback_tag
 from tests.support.images import make_slot, save, token
 
 

@@ -14,7 +14,7 @@ from baftd.checkpoint.commit.events import ReportedShard, WriteManifest
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.convert.shard_files import durable_shards
-from baftd.daemon.job.finalize import CheckpointFinalizer, spans_directories
+from baftd.daemon.job.durable.finalize import CheckpointFinalizer, spans_directories
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Degraded, Unreachable, UsageError

@@ -3,7 +3,7 @@
 import pytest
 
 from baftd.errors import Degraded
-from baftd.storage.objectstore._parts import BUFFER_BYTES, MIB, BufferBudget, plan_parts
+from baftd.storage.objectstore.parts import BUFFER_BYTES, MIB, BufferBudget, plan_parts
 
 GIB = 1 << 30
 

@@ -16,7 +16,7 @@ import pytest
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import Degraded, Fenced, UsageError, VerificationFailed
 from baftd.storage.base.interface import BufferSink, CommitRequest
-from baftd.storage.objectstore import _parts, client, download
+from baftd.storage.objectstore import client, download, parts
 from baftd.storage.objectstore.errors import is_invalid_range
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.fakes.faulty_proxy import BadWire
@@ -29,8 +29,8 @@ LARGE = 12 << 20
 
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_parts, "PART_BYTES", 5 << 20)
-    monkeypatch.setattr(_parts, "MAX_CONCURRENT_PARTS", 1)
+    monkeypatch.setattr(parts, "PART_BYTES", 5 << 20)
+    monkeypatch.setattr(parts, "MAX_CONCURRENT_PARTS", 1)
     monkeypatch.setattr(download, "MAX_CONCURRENT_RANGES", 1)
 
 

@@ -13,10 +13,10 @@ import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import Degraded, Fenced, NoRoom
-from baftd.storage.base._throttling import LONG_WAIT, StoreThrottled, run_waiting
 from baftd.storage.base.forking import copy_shard
 from baftd.storage.base.interface import BufferSink
-from baftd.storage.objectstore import _parts, _retry, client, upload
+from baftd.storage.base.throttling import LONG_WAIT, StoreThrottled, run_waiting
+from baftd.storage.objectstore import client, parts, retry, upload
 from baftd.storage.objectstore.errors import is_throttled
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.fakes.throttling_store import ThrottlingStore, refuse_each
@@ -31,12 +31,12 @@ MANY = 12
 def front(object_server, monkeypatch):
     """The server's front. All pauses between tries are cut short."""
     for name in ("FIRST_DELAY", "MAX_DELAY", "TRANSIENT_DELAY"):
-        monkeypatch.setattr(_retry, name, 0.001)
+        monkeypatch.setattr(retry, name, 0.001)
     backoff = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=2)}
     for retries in ("brief", "long"):
         monkeypatch.setitem(client._RETRY_CONFIGS[retries], "backoff", backoff)
     monkeypatch.setattr(client, "SHORT_WAIT", LONG_WAIT / 2)  # for a busy machine
-    monkeypatch.setattr(_parts, "PART_BYTES", 5 << 20)
+    monkeypatch.setattr(parts, "PART_BYTES", 5 << 20)
     with ThrottlingStore(object_server.port, object_server.path) as running:
         yield running
 
@@ -77,7 +77,7 @@ def denied_abort(front, object_server, monkeypatch):
     """Keys that may not abort. obstore aborts only if a part fails while the next one is waiting."""
     if object_server.scheme != "s3":
         pytest.skip("only S3 has multipart uploads")
-    monkeypatch.setattr(upload, "plan_parts", lambda *sizes: _parts.plan_parts(*sizes)._replace(concurrency=1))
+    monkeypatch.setattr(upload, "plan_parts", lambda *sizes: parts.plan_parts(*sizes)._replace(concurrency=1))
     front.refusal = lambda request, headers: (403, "AccessDenied") if request.startswith("DELETE") else None
 
 
@@ -222,7 +222,7 @@ def test_pauses_grow_differ_between_nodes_and_end_at_the_limit(monkeypatch):
 
         monkeypatch.setattr(asyncio, "sleep", sleep)
         with pytest.raises(StoreThrottled, match="for 600 s"):
-            asyncio.run(_retry.Retrier("failed", _retry.WaitPolicy(LONG_WAIT), lambda: now).send(request))
+            asyncio.run(retry.Retrier("failed", retry.WaitPolicy(LONG_WAIT), lambda: now).send(request))
         return tries
 
     tries = times_of_tries()

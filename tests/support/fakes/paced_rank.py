@@ -13,7 +13,7 @@ from math import ceil
 from baft_client.snapshot.registration import wire_entry
 from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.pipeline.events import Event, EventKind, pack_event
+from baftd.scheduling.events import Event, EventKind, pack_event
 from baftd.wire.messages import Cadence, CopyPlan, Declare, Declared, Message, ScheduleInfo, Timings
 from tests.support.fakes.wire_rank import JOB, WireRank
 

@@ -44,7 +44,7 @@ from baftd.wire.messages import (
     Welcome,
     WireToken,
 )
-from baftd.wire.messages._shard_list import ListShards, ShardList
+from baftd.wire.messages.shard_list import ListShards, ShardList
 from baftd.wire.server import Incoming, Peer, Server
 from tests.support.engines import soon
 

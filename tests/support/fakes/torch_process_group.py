@@ -15,7 +15,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from baft_torch._layout.layout import JobLayout
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from tests.support.torch_versions import clear_sharding_cache

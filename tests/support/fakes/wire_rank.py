@@ -51,7 +51,7 @@ from baftd.wire.messages import (
     Welcome,
     WireToken,
 )
-from baftd.wire.messages._shard_list import ListShards, ShardList
+from baftd.wire.messages.shard_list import ListShards, ShardList
 from scripts.harness.daemon import RunDirs
 
 T = TypeVar("T", bound=Message)

@@ -12,7 +12,7 @@ from accelerate import Accelerator, DataLoaderConfiguration
 from torch import nn
 from torch.utils.data import DataLoader
 
-from baft_torch._state.state import LARGE_BUFFER
+from baft_torch._state.training_state import LARGE_BUFFER
 from baft_torch.integrations.accelerate import attach
 from baft_torch.integrations.lightning import BaftCallback
 from baft_torch.integrations.transformers import enable

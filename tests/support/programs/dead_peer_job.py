@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 
 from baft_client.session import Session
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from scripts.harness.device.simulator import Simulator
 from scripts.harness.device.training import DeviceTrainer
 

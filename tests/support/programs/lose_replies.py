@@ -3,7 +3,7 @@
 import sys
 
 from baftd.coordination.redis_link import RedisLink
-from baftd.daemon.job._attempt_end import ACTIONS
+from baftd.daemon.job.attempt_end import ACTIONS
 from baftd.daemon.runtime.context import DaemonContext
 
 request, evaluate = DaemonContext.ask, RedisLink.evaluate

@@ -34,7 +34,7 @@ from megatron.core.utils import make_tp_sharded_tensor_for_checkpoint
 import baft_torch
 from baft_torch.integrations.megatron import attach
 from baftd.errors import BaftError
-from baftd.pipeline.events import EventKind, unpack_events
+from baftd.scheduling.events import EventKind, unpack_events
 from tests.support.framework_jobs import digest, kill_self, options, report
 
 moe_utils.te_general_gemm = None  # Megatron-Core 0.16.1 leaves this name undefined without Transformer Engine.

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 
 import baft_torch
-from baftd.pipeline.events import EventKind, unpack_events
+from baftd.scheduling.events import EventKind, unpack_events
 from baftd.wire.messages import CopyPlan, Timings
 from scripts.harness.device.simulator import Kind
 from scripts.harness.device.torch_backend import install, installed

@@ -30,7 +30,7 @@ from baft_torch._device.device_reads import PinnedBuffers
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch.integrations.dcp import CheckpointStore
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from scripts.harness.device.simulator import Kind
 from scripts.harness.device.torch_backend import install, installed
 from tests.support.framework_jobs import digest, kill_self, options, report

@@ -30,7 +30,7 @@ import torch.distributed as dist
 from torch import nn
 
 import baft_torch
-from baftd.pipeline.events import EventKind, unpack_events
+from baftd.scheduling.events import EventKind, unpack_events
 from baftd.wire.messages import Timings
 from tests.support.fakes.throttled import throttle
 

@@ -27,7 +27,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tenso
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.planning.reshard import ReadRequest, plan_reads
 from baftd.checkpoint.planning.tensor_index import SavedSet
 from baftd.checkpoint.sharding.layout import Layout

@@ -33,8 +33,8 @@ from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._layout.pipeline import describe_schedule
 from baft_torch._observe.observe import PipelineObserver
-from baftd.pipeline.events import OPERATIONS, WAITS, Event, EventKind, unpack_events, unpack_order
-from baftd.pipeline.schedules import build
+from baftd.scheduling.events import OPERATIONS, WAITS, Event, EventKind, unpack_events, unpack_order
+from baftd.scheduling.schedules import build
 
 DIM, MICRO, BATCH = 8, 8, 16
 CHUNKS = {

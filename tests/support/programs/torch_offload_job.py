@@ -19,7 +19,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import baft_torch
 from baftd.errors import Degraded, UnsupportedTensor
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from scripts.harness.device.torch_backend import install, installed
 from tests.support.framework_jobs import digest, kill_self, options, report
 

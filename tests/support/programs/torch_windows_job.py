@@ -24,7 +24,7 @@ from torch import nn
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._observe.waits import WaitTracker
-from baftd.pipeline.events import EventKind, unpack_events
+from baftd.scheduling.events import EventKind, unpack_events
 
 LATE = 0.08
 """Seconds by which rank 1 lags."""

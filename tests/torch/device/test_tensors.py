@@ -15,7 +15,7 @@ from baft_torch._device.tensors import MemoryLayout, collapse_expanded, is_dense
 from baft_torch._layout.placements import chunks_of, runs_of
 from baft_torch._restore.restore import load
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._util.dtypes import dtype_of, tag_of
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES
 from baftd.errors import UnsupportedTensor, UsageError

@@ -12,7 +12,7 @@ import torch.distributed as dist
 import baft_torch
 from baft_torch import Checkpointer, EventKind
 from baftd.errors import UsageError
-from baftd.pipeline.events import Event, unpack_events
+from baftd.scheduling.events import Event, unpack_events
 from scripts.harness.daemon import Daemon
 from tests.support.torch_loop import Loop
 from tests.support.torch_watch import group_of_one

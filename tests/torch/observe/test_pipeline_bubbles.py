@@ -15,8 +15,8 @@ import torch.distributed as dist
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe, schedules
 
 import baft_torch
-from baftd.pipeline.events import OPERATIONS, Event, EventKind, unpack_events
-from baftd.pipeline.schedules import build
+from baftd.scheduling.events import OPERATIONS, Event, EventKind, unpack_events
+from baftd.scheduling.schedules import build
 from baftd.wire.messages import RankStep, TraceReply, TraceRequest
 from scripts.harness.daemon import Daemon
 from tests.support.rank_launch import Launcher, losses

@@ -15,7 +15,7 @@ from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baft_torch._layout.pipeline import describe_schedule
 from baft_torch._observe.observe import PipelineObserver
-from baftd.pipeline.events import Event, EventKind, unpack_events, unpack_order
+from baftd.scheduling.events import Event, EventKind, unpack_events, unpack_order
 
 F, B, W, REDUCE = EventKind.FORWARD, EventKind.BACKWARD, EventKind.WEIGHT_GRAD, EventKind.REDUCE
 INPUT = EventKind.INPUT_GRAD

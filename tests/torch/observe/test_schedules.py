@@ -1,4 +1,4 @@
-"""Compare the operation orders of `baftd.pipeline` with those that torch generates."""
+"""Compare the operation orders of `baftd.scheduling` with those that torch generates."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from torch.distributed.pipelining import schedules as torch_schedules
 from torch.distributed.pipelining.stage import PipelineStage
 
 from baftd.errors import UsageError
-from baftd.pipeline import operations
-from baftd.pipeline.events import EventKind
-from baftd.pipeline.operations import Operation
-from baftd.pipeline.schedules import build
+from baftd.scheduling import operations
+from baftd.scheduling.events import EventKind
+from baftd.scheduling.operations import Operation
+from baftd.scheduling.schedules import build
 from tests.support.torch_versions import IS_TORCH_2_6
 
 _KINDS = {

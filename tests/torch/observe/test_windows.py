@@ -20,7 +20,7 @@ from torch.distributed import all_reduce as imported_before
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from baft_torch._data.loader import watch_loader
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 from tests.support.torch_versions import (
     IS_TORCH_2_6,
 )

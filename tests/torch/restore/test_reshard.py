@@ -19,7 +19,7 @@ from torch import nn
 from baft_torch._layout.layout import JobLayout
 from baft_torch._restore.reshard import ReshardPlan, plan_reshard
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import ModelMismatch
 from tests.support.torch_image import snapshot

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from baft_torch._restore.reshard import plan_reshard
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import ModelMismatch
 from tests.support.fakes.torch_process_group import holder, numbered, state_of

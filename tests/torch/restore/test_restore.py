@@ -14,7 +14,7 @@ from baft_torch._layout.layout import JobLayout
 from baft_torch._restore.restore import load
 from baft_torch._state import rng as _rng
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.errors import ModelMismatch
 from tests.support.torch_image import MemoryImage, snapshot
 from tests.support.torch_zoo import DIM, Net, Trainer, Variant, variants

@@ -1,4 +1,4 @@
-"""What is specific to PyTorch about nested objects and large tensors in `extra`. See also tests/contract."""
+"""What is specific to PyTorch about nested objects and large tensors in `extra`. See also tests/coordination."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from baft_torch._restore.restore import load
 from baft_torch._state.models import ModelTree
 from baft_torch._state.optimizers import MAX_STRUCTURE_CHANGES
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.errors import ModelMismatch, UsageError
 from tests.support.torch_image import snapshot
 

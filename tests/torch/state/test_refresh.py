@@ -13,7 +13,7 @@ from torch import nn
 from baft_client.adapter import watch
 from baft_torch._state import watch as tensor_watch
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 
 
 class Job:

@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor, Shard
 
 from baft_torch._restore.restore import load
 from baft_torch._restore.subclasses import inner_tensors_as_saved
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.serialization.state_tree import decode
 from baftd.errors import FormatError, ModelMismatch, UnsupportedTensor

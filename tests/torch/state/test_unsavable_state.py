@@ -21,7 +21,7 @@ from torch.optim import SGD
 from baft_client.connection import health
 from baftd.checkpoint.serialization import state_tree
 from baftd.errors import NotSavable, StateTreeError, UnsupportedTensor, UsageError
-from baftd.launch.auto_attach import AutoAttach
+from baftd.run.auto_attach import AutoAttach
 from scripts.harness.daemon import Daemon, wait_until
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update
 

@@ -31,7 +31,7 @@ def __getattr__(name: str) -> object:
     from importlib import import_module
 
     from baft_mindspore._versions import check_mindformers, check_versions
-    from baftd._releases import explain_missing_names
+    from baftd.releases import explain_missing_names
 
     check_versions()
     # A release that is too old lacks names that the callback imports. A checkout has no package metadata.

@@ -15,8 +15,8 @@ from mindformers.trainer import base_trainer
 from mindspore import Model, Parameter
 from mindspore.train import ModelCheckpoint
 
-from baftd._releases import SUPPORTED
 from baftd.errors import UsageError
+from baftd.releases import SUPPORTED
 
 __all__ = [
     "PROCESS_COUNTERS",

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from baft_torch._checkpointer import Checkpointer
 from baft_torch._dist.group import new_session
-from baftd._releases import explain_missing_names
+from baftd.releases import explain_missing_names
 
 with explain_missing_names("accelerate"):
     from baft_torch.integrations.accelerate._checkpointer import AccelerateCheckpointer, AccelerateDeepSpeedCheckpointer

@@ -19,7 +19,7 @@ from baft_torch._layout.layout import JobLayout, LayoutSource
 from baft_torch._state import rng as _rng
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.accelerate._prepared import Prepared

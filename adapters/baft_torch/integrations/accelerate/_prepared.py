@@ -29,8 +29,8 @@ from baft_torch._data.loader import (
 )
 from baft_torch._data.other_loaders import restart_workers
 from baft_torch._util.patching import patch_attribute
-from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
+from baftd.releases import check_not_too_old, unsupported_release
 
 __all__ = ["Prepared"]
 

@@ -10,7 +10,7 @@ Example:
                 dcp.save(state, storage_writer=store.writer(step))
 """
 
-from baftd._releases import explain_missing_names
+from baftd.releases import explain_missing_names
 
 with explain_missing_names("torch"):
     from baft_torch.integrations.dcp._reader import BaftStorageReader

@@ -12,11 +12,11 @@ from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_torch._util.dtypes import dtype_of
 from baft_torch.integrations.dcp._format import read_aux_state
-from baftd.checkpoint.health._equality import is_optimizer_state
+from baftd.checkpoint.health.equality import is_optimizer_state
 from baftd.checkpoint.planning.reshard import Problem, ReadPlan, ReadRequest, find_reads
-from baftd.display import join_limited
 from baftd.formats.dcp_state import differing_values
 from baftd.telemetry import get_logger
+from baftd.text.display import join_limited
 
 __all__ = ["OpenCheckpoint"]
 

@@ -20,7 +20,7 @@ from baft_torch._device.device_reads import DeviceReads
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree
 from baft_torch._state.extra import ExtraState
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.deepspeed._client_state import unsaved_keys

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from baft_client.adapter.release_checks import report_if_untested
-from baftd._releases import explain_missing_names, unsupported_release
 from baftd.errors import UsageError
+from baftd.releases import explain_missing_names, unsupported_release
 
 __all__ = [
     "check_supported",

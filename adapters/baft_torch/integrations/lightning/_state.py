@@ -18,7 +18,7 @@ from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import check_data, to_tree, walk_values
 from baft_torch._state.changed_attributes import ChangedAttributes
-from baft_torch._state.state import LARGE_BUFFER
+from baft_torch._state.training_state import LARGE_BUFFER
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._components import ComponentState
 from baft_torch.integrations.lightning._data import TrainingData

@@ -9,8 +9,8 @@ from operator import attrgetter
 from typing import Any, TypeAlias
 
 from baft_client.adapter.release_checks import check_objects, report_if_untested
-from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
+from baftd.releases import check_not_too_old, unsupported_release
 
 __all__ = [
     "PACKAGES", "TRACKERS", "Warn", "callbacks_of_type", "check_trainer", "check_version", "is_custom", "lightning_of",

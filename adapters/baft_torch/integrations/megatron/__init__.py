@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from baft_torch._dist.group import new_session
 from baft_torch._util.patching import patch_with_imports
 from baft_torch.integrations.megatron._support import require
-from baftd._releases import explain_missing_names
 from baftd.errors import UsageError
+from baftd.releases import explain_missing_names
 
 with explain_missing_names("megatron.core"):
     from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer

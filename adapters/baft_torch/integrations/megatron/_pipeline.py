@@ -17,7 +17,7 @@ from baft_client.session import Session
 from baft_torch._observe.waits import WaitTracker
 from baft_torch._util.patching import patch_with_imports
 from baft_torch.integrations.megatron._support import require
-from baftd.pipeline.events import EventKind
+from baftd.scheduling.events import EventKind
 
 __all__ = ["ScheduleObserver", "pause_evaluations"]
 

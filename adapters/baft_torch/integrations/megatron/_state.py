@@ -30,7 +30,7 @@ from baft_torch._restore.restore import owner_of
 from baft_torch._state.aux_state import walk_values
 from baft_torch._state.items import TensorItem
 from baft_torch._state.models import EXTRA_PREFIX, ModelTree, NamedTensor
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch.integrations.megatron._optimizer import FlatShard, OptimizerParts
 from baft_torch.integrations.megatron._sharding import (
     NotReshardableError,

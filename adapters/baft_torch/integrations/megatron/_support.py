@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from baftd._releases import unsupported_release
 from baftd.errors import UsageError
+from baftd.releases import unsupported_release
 
 __all__ = ["check_options", "require"]
 

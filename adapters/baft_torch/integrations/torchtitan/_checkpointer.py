@@ -23,7 +23,7 @@ from baft_torch._restore.custom_state import CustomState, _copy_into
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.models import ModelTree
-from baft_torch._state.state import TrainingState
+from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.torchtitan._releases import ModelWrapper

@@ -25,10 +25,10 @@ from baft_torch.integrations.dcp import CheckpointStore
 from baft_torch.integrations.torchtitan._releases import CheckpointManager, ModelWrapper, check_manager, filesystem
 from baftd.checkpoint.model.framework_limit import FrameworkLimit
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.display import join_limited
 from baftd.errors import UsageError
 from baftd.supervision.rank_file import Reporting
 from baftd.telemetry import get_logger
+from baftd.text.display import join_limited
 
 __all__ = ["BaftCheckpointManager"]
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from baftd._releases import explain_missing_names, unsupported_release
 from baftd.errors import UsageError
+from baftd.releases import explain_missing_names, unsupported_release
 
 __all__ = ["CheckpointManager", "ModelWrapper", "check_manager", "config_field", "filesystem"]
 

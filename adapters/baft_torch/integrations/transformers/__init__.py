@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baftd._releases import explain_missing_names
 from baftd.errors import UsageError
+from baftd.releases import explain_missing_names
 
 with explain_missing_names("transformers"):
     from baft_torch.integrations.transformers._callback import BaftCallback

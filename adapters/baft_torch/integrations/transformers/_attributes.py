@@ -17,7 +17,7 @@ from baft_client.adapter._values import DICTS, Accessors, Walker, accessors, res
 from baft_torch._state.aux_state import check_data, walk_values
 from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, validate
 from baftd.errors import StateTreeError, UsageError
-from baftd.formats._extra_tensors import ATOMS
+from baftd.formats.extra_tensors import ATOMS
 
 __all__ = ["MISSING", "Attribute", "has_state", "is_data"]
 

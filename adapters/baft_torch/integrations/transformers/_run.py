@@ -28,7 +28,7 @@ from baft_torch.integrations.transformers._loop import loop_class
 from baft_torch.integrations.transformers._models import OtherModels, unwrap_engine
 from baft_torch.integrations.transformers._state import LoopState
 from baft_torch.integrations.transformers._support import check_loop_attributes
-from baftd.checkpoint.model._rollback import Choice
+from baftd.checkpoint.model.rollback import Choice
 from baftd.errors import BaftError, UsageError
 from baftd.telemetry import get_logger
 

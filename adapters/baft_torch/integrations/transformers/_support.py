@@ -11,8 +11,8 @@ from baft_client.adapter._private_names import EVALUATION_WORKERS, TRAINER_SUBCL
 from baft_client.adapter.release_checks import check_features, check_objects, report_if_untested
 from baft_torch.integrations.transformers._loop import loop_class
 from baft_torch.integrations.transformers._trl import is_trl_trainer
-from baftd._releases import check_not_too_old, unsupported_release
 from baftd.errors import UsageError
+from baftd.releases import check_not_too_old, unsupported_release
 
 __all__ = ["check_configuration", "check_loop_attributes", "check_trainer"]
 

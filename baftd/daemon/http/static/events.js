@@ -1,4 +1,4 @@
-// Decode the packed step events of baftd/pipeline/events.py. Decoding them here spares the daemon's event loop.
+// Decode the packed step events of baftd/scheduling/events.py. Decoding them here spares the daemon's event loop.
 
 const EVENT_BYTES = 32;
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from baftd.wire.messages._operating import RunsReply
 from baftd.wire.messages.answers import Ack, ErrorReply
 from baftd.wire.messages.management import PinReply
 from baftd.wire.messages.nodes.delegates import DelegatedRequest, PlacementReply, ShardCount, SpreadReply, TwinReply
@@ -92,6 +91,7 @@ from baftd.wire.messages.nodes.status import (
     NodeStatusRequest,
 )
 from baftd.wire.messages.nodes.transfer import FetchOffer, FetchRequest, RebuildOffer, RebuildRequest
+from baftd.wire.messages.operating import RunsReply
 from baftd.wire.messages.saving import SaveReply
 
 NodeRequest: TypeAlias = (

@@ -1,4 +1,4 @@
-"""Requests to a job's delegate. See `baftd.daemon.runtime._delegation`."""
+"""Requests to a job's delegate. See `baftd.daemon.runtime.delegation`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
-from baftd.wire.messages._stop import StopNotice
 from baftd.wire.messages.common import Count, Job, Message, Name, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage, WireCheckpoint
 from baftd.wire.messages.saving import MAX_SAVE_TIMEOUT
+from baftd.wire.messages.stop import StopNotice
 
 Seconds = Annotated[float, Meta(ge=0)]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from baftd.wire.messages._equality import DigestQuery, DigestReport
 from baftd.wire.messages.common import Count, Digest, Epoch, Job, Message, Rank, Text
+from baftd.wire.messages.equality import DigestQuery, DigestReport
+from baftd.wire.messages.job_reports import JobReport
 from baftd.wire.messages.nodes.base import NodeMessage
-from baftd.wire.messages.progress import JobReport
 
 
 class InventoryRequest(NodeMessage, tag="holdings_request"):
@@ -27,7 +27,7 @@ class InventoryRequest(NodeMessage, tag="holdings_request"):
     epochs: bool = True
     """Include the job's epochs."""
     known_epochs: list[Digest] = []
-    """Omit the epochs with these digests. See `baftd.checkpoint.model._epoch_digests`."""
+    """Omit the epochs with these digests. See `baftd.checkpoint.model.epoch_digests`."""
     durable_from: Count = 0
     """Above 0, durable checkpoints that are abandoned or before this step may be listed as unread."""
     durable_only: list[tuple[Epoch, Count]] = []

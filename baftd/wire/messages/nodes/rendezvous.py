@@ -6,13 +6,13 @@ from typing import Literal
 
 from msgspec import Struct
 
-from baftd.checkpoint.model._incident import Cutoff
-from baftd.checkpoint.model._rollback import Choice
 from baftd.checkpoint.model.launch import Launch
-from baftd.wire.messages._stop import StopNotice
+from baftd.checkpoint.model.rollback import Choice
+from baftd.supervision.model.incident import Cutoff
 from baftd.wire.messages.answers import ErrorReply
 from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, Rank, Text, WireToken, World
 from baftd.wire.messages.nodes.base import NodeMessage
+from baftd.wire.messages.stop import StopNotice
 
 
 class RankPresence(Struct, frozen=True, kw_only=True):

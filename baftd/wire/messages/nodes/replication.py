@@ -31,7 +31,7 @@ class ReplicaProbeReply(Message, tag="keeper_reply"):
     capacity: Count = 0
     """The bytes of replicas or parity per step that fit beside its slots."""
     sketch: Annotated[bytes, Meta(max_length=1 << 16)] = b""
-    """See `baftd.checkpoint.redundancy._job_placement`."""
+    """See `baftd.checkpoint.redundancy.job_placement`."""
     has_step: bool = False
     ranks: Count = 0
     """The number of its shards at that step that this attempt has saved."""
@@ -79,7 +79,7 @@ class ReplicateRequest(NodeMessage, tag="keep"):
     expected_bytes: Count = 0
     """What the receiver should plan to store at every step, or 0 if it only stands in for another node."""
     priority: Count = 0
-    """Above 0, the sender has a cheaper holder. See `baftd.checkpoint.redundancy._replica_budget`."""
+    """Above 0, the sender has a cheaper holder. See `baftd.checkpoint.redundancy.replica_budget`."""
     cancel: bool = False
     """Stop fetching these shards instead, because the transfer is too slow."""
 

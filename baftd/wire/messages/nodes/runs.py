@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.model._incident import Evidence, Request
-from baftd.wire.messages._gathering import Query, Summary
+from baftd.supervision.model.incident import Evidence, Request
 from baftd.wire.messages.common import Count, Job, Message
+from baftd.wire.messages.gathering import Query, Summary
 from baftd.wire.messages.nodes.base import NodeMessage
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from baftd.wire.messages.common import Count, Message, Text
+from baftd.wire.messages.job_reports import JobReport
 from baftd.wire.messages.nodes.base import NodeMessage
 from baftd.wire.messages.operator import HostFault
-from baftd.wire.messages.progress import JobReport
 
 
 class CapacityRequest(NodeMessage, tag="capacity_request"):

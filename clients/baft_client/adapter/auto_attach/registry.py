@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from baft_client.adapter.auto_attach.matching import TrainingRecord
-from baftd.deadline import call_with_deadline, probe_write
+from baftd.system.deadline import call_with_deadline, probe_write
 from baftd.telemetry import get_logger
 
 __all__ = ["Registry"]
