@@ -16,5 +16,5 @@ cd "$(dirname "$0")/.."
 name=baftd-$(git show HEAD:baftd/__init__.py | grep '^__version__' | cut -d '"' -f 2)-manual
 mkdir -p "$output"
 git -c tar.umask=022 archive --prefix "$name/" --output "$output/$name.tar.gz" HEAD \
-    README.md CHANGELOG.md LICENSE .github/SECURITY.md docs scripts/deploy scripts/examples
+    README.md CHANGELOG.md LICENSE .github/SECURITY.md docs scripts/deploy scripts/examples scripts/bench/README.md tests/README.md
 echo "built $output/$name.tar.gz"

@@ -1,7 +1,7 @@
 """How the tensors inside the values of `attach(extra=)` are named and stored.
 
 A small one is part of the auxiliary state. A large one is a tensor of the shard, and the auxiliary state has a
-reference in its place. See docs/formats.md.
+reference in its place. See docs/developers/formats.md.
 """
 
 from __future__ import annotations

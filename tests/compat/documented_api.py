@@ -35,7 +35,7 @@ class Manual:
         self.source = SourceTree(root)
         docs = root / "docs"
         guides = [page for page in sorted(docs.glob("*.md")) if page.name not in DEVELOPER_PAGES | HISTORY_PAGES]
-        _, adapter_guide = (docs / "contributing.md").read_text().split("\n## Writing an adapter\n")
+        _, adapter_guide = next(docs.rglob("contributing.md")).read_text().split("\n## Writing an adapter\n")
         pages = [page.read_text() for page in (root / "README.md", *guides)]
         self.code = [span for page in (*pages, adapter_guide) for span in _code_spans(page)]
         self.hooks = set(re.findall(r"`(_\w+)", adapter_guide))

@@ -1,6 +1,6 @@
 """Write golden files by running a release: python -m tests.compat.generate RELEASE CHECKOUT [NAME ...]
 
-Existing files are never overwritten. See docs/contributing.md.
+Existing files are never overwritten. See docs/developers/contributing.md.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from scripts.harness.daemon import ROOT
 
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(DOCS.rglob("*.md"))]
+PAGES += [ROOT / "tests/README.md", ROOT / "scripts/bench/README.md"]
 
 
 def prose(page):

@@ -63,7 +63,7 @@ def baftd(node: Node, command: str) -> Any:
 
 
 def test_both_conversions_train_on(ranks: Zygote, zygote: Zygote) -> None:
-    """With `-s`, this prints the held-out losses in docs/benchmarks.md."""
+    """With `-s`, this prints the held-out losses in scripts/bench/README.md."""
     shape = {"length": 60}
     with Cluster(3, zygote=zygote, redundancy="none", deduplicate="always") as cluster:
         node = cluster["node-a"]

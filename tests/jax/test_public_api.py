@@ -32,5 +32,5 @@ def test_inherited_members_are_documented() -> None:
     own = {"_updates", "_extra", "_state", "_template", "_restored", "_initial", "_record", "_recorded", "_unchecked"}
     own |= {"_is_new_job", "_overflow_watch"} | set(re.findall(r"def (_\w+)", source)) - set(dir(LoopCheckpointer))
     own |= {"_hyperparameters", "_objects", "_search", "_searched_tree"}
-    documented = set(re.findall(r"`(_\w+)", (ROOT / "docs/contributing.md").read_text()))
+    documented = set(re.findall(r"`(_\w+)", (ROOT / "docs/developers/contributing.md").read_text()))
     assert set(re.findall(r"self\.(_\w+)", source)) - own <= documented

@@ -1,4 +1,4 @@
-"""Decide which tests run, and in which order. docs/contributing.md describes the groups."""
+"""Decide which tests run, and in which order. docs/developers/contributing.md describes the groups."""
 
 from __future__ import annotations
 

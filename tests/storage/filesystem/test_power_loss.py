@@ -30,7 +30,7 @@ def tier_on(files: MemoryFiles) -> DirectoryTier:
 
 
 def stored_bytes(tree: dict[str, bytes], directory: str, manifest: ShardManifest) -> bytes:
-    """Return a shard's bytes, reassembled as docs/formats.md describes and without the tier's reader."""
+    """Return a shard's bytes, reassembled as docs/developers/formats.md describes and without the tier's reader."""
     if manifest.incremental is None:
         return tree.get(f"{directory}/rank-{manifest.rank:05d}.safetensors", b"")
     files = [tree.get(f"{directory}/{name}", b"") for name, _ in manifest.incremental.files]
