@@ -1,4 +1,8 @@
-"""Decide which nodes a survey can do without if they do not answer, although their leases are alive."""
+"""Decide which nodes a survey can do without if they do not answer, although their leases are alive.
+
+After Redis has restarted or failed over, a job's nodes are known again only once it has committed a step. Until then,
+any unreachable node may hold the newest step, and so blocks a restore that would skip it.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 The holder is about to be evicted, and may have the only copy of the lost node's shards. A durable write needs no
 connection between daemons. The holder therefore requests the replicated step, of which every node has kept its own
 shards, and writes the lost ones itself. It learns from the roster that it is cut off.
+
+Parity of a group larger than two cannot be written out in this way.
 """
 
 from __future__ import annotations

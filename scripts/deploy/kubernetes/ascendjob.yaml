@@ -1,17 +1,21 @@
 # An example MindSpore job on two Ascend 910B nodes of a MindCluster cluster. Its namespace must allow hostPath volumes.
 # It follows the source of MindCluster's operator and Volcano plugin, and has not run on such a cluster.
+# baftd assigns the node ranks and ignores the operator's. This file therefore mounts no rank table, and does not cover
+# SuperPoD jobs with sp-block, whose logical IDs follow the operator's ranks.
 apiVersion: mindxdl.gitee.com/v1
 kind: AscendJob
 metadata:
   name: pangu
   # Leave these out:
   # - the annotation recover-strategy, and the label subHealthyStrategy: hotSwitch. baftd refuses in-process recovery.
+  #   The strategy `dump` hands msrun's workers over to TaskD.
   # - the label pod-rescheduling, which hands msrun's workers over to TaskD.
   # - the label fault-retry-times, which retries every exit status, even that of `baftd cancel`.
   labels:
     framework: mindspore
     ring-controller.atlas: ascend-910b
     # After a fault of a chip or a node, Volcano replaces all pods. With `force`, they could not save their last step.
+    # Without this label, a failed node is not replaced.
     fault-scheduling: grace
 spec:
   schedulerName: volcano

@@ -119,6 +119,7 @@ spec:
           resources:
             # The slots are charged to this container, not to the trainers: memory_limit, plus 1 GiB for the daemon.
             # Do not add a CPU limit: every commit of device ranks waits for a short burst on many cores.
+            # For such ranks, request about one core for each 4 GB of snapshots per second.
             # The request covers replicating 3 GB every 2 s. `baftd plan` gives the cores for your job.
             requests: {cpu: 5500m, memory: 17Gi}
             limits: {memory: 17Gi}

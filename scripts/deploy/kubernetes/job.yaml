@@ -1,10 +1,16 @@
 # An example job on two nodes, with one spare. Its namespace must allow hostPath volumes.
+#
+# If a JobSet or Kubeflow Trainer creates the Job, give it the same podFailurePolicy. Also add a failurePolicy rule with
+# `action: FailJobSet` and `onJobFailureReasons: [PodFailurePolicy]`, or the JobSet may restart a canceled job. Neither
+# controller has been run with baftd.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: train
 spec:
   # --nnodes plus the spares. Without `completions`, no pod is replaced once one has succeeded.
+  # A pod that starts after the job has finished exits after --join-timeout, and the Job completes only then. Lower this
+  # number if no node is free for the spare.
   parallelism: 3
   # A trainer's OOM kill also ends `baftd run`, and counts against this limit.
   backoffLimit: 6
@@ -40,9 +46,10 @@ spec:
       # Keep this above the time of a final save, which `baftd status` shows. The pod exits as soon as that is done.
       terminationGracePeriodSeconds: 600
       automountServiceAccountToken: false
+      # A Service named baftd-something would add BAFTD_* variables, which baftd rejects as unknown settings.
       enableServiceLinks: false
       securityContext:
-        runAsUser: 741  # the daemon's user, or one of its `clients`
+        runAsUser: 741  # the daemon's user, or one of its `clients`. Either can access every job on the node.
         runAsGroup: 741
         runAsNonRoot: true
         seccompProfile: {type: RuntimeDefault}
@@ -82,6 +89,7 @@ spec:
             - {name: slots, mountPath: /baftd/shm}
             - {name: shm, mountPath: /dev/shm}
       volumes:
+        # These two connect the pod to its node's daemon.
         # With type Directory, the pod waits until the DaemonSet has created them.
         - name: run
           hostPath: {path: /run/baftd, type: Directory}

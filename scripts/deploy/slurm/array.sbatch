@@ -5,6 +5,8 @@
 #
 # The arguments are those of `baftd run`. Submit it from a shared directory that `baftd init` has prepared, while
 # Redis runs outside the array. `baftd status` and `baftd cancel` work in that directory too.
+# Slurm starts the tasks separately, and without regard to the network's topology.
+# Submit with BAFTD_DOMAIN=none to keep Slurm's topology from setting the failure domains.
 #
 #SBATCH --job-name=train
 #SBATCH --nodes=1

@@ -9,6 +9,10 @@
 # Run `baftd status` or `baftd cancel` in DIRECTORY/jobs/JOBID, where incidents.jsonl also records the outcome.
 # baftd, torchrun and redis-server must be on PATH. NPROC_PER_NODE [gpu] sets the number of ranks per node.
 # REDIS_TLS=false is for a redis-server without TLS. Anyone on the network can then read its password.
+# Without --job, `baftd nodes` lists the job as `train`, while its checkpoints keep the name that the script gives them.
+# Your own --on-incident replaces the hook for incidents.jsonl. Begin it with: tee -a "$BAFT_JOB_DIR/incidents.jsonl" |
+# Submit with BAFTD_DOMAIN=none to keep Slurm's topology from setting the failure domains.
+# A job that Slurm kills can leave /dev/shm/baftd-slurm.* on its nodes and .secrets.* in its directory. Delete both.
 #
 #SBATCH --job-name=train
 #SBATCH --nodes=2
