@@ -5,6 +5,8 @@ Only anonymous memory counts, so neither slots nor page cache look like a peak. 
 - Samples of each *scope* (the host, the bound NUMA nodes, a cgroup) cover all processes, such as data loader workers
   and trainers in other PID namespaces, but miss a peak between two samples.
 - A trainer's high-water mark reveals such a peak, if that is the highest in the life of the process.
+
+Shared memory, such as a data loader's batches, is not covered. The peaks are lost when the daemon restarts.
 """
 
 from __future__ import annotations

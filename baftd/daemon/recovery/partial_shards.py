@@ -10,6 +10,9 @@ When the attempt fails or the daemon restarts, the files are unlinked but not em
 stays intact, and its next request fails.
 
 A node may have thousands of these files, so each is open only while it is worked on.
+
+A rank that reads some columns of a saved matrix touches all of its chunks, so each node may have to read the entire
+checkpoint.
 """
 
 from __future__ import annotations

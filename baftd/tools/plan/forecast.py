@@ -1,6 +1,9 @@
 """Predict a job's snapshot interval, time at risk, final save and peak memory from the rates of its nodes.
 
 The rates give the time of each pass over the bytes. The daemon's own rules then turn those times into a schedule.
+
+The predicted times can be more than 25% off if a final save takes only a step or two, or if a node has too few ranks
+to fill its link.
 """
 
 from __future__ import annotations
