@@ -6,6 +6,8 @@ check that at the speed of its own memory, and returns one boolean.
 
 The check comes before the snapshot, and not on its host copy, because that copy can miss a change: a rank may save
 only a part of a replicated tensor, and a padded format stores some elements beyond the bytes that are copied.
+
+The comparison briefly takes one byte of device memory per element of the tensor.
 """
 
 from __future__ import annotations

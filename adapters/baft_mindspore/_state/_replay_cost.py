@@ -2,6 +2,9 @@
 
 Prefetching hides that time from the training loop. But a replay is no faster than the pipeline's busiest thread or
 worker, whose CPU time is also known with data sinking.
+
+The estimate misses storage latency that prefetching hides, the earlier epochs of an iterable source, and code that
+turns out to need a replay under `repeat`.
 """
 
 from __future__ import annotations

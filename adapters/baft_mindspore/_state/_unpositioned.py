@@ -1,4 +1,8 @@
-"""Find a dataset that feeds a custom loop through an iterator or a device queue that baftd has not positioned."""
+"""Find a dataset that feeds a custom loop through an iterator or a device queue that baftd has not positioned.
+
+An iterator that another thread reads, or that the loop reads less often than every step, is missed. A validation
+iterator counts as training data if it is read before the update, or before the first step.
+"""
 
 from __future__ import annotations
 
