@@ -1,4 +1,7 @@
-"""Validate a DeepSpeed engine, save its counters and loss scale, and adapt its throughput timer."""
+"""Validate a DeepSpeed engine, save its counters and loss scale, and adapt its throughput timer.
+
+On an accelerator, reading the `GradScaler` of `torch_autocast` makes the host wait.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Detect gradient accumulation that spans the steps of other optimizers under manual optimization."""
+"""Detect gradient accumulation that spans the steps of other optimizers under manual optimization.
+
+With `zero_grad(set_to_none=False)`, the gradients have to be read. On an accelerator, that makes the host wait after
+every batch.
+"""
 
 from __future__ import annotations
 

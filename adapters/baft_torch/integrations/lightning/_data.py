@@ -1,6 +1,8 @@
 """Track and restore the position of Lightning's loaders without changing the order in which they use the RNGs.
 
 Each training loader is tracked separately, because a `CombinedLoader` restarts short loaders within an epoch.
+
+Lightning fetches a stream's first batch before `on_train_epoch_start`, and a resume cannot repeat that order.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Open copy windows in the bubbles of Megatron's pipeline schedules, and time their operations."""
+"""Open copy windows in the bubbles of Megatron's pipeline schedules, and time their operations.
+
+MindSpeed's DualPipeV and its MoE forward-backward overlap use passes of their own, which are not timed.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Both call Megatron's `setup_model_and_optimizer()`, build their data iterators from the sample counters, and then call
 their own `train()`. The job resumes in place of the set-up's `load_checkpoint()` if that can be postponed, and
 otherwise after the set-up. The other hooks are installed only then, when MindSpeed has applied its patches.
+
+After a restart, Megatron's second line of losses also averages over the iteration of the first line.
 """
 
 from __future__ import annotations

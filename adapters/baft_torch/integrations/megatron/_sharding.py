@@ -1,4 +1,8 @@
-"""Convert the entries of Megatron's `sharded_state_dict()` to global names and shard ranges."""
+"""Convert the entries of Megatron's `sharded_state_dict()` to global names and shard ranges.
+
+The tensors of the legacy `GroupedMLP` are always saved as rank-local. MindSpeed's DualPipeV numbers its layers in its
+own way, so some of its tensors may be too.
+"""
 
 from __future__ import annotations
 
