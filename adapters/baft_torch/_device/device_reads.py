@@ -2,6 +2,8 @@
 
 At the step boundary, each tensor is copied to pinned memory on the compute stream, and the state tree gets a
 placeholder. The session replaces the placeholders once the device has passed the boundary, so checkpoints have none.
+
+A tensor on another device than the snapshot's is read at once, so the host then waits at every snapshot.
 """
 
 from __future__ import annotations

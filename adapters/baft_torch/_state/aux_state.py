@@ -3,6 +3,8 @@
 The tree holds only plain data. Other supported values are wrapped in a dict with the reserved key "baft.kind": dtypes,
 devices, non-CPU tensors, Counter, OrderedDict, deque, timedelta, Generator state and plain instances. Anything else
 passes through unchanged, and `baftd.checkpoint.serialization.state_tree` rejects it, with its path, if it is not data.
+
+Of a DTensor, only this rank's shard is saved, and it is restored as a plain tensor.
 """
 
 from __future__ import annotations
