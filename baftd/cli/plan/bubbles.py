@@ -169,7 +169,7 @@ def print_bubbles(bubbles: BubbleEstimate) -> None:
             else ["-", "never", f"-{over}"]
         )
         rows.append([name, _format_seconds(one.step), _format_range(idle), f"{one.idle_fraction:.1%}", *cost])
-    columns = ["schedule", "step", "bubble per rank", "of step", "strategy", "snapshot", "overhead"]
+    columns = ["schedule", "step", "bubble per rank", "of step", "strategy", "snapshot at best", "overhead"]
     print_table(columns, rows, right=["step", "bubble per rank", "of step"])
     print()
     shown = [one for one in bubbles.schedules if not one.problem]
@@ -249,7 +249,7 @@ def _print_one_stage(bubbles: BubbleEstimate, one: ScheduleBubbles, copying: str
     often = "every step" if one.interval == 1 else f"every {one.interval:,} steps"
     cost = [often, f"{one.overhead:.2%}"] if _takes_snapshots(bubbles, one) else ["never", "-"]
     row = [_format_seconds(one.step), format_bytes(stage.bytes), stage.strategy, _format_seconds(stage.cost), *cost]
-    columns = ["step", "to copy", "strategy", "snapshot cost", "snapshot", "overhead"]
+    columns = ["step", "to copy", "strategy", "snapshot cost", "snapshot at best", "overhead"]
     print_table(columns, [row], right=["step", "to copy", "snapshot cost"])
     print()
     if not one.within_budget:
