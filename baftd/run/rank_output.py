@@ -1,6 +1,9 @@
 """Read the output of the ranks that have died without a Python error, from the relay or from their log files.
 
 `baftd.run.relay` explains the design, and `baftd.supervision.aborts` judges the text.
+
+If a rank's stderr is another file than a log of torchrun or msrun, other nodes may write to it too. With several nodes,
+only the lines that PyTorch has labeled with the rank count then. The same goes for `mpirun` inside the command.
 """
 
 from __future__ import annotations
