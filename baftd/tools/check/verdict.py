@@ -105,9 +105,12 @@ class Verdict:
     compared_values: int = 0
     not_compared_tensors: list[str] = field(default_factory=list)
     not_compared_values: list[str] = field(default_factory=list)
+    """The names of the tensors and values that differ even without a restart."""
     difference: Difference | None = None
     tensor_difference: Difference | None = None
+    """The first difference after a restart, and the first one in a tensor."""
     nondeterminism: Difference | None = None
+    """The first difference in a tensor between two runs without a restart."""
     causes: list[Cause] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     """What baftd logged during the killed and the restarted runs, unless it is a cause or was refuted."""
