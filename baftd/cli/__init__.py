@@ -1,1 +1,1 @@
-"""The `baftd` command line: argument parsing and rendering. Library code belongs in other packages."""
+"""The `baftd` command line: argument parsing, rendering, reaching a daemon, and the checks of `baftd doctor`."""

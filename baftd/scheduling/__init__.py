@@ -1,1 +1,1 @@
-"""Pipeline schedules, their bubbles, and the cost model that sets the snapshot interval. No I/O."""
+"""Pipeline schedules, their bubbles, copy plans, and the cost model that sets the snapshot interval. No I/O."""

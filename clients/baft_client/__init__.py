@@ -3,8 +3,7 @@
 Use `attach_arrays` to checkpoint NumPy arrays. Framework adapters
 subclass `LoopCheckpointer`, or use `Session` directly.
 
-Each sub-package imports only from those before it: `process`, `engine`, `restore`, `source`, `windows`, `connection`,
-`snapshot`, `adapter`, `session`. The `loop` and `arrays` modules are on top.
+`_step.py` has a training step in order. The `loop` and `arrays` modules are on top of all others.
 """
 
 from __future__ import annotations

@@ -6,4 +6,6 @@ build.py     compiles both for the installed MindSpore, and caches the result
 probe.py     checks in a subprocess that the library works
 native.py    loads the library
 gate.py      opens copy windows and runs the staging barrier for the selected kernels
+graphs.py    notifies the checkpointers before a graph is compiled or run
+blocking.py  reports what a stage loses without the callback
 """

@@ -1,1 +1,1 @@
-"""Health indicators of a running job: stalled commits and the cost of losing a node."""
+"""Health indicators of a running job: stalled commits, the equality of replicas, and the cost of losing a node."""

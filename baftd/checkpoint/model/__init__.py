@@ -1,1 +1,1 @@
-"""Value types shared by all components: IDs, shard metadata, cadence, history and membership."""
+"""Values shared by all components, and the rules about them: IDs, shards, cadence, history, launches and rollbacks."""

@@ -5,7 +5,7 @@
     baftd plan --rank-bytes 48GB --world 32 --step-ms 3000 --accelerator
 
 With timings, it also predicts the interval, the time at risk and the final save.
-Exits with 5 if the slots do not fit into a node's memory.
+Exits with 5 if the slots or the peer replicas do not fit into a node's memory.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Options and text rendering shared by the subcommands."""
+"""What the subcommands share: options, the route to a daemon, and text rendering."""

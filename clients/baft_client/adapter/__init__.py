@@ -1,1 +1,1 @@
-"""Framework-independent helpers for the PyTorch and MindSpore adapters."""
+"""Framework-independent helpers for the adapters."""
