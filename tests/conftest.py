@@ -19,7 +19,8 @@ import numpy as np
 import pytest
 from hypothesis.internal.conjecture import providers
 
-from baft_client.adapter._unsaved.graph import Edge, ObjectGraph, class_attribute
+from baft_client.adapter._unsaved.graph import Edge, ObjectGraph
+from baft_client.introspect import class_attribute
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer

@@ -23,6 +23,7 @@ import mindspore as ms
 import numpy as np
 from mindspore._c_expression import AutoParallelContext, MSContext, ms_ctx_param
 
+from baft_client.introspect import closure_variables, select_variables, top_package
 from baftd.bootstrap._baftd_sources import distributions
 from baftd.bootstrap._baftd_variables import PLACEMENT_VARIABLES
 
@@ -97,7 +98,7 @@ def _parts(value: Any) -> Iterator[object]:
             yield type(value), vars(value)
     elif isinstance(value, FunctionType):
         yield value.__qualname__, value.__defaults__, value.__kwdefaults__, vars(value)
-        yield [cell.cell_contents for cell in value.__closure__ or () if not repr(cell).endswith("empty>")]
+        yield list(closure_variables(value).values())
         if _is_library(module := value.__globals__.get("__name__", "")):
             yield _source_digest(module)
         else:
@@ -128,7 +129,7 @@ def _code_parts(code: CodeType, namespace: Mapping[str, object]) -> Iterator[obj
             yield constant, isinstance(constant, str) and constant.isidentifier() and os.environ.get(constant)
     namespaces = [namespace]
     for names in namespaces:
-        for value in (names[name] for name in code.co_names if name in names):
+        for value in select_variables(names, code.co_names).values():
             yield value
             is_own = isinstance(value, ModuleType) and not _is_library(value.__name__)
             if is_own and all(vars(value) is not known for known in namespaces):
@@ -149,7 +150,7 @@ def _is_library(module: str) -> bool:
     """Return whether a module belongs to an installed package. An editable installation does not count."""
     if module == "__main__":
         return False
-    if module.partition(".")[0] in _LIBRARIES:
+    if top_package(module) in _LIBRARIES:
         return True
     if (file := _file_of(module)) is None:
         return False

@@ -25,8 +25,8 @@ from typing import Any
 import numpy as np
 
 from baft_client.adapter import rng
-from baft_client.adapter._unsaved.graph import _is_user_code
 from baft_client.adapter.declarations import ATTRIBUTE, Declarations
+from baft_client.introspect import is_user_code, nested_code, read_cell, top_package
 from baftd.errors import UsageError
 
 _MAX_OBJECTS = 20_000
@@ -95,9 +95,8 @@ class UserCode:
         for container in containers:
             undo.callback(_refill, container, copy.copy(container))
         for value in objects:
-            if isinstance(value, CellType):
-                for contents in _cell_contents(value):
-                    undo.callback(setattr, value, "cell_contents", contents)
+            if isinstance(value, CellType) and (contents := read_cell(value, _MISSING)) is not _MISSING:
+                undo.callback(setattr, value, "cell_contents", contents)
         for owner in (*filter(_belongs_to_script, objects), *self._globals.values()):
             for name in self._assigned:
                 undo.callback(_rebind, owner, name, _variables(owner).get(name, _MISSING))
@@ -124,7 +123,9 @@ class UserCode:
         """Return what code can reach through `value`, apart from its items."""
         if value is random or value is np.random or rng.is_generator(value):
             self._note("the dataset's code draws random numbers")
-        elif isinstance(value, FunctionType) and _is_user_code(value.__globals__):
+        elif isinstance(value, CellType) and read_cell(value, _MISSING) is _MISSING:
+            self._note("the dataset's code uses a variable that is not assigned yet")
+        elif isinstance(value, FunctionType) and is_user_code(value.__globals__):
             return self._read_function(value)
         elif _belongs_to_script(value) or (isinstance(value, ModuleType) and _is_harmless(value)):
             return self._attributes(value)
@@ -175,7 +176,7 @@ class UserCode:
         self._globals[id(function.__globals__)] = function.__globals__
         self.declarations.add("dataset", function.__globals__.get(ATTRIBUTE))
         parts: list[Any] = [*(function.__closure__ or ()), function.__defaults__, function.__kwdefaults__]
-        for code in _nested_code(function.__code__):
+        for code in nested_code(function.__code__):
             keywords = {name for names in code.co_consts if isinstance(names, tuple) for name in names if name == "out"}
             instructions = self._without_caches(code)
             self._read_names(where, {each.argval for each in instructions if each.opcode in dis.hasname} | keywords)
@@ -201,12 +202,6 @@ class UserCode:
             self._note(f"{where} uses `{min(writing)}`")
 
 
-def _nested_code(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in filter(inspect.iscode, code.co_consts):
-        yield from _nested_code(constant)
-
-
 def _may_write_in_place(instruction: dis.Instruction) -> bool:
     return instruction.opname in _ITEM_ASSIGNMENTS or _is_operation_in_place(instruction)
 
@@ -218,15 +213,16 @@ def _is_operation_in_place(instruction: dis.Instruction) -> bool:
 
 
 def _is_script_class(kind: type) -> bool:
+    """Unlike `is_user_class`, return False if the module has no file. Such a class may have state in native code."""
     module = sys.modules.get(str(kind.__module__))
     has_source = hasattr(module, "__file__") or kind.__module__ == "__main__"
-    return has_source and _is_user_code(vars(module))
+    return has_source and is_user_code(vars(module))
 
 
 def _belongs_to_script(value: Any) -> bool:
     """Return True for a module, class or object whose attributes the script defines."""
     if isinstance(value, ModuleType):
-        return _is_user_code(vars(value))
+        return is_user_code(vars(value))
     return isinstance(value, SimpleNamespace) or _is_script_class(value if isinstance(value, type) else type(value))
 
 
@@ -235,7 +231,7 @@ def _is_harmless(value: Any) -> bool:
     if isinstance(value, (*_MUTABLE, tuple, frozenset)):
         return True
     if isinstance(value, ModuleType):
-        return value.__name__.partition(".")[0] in _HARMLESS_PACKAGES
+        return top_package(value.__name__) in _HARMLESS_PACKAGES
     if not (isinstance(value, type) or inspect.isroutine(value) or inspect.isdatadescriptor(value)):
         return False
     path = str(getattr(value, "__module__", None) or "builtins").split(".")
@@ -249,14 +245,10 @@ def _items(value: Any) -> Iterable[Any]:
     return islice(dict.values(value), _MAX_ITEMS) if isinstance(value, dict) else ()
 
 
-def _cell_contents(cell: CellType) -> list[Any]:
-    return [value for name, value in inspect.getmembers(cell) if name == "cell_contents"]
-
-
 def _unwrap(value: Any) -> list[Any] | None:
     """Return what one of Python's wrappers holds, or None for another value."""
     if isinstance(value, CellType):
-        return _cell_contents(value)
+        return [read_cell(value)]
     if inspect.ismethod(value):
         return [value.__self__, value.__func__]
     if inspect.isbuiltin(value):

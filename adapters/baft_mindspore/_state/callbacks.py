@@ -20,10 +20,10 @@ import numpy as np
 from mindspore import Parameter, Tensor
 from mindspore.train import Callback, History
 
-from baft_client.adapter._unsaved.graph import is_installed
 from baft_client.adapter._unsaved.search import SavedObjects, has_state_dict
 from baft_client.adapter.attribute_code import DECLARATIONS, class_code
 from baft_client.adapter.overrides import is_own
+from baft_client.introspect import is_installed, package_of
 from baft_client.policy import Finding, subject_of
 from baft_mindspore._state._stop import handler_attributes
 from baft_mindspore._state.attributes import SAVE_BUDGET, Packer, Unpacker, Unsupported, assign_attribute
@@ -343,13 +343,9 @@ def _is_counter(name: str, value: Any) -> bool:
     return type(value) is int
 
 
-def _package(kind: type) -> str:
-    return kind.__module__.partition(".")[0]
-
-
 def _is_framework(kind: type) -> bool:
     """Return True for a framework's class. `History` holds nothing but results, so it is treated like a script's."""
-    return _package(kind) in _FRAMEWORKS and kind is not History
+    return package_of(kind) in _FRAMEWORKS and kind is not History
 
 
 @cache
@@ -379,9 +375,9 @@ def _is_helper(value: Any, callback: Any) -> bool:
         return False
     if issubclass(kind, Callback):
         return True
-    if any(_package(base) in (*_FRAMEWORKS, "baftd", "threading", "enum") for base in kind.__mro__):
+    if any(package_of(base) in (*_FRAMEWORKS, "baftd", "threading", "enum") for base in kind.__mro__):
         return False
     if any(hasattr(kind, name) for name in ("__getitem__", "__iter__", "__enter__")):  # a data source or a resource
         return False
     path = str(getattr(sys.modules.get(kind.__module__), "__file__", ""))
-    return _package(kind) in ("__main__", _package(type(callback))) or not is_installed(_package(kind), path)
+    return package_of(kind) in ("__main__", package_of(type(callback))) or not is_installed(package_of(kind), path)

@@ -12,7 +12,7 @@ from typing import Any
 
 from mindspore import Parameter, amp, nn
 
-from baft_client.adapter._unsaved.graph import closure_variables
+from baft_client.introspect import closure_variables, names_used, select_variables, top_package
 
 __all__ = ["find_captured"]
 
@@ -44,7 +44,7 @@ def find_captured(function: Any) -> dict[str, Any]:
             found[name] = value
             continue
         if isinstance(value, (FunctionType, MethodType)):
-            attributes = _names_used(value)
+            attributes = _names_in(value)
         queue.extend((part, member, attributes) for part, member in _references(name, value, attributes))
     return found
 
@@ -69,22 +69,18 @@ def _references(name: str, value: Any, attributes: frozenset[str]) -> Iterator[t
 
 
 def _variables(function: FunctionType, names: frozenset[str]) -> Iterator[tuple[str, Any]]:
-    yield from closure_variables(function)
+    yield from closure_variables(function).items()
     yield from (("default", value) for value in (function.__defaults__, function.__kwdefaults__))
     if not _is_library(function.__globals__.get("__name__", "")):
-        yield from ((name, function.__globals__[name]) for name in sorted(names & function.__globals__.keys()))
+        yield from select_variables(function.__globals__, sorted(names)).items()
 
 
-def _names_used(function: Any) -> frozenset[str]:
+def _names_in(function: Any) -> frozenset[str]:
     """Return the global and attribute names in a function, the functions nested in it and the one that it wraps."""
-    codes = [getattr(one, "__code__", None) for one in (function, inspect.unwrap(function))]
-    names: set[str] = set()
-    while codes:
-        if isinstance(code := codes.pop(), CodeType):
-            names.update(code.co_names)
-            codes.extend(code.co_consts)
-    return frozenset(names)
+    codes = [getattr(layer, "__code__", None) for layer in (function, inspect.unwrap(function))]
+    return frozenset(name for code in codes if isinstance(code, CodeType) for name in names_used(code))
 
 
 def _is_library(module: object) -> bool:
-    return str(module).partition(".")[0] in _LIBRARIES
+    """Unlike `is_user_code`, this lets the search enter installed packages, which may define the model."""
+    return top_package(module) in _LIBRARIES

@@ -34,8 +34,9 @@ from baft_client.adapter._unsaved.framework import (
     SavedObjects,
     generator_candidate,
 )
-from baft_client.adapter._unsaved.graph import Edge, Member, Node, ObjectGraph, class_attribute
+from baft_client.adapter._unsaved.graph import Edge, Member, Node
 from baft_client.adapter.attribute_code import DECLARATIONS
+from baft_client.introspect import class_attribute, static_attributes
 from baft_mindspore._state.registry import StateRegistry
 from baft_mindspore._state.walk import cell_internals
 from baft_mindspore._util.framework import OPTIMIZERS, SCHEDULERS
@@ -48,7 +49,6 @@ STEP_ATTRIBUTES = ("global_step", "state_step", "step_t")
 """Names of the update counters of MindSpore's optimizers."""
 _NUMERIC = re.compile(r"Bool|U?Int\d+|B?Float(16|32|64)")
 
-_attributes = ObjectGraph.attributes
 _Named = list[tuple[Any, Any]]
 
 
@@ -88,7 +88,7 @@ class MindSporeObjects(Framework):
                 )
             ]
         if _is(value, Dataset):  # each transform adds a link to the chain
-            attributes = _attributes(value)
+            attributes = static_attributes(value)
             inputs = attributes.pop("children", ())
             return [*attributes.items(), *((Member(f"children[{index}]"), one) for index, one in enumerate(inputs))]
         return None
@@ -138,7 +138,7 @@ class MindSporeObjects(Framework):
     def generator_state(self, generator: Any) -> object:
         """Return the seed and the offset of a `mindspore.Generator`, and the state of any other."""
         if _is(generator, Generator):
-            return tuple(_sample(_attributes(generator)[name]) for name in ("_seed", "_offset"))
+            return tuple(_sample(static_attributes(generator)[name]) for name in ("_seed", "_offset"))
         return super().generator_state(generator)
 
     def _optimizer(self, node: Node) -> Candidate:
@@ -146,7 +146,7 @@ class MindSporeObjects(Framework):
         return Candidate(node, remedy, is_certain=_has_counted, independent=True)
 
     def _scheduler(self, node: Node) -> Candidate:
-        if _attributes(node.value).get("optimizer") not in self._saved:
+        if static_attributes(node.value).get("optimizer") not in self._saved:
             return Candidate(node, ADD_TO_EXTRA)
         kind = type(node.value).__name__
         problem = f"is not saved. {kind} sets the learning rate, and a restart would begin its schedule again"
@@ -200,7 +200,7 @@ def find_random_operators(objects: Iterable[Any]) -> list[str]:
     """Return the types of the cells whose random operator keeps its state in the kernel, where it cannot be read."""
     found = set()
     for cell in (one for one in objects if _is(one, nn.Cell)):
-        attributes = _attributes(cell)
+        attributes = static_attributes(cell)
         if _is(cell, (nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)) and attributes.get("training") and attributes.get("p"):
             found.add(type(cell).__name__)
         operators = (*attributes.values(), *attributes.get("_primitives", {}).values())
@@ -247,13 +247,13 @@ def _has_extra_state(cell: Any) -> bool:
 
 def _initialized(tensor: Any) -> Any:
     """Return the parameter that has replaced a lazy one, or else `tensor`."""
-    replacement = _attributes(tensor).get("_inited_param")
+    replacement = static_attributes(tensor).get("_inited_param")
     return tensor if replacement is None else replacement
 
 
 def _members(cell: Any) -> dict[str, Any]:
     """Return a cell's own attributes, child cells, parameters and persistent buffers."""
-    attributes = _attributes(cell)
+    attributes = static_attributes(cell)
     members = {name: one for name, one in attributes.items() if name not in cell_internals()}
     for registered in ("_cells", "_params_list", "_params", "_buffers"):
         members.update(attributes.get(registered) or {})
@@ -267,7 +267,7 @@ def _state_of(root: Any) -> Iterator[tuple[str, Any]]:
     pending, seen = [("", root)], {id(root)}
     for path, owner in pending:
         is_cell = _is(owner, nn.Cell)
-        buffers = _attributes(owner).get("_buffers", ()) if is_cell else ()
+        buffers = static_attributes(owner).get("_buffers", ()) if is_cell else ()
         for name, one in _members(owner).items() if is_cell else _items(owner):
             if id(one) in seen:
                 continue

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
 from math import inf
-from types import CodeType, FunctionType, GeneratorType, MethodType, ModuleType
+from types import FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,13 +21,22 @@ import torch
 import xxhash
 
 from baft_client.adapter import rng
-from baft_client.adapter._unsaved.graph import _is_user_code, is_user_class
+from baft_client.introspect import (
+    closure_cells,
+    has_type,
+    instance_dict,
+    is_user_class,
+    is_user_code,
+    names_used,
+    package_of,
+    read_cell,
+)
 from baft_torch._state.rng import get_generator_state, set_generator_state
 from baftd.telemetry import get_logger
 
 __all__ = [
-    "MAX_ITEMS", "NUMBERS", "Backup", "Slot", "SlotKey", "changed_slots", "find_slots", "has_type", "instance_dict",
-    "is_accelerate_pass", "is_generator", "is_opaque_iterator",
+    "MAX_ITEMS", "NUMBERS", "Backup", "Slot", "SlotKey", "changed_slots", "find_slots", "is_accelerate_pass",
+    "is_generator", "is_opaque_iterator",
 ]  # fmt: skip
 
 MAX_SLOTS = 2000
@@ -171,16 +180,10 @@ def _remove_new_keys(attributes: dict[str, Any], known: set[str]) -> None:
         del attributes[name]
 
 
-def has_type(value: object, kinds: Any) -> bool:
-    """Test like `isinstance`, which would ask a lazy proxy for its class."""
-    return issubclass(type(value), kinds)
-
-
-def _holder(owner: Any, name: object) -> object:
+def _holder(owner: Any, name: Any) -> object:
     if not has_type(owner, FunctionType):
         return owner
-    names = owner.__code__.co_freevars
-    return owner.__closure__[names.index(name)] if name in names else owner.__globals__
+    return closure_cells(owner).get(name, owner.__globals__)
 
 
 def _stamp(value: Any) -> int:
@@ -206,17 +209,9 @@ def _is_searched(value: Any) -> bool:
 
 @lru_cache(maxsize=1024)
 def _is_searched_type(kind: type) -> bool:
-    if issubclass(kind, _ATOMS) or str(kind.__module__).partition(".")[0] in _UNRELATED_PACKAGES:
+    if issubclass(kind, _ATOMS) or package_of(kind) in _UNRELATED_PACKAGES:
         return False
     return all(each.__name__ not in _UNRELATED_CLASSES for each in kind.__mro__)
-
-
-def instance_dict(value: object) -> Any:
-    """Return an object's `__dict__` without running its code, or an empty dict."""
-    try:
-        return object.__getattribute__(value, "__dict__")
-    except AttributeError:
-        return {}
 
 
 _Member = tuple[object, Callable[[], Any], Callable[[Any], object] | None]
@@ -242,10 +237,10 @@ def _members(owner: Any) -> Iterator[_Member]:
 
 
 def _function_members(function: Any) -> Iterator[_Member]:
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        yield name, partial(_contents, cell), partial(setattr, cell, "cell_contents")
-    if _is_user_code(function.__globals__):
-        yield from _entries(function.__globals__, _names_in(function.__code__))
+    for name, cell in closure_cells(function).items():
+        yield name, partial(read_cell, cell), partial(setattr, cell, "cell_contents")
+    if is_user_code(function.__globals__):
+        yield from _entries(function.__globals__, names_used(function.__code__))
         yield from _constants(function.__defaults__ or ())
 
 
@@ -272,7 +267,7 @@ def _instance_members(instance: Any) -> Iterator[_Member]:
         for name in _numeric_defaults(kind):  # the first assignment creates the instance's own attribute
             if name not in attributes:
                 yield name, partial(attributes.get, name, getattr(kind, name)), partial(attributes.__setitem__, name)
-    if is_user_class(kind):
+    if is_user_class(kind):  # only the nearest `__slots__`: `changes` accounts for inherited ones
         for name in getattr(kind, "__slots__", ()):
             yield name, partial(getattr, instance, name, None), partial(setattr, instance, name)
     yield "__class__", partial(type, instance), None
@@ -300,17 +295,3 @@ def _constants(values: Any) -> Iterator[_Member]:
 
 def _item(sequence: Any, index: int) -> object:
     return sequence[index] if index < len(sequence) else None
-
-
-def _contents(cell: Any) -> object:
-    try:
-        return cell.cell_contents
-    except ValueError:  # not assigned yet
-        return None
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)

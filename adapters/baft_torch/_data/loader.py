@@ -25,6 +25,7 @@ from torch.utils.data import (
 
 from baft_client.adapter._private_names import FABRIC_LOADER
 from baft_client.adapter.release_checks import check_features, check_objects
+from baft_client.introspect import package_of
 from baft_torch._state.aux_state import walk_values
 from baft_torch._util.patching import override_method
 from baftd.scheduling.events import EventKind
@@ -242,7 +243,7 @@ def unsaved_sampler(loader: Any) -> Any:
     for path, part in components(loader).items():
         if not path.endswith("sampler") or has_state(part) or hasattr(part, "set_epoch"):
             continue
-        custom = type(part).__module__.partition(".")[0] not in ("torch", "torchdata", "accelerate", "builtins")
+        custom = package_of(type(part)) not in ("torch", "torchdata", "accelerate", "builtins")
         if custom or isinstance(part, RandomSampler | SubsetRandomSampler | WeightedRandomSampler):
             return part
     return None

@@ -19,6 +19,7 @@ from xxhash import xxh3_64_intdigest
 
 from baft_client.adapter._unsaved.graph import CallStack, ObjectGraph
 from baft_client.adapter.rng import global_generators, is_generator
+from baft_client.introspect import static_attributes
 from baft_torch._data.loader import components, has_state, inner_loader, is_torch_loader, wrapped_samplers
 from baft_torch._state.rng import get_generator_state, set_generator_state, unwrap
 from baftd.errors import FormatError
@@ -188,7 +189,7 @@ def find_generators(loader: Any, others: Mapping[str, Any], extra: Iterable[obje
 
 
 def _generators_in(part: object) -> Iterator[tuple[str, Any]]:
-    for name, value in ObjectGraph.attributes(part).items():
+    for name, value in static_attributes(part).items():
         if is_generator(value) or issubclass(type(value), torch._C.Generator):
             yield name, value
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from baft_client.introspect import package_of
 from baft_client.process._pauses import pause_while, working
 from baft_torch._data.changes.copied_state import digest_copied_state
 from baft_torch._data.changes.watch import LoadingWatch
@@ -430,7 +431,7 @@ def _patch_iterators() -> Callable[[], None]:
 
 def _is_supported(iterator: Any, loader: Any) -> bool:
     """Return False for iterators that other libraries implement, and for workers that are threads."""
-    if type(iterator).__module__.partition(".")[0] not in ("torch", "torchdata", "litdata"):
+    if package_of(type(iterator)) not in ("torch", "torchdata", "litdata"):
         return False
     if type(iterator._collate_fn) is RecordingFetcher:
         return False

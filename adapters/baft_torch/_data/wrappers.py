@@ -11,7 +11,8 @@ from itertools import chain, pairwise
 from types import GeneratorType
 from typing import Any
 
-from baft_torch._data.changes.kinds import is_known_package, package_of
+from baft_client.introspect import package_of, top_package
+from baft_torch._data.changes.kinds import is_known_package
 from baft_torch._data.changes.wrapper_watch import WrapperWatch
 from baft_torch._data.holdings import Slot, changed_slots, find_slots, is_generator, is_opaque_iterator
 from baft_torch._data.loader import components, has_state, inner_loader, is_map_style, loading_roots, wrapped_loader
@@ -154,6 +155,6 @@ def _first_unknown(layer: Any) -> Any:
 
 def _is_known(layer: Any) -> bool:
     method = getattr(type(layer), "__iter__", None)
-    package = str(getattr(method, "__module__", "")).partition(".")[0]
+    package = top_package(getattr(method, "__module__", ""))
     is_stock = package in _KNOWN_PACKAGES and getattr(method, "__qualname__", "") in _KNOWN_ITERATION
     return is_stock and not getattr(layer, "skip_batches", 0)

@@ -12,7 +12,6 @@ import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
@@ -21,6 +20,7 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
+from baft_client.introspect import closure_variables, select_variables
 from baft_torch._device.tensors import is_freed
 
 __all__ = ["Setting", "assign", "find_settings", "parameter_groups", "plain"]
@@ -162,10 +162,7 @@ def _variables(function: Any, scheduler: Any) -> dict[str, Any]:
     code = getattr(function, "__code__", None)
     if code is None:
         return {}
-    variables = {name: function.__globals__[name] for name in code.co_names if name in function.__globals__}
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # the script assigns it later
-            variables[name] = cell.cell_contents
+    variables = select_variables(function.__globals__, code.co_names) | closure_variables(function)
     if isinstance(function, MethodType) and function.__self__ is not scheduler:
         variables["self"] = function.__self__
     named = [*code.co_names, *(each for each in code.co_consts if isinstance(each, str))]

@@ -28,10 +28,10 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 from xxhash import xxh3_64_intdigest
 
-from baft_client.adapter._unsaved.graph import is_library_class
 from baft_client.adapter._values import DICTS, accessors, restore_in_place
 from baft_client.adapter.attribute_code import is_framework_class
 from baft_client.adapter.watch import SlotWatch, has_members
+from baft_client.introspect import is_library_class
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._device.devices import current_device
 from baft_torch._device.tensors import is_dtensor, local_tensor

@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from baft_client.adapter._unsaved.graph import ObjectGraph
 from baft_client.adapter._values import DICTS, accessors, restore_in_place
+from baft_client.introspect import static_attributes
 from baft_torch._dist.buckets import GradientBuckets
 from baft_torch._state.models import ModelTree
 from baftd.errors import FormatError
@@ -91,7 +91,7 @@ class _Wrapper:
         elif isinstance(state, dict):
             items = state.items()
         else:
-            items = enumerate(state) if isinstance(state, list | tuple) else ObjectGraph.attributes(state).items()
+            items = enumerate(state) if isinstance(state, list | tuple) else static_attributes(state).items()
         yield from ((key, value) for key, value in items if type(key) in ATOMS and self._is_savable(value))
 
     def _is_savable(self, value: Any) -> bool:

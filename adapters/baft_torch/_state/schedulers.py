@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from baft_client.adapter._unsaved.graph import ObjectGraph, is_user_class
+from baft_client.introspect import is_user_class, static_attributes
 
 __all__ = ["drives_optimizer", "holds_optimizer", "saved_schedulers"]
 
@@ -48,10 +48,10 @@ def saved_schedulers(extra: Mapping[str, Any], optimizers: Sequence[Any]) -> dic
 
 def drives_optimizer(scheduler: object, optimizer_ids: Container[int]) -> bool:
     """Return whether `scheduler.optimizer` is one of the optimizers, or a wrapper of one, as in MMEngine."""
-    optimizer = ObjectGraph.attributes(scheduler).get("optimizer")
+    optimizer = static_attributes(scheduler).get("optimizer")
     return id(optimizer) in optimizer_ids or holds_optimizer(optimizer, optimizer_ids)
 
 
 def holds_optimizer(value: object, optimizer_ids: Container[int]) -> bool:
     """Return whether one of the optimizers is an attribute of `value`."""
-    return any(id(each) in optimizer_ids for each in ObjectGraph.attributes(value).values())
+    return any(id(each) in optimizer_ids for each in static_attributes(value).values())

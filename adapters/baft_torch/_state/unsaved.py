@@ -35,7 +35,8 @@ from baft_client.adapter._unsaved.framework import (
     generator_candidate,
     has_state_dict,
 )
-from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph, class_attribute
+from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph
+from baft_client.introspect import class_attribute, static_attribute, static_attributes
 from baft_torch._device.paged import device_alias, is_paged
 from baft_torch._device.tensors import is_freed
 from baft_torch._state.schedulers import drives_optimizer, holds_optimizer
@@ -48,8 +49,6 @@ _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 _OPTIMIZER_INTERNALS = frozenset({"state", "param_groups", "defaults"})
 _MEGATRON_RERUN_CLASSES = ("RerunDataIterator", "RerunStateMachine", "RerunErrorInjector")
 """Their state serves only to repeat the current iteration."""
-
-_attributes, _attribute = ObjectGraph.attributes, ObjectGraph.attribute
 
 
 class TorchObjects(Framework):
@@ -115,10 +114,10 @@ class TorchObjects(Framework):
         if _is(value, torch.Tensor):
             return ()
         if _is(value, nn.Module):
-            edges: list[Edge] = [item for item in _attributes(value).items() if item[0] not in _MODULE_INTERNALS]
+            edges: list[Edge] = [item for item in static_attributes(value).items() if item[0] not in _MODULE_INTERNALS]
             return edges + [(Member(name), each) for name, each in _direct_submodules(value)]
         if _is(value, Optimizer):
-            return [item for item in _attributes(value).items() if item[0] not in _OPTIMIZER_INTERNALS]
+            return [item for item in static_attributes(value).items() if item[0] not in _OPTIMIZER_INTERNALS]
         return None
 
     def contents(self, value: Any) -> object:
@@ -131,7 +130,7 @@ class TorchObjects(Framework):
             named = [(path + name, each) for path, module in _submodules(value) for name, each in _used_tensors(module)]
             return dict(spread([(name, each) for name, each in named if id(each) not in self._tensors]))
         if _is(value, Optimizer):
-            state = _attributes(value).get("state", {})
+            state = static_attributes(value).get("state", {})
             return dict(spread(list(enumerate(dict.values(state))))) if _is(state, dict) else None
         return value
 
@@ -170,7 +169,7 @@ class TorchObjects(Framework):
     def _hook_references(self, module: nn.Module) -> Iterator[object]:
         """Yield the parts of a communication hook's state, and what the hook itself is bound to."""
         graph = ObjectGraph(self.children)
-        for hook, state in _attribute(module, "_comm_hooks", ()):
+        for hook, state in static_attribute(module, "_comm_hooks", ()):
             yield from (part for each in (hook, state) for _, part in graph.children(each) if part is not state)
 
     def generator_state(self, generator: Any) -> object:
@@ -252,7 +251,7 @@ def _is(value: object, kind: Any) -> bool:
 
 
 def _direct_submodules(module: nn.Module) -> list[tuple[str, nn.Module]]:
-    children = _attribute(module, "_modules", {})  # not a dict in a TorchScript module
+    children = static_attribute(module, "_modules", {})  # not a dict in a TorchScript module
     return [(name, each) for name, each in children.items() if each is not None] if _is(children, dict) else []
 
 
@@ -269,15 +268,15 @@ def _submodules(root: nn.Module) -> Iterator[tuple[str, nn.Module]]:
 
 def _own_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the parameters and persistent buffers of one module."""
-    transient = _attribute(module, "_non_persistent_buffers_set", ())
-    for holder in (_attribute(module, "_parameters"), _attribute(module, "_buffers")):
+    transient = static_attribute(module, "_non_persistent_buffers_set", ())
+    for holder in (static_attribute(module, "_parameters"), static_attribute(module, "_buffers")):
         if isinstance(holder, dict):
             yield from ((name, each) for name, each in holder.items() if each is not None and name not in transient)
 
 
 def _used_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """Like `_own_tensors`, without the running statistics that a batch norm in training mode updates and ignores."""
-    ignores_buffers = _is(module, _BatchNorm) and _attribute(module, "training")
+    ignores_buffers = _is(module, _BatchNorm) and static_attribute(module, "training")
     return ((name, tensor) for name, tensor in _own_tensors(module) if _is(tensor, nn.Parameter) or not ignores_buffers)
 
 
@@ -295,7 +294,7 @@ def _flatten(value: Any, depth: int = 3) -> Iterator[Any]:
 def _plain(tensor: torch.Tensor) -> torch.Tensor | None:
     """Return a plain tensor with this rank's elements, or None if they are not stored as one."""
     if type(tensor) is not torch.Tensor and type(tensor) is not nn.Parameter:
-        tensor = _attributes(tensor).get("_local_tensor", tensor)
+        tensor = static_attributes(tensor).get("_local_tensor", tensor)
         if class_attribute(type(tensor), "__torch_dispatch__") is not _NO_DISPATCH:
             return None
     with torch._C.DisableTorchFunction():

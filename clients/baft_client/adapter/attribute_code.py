@@ -18,6 +18,8 @@ from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import NamedTuple
 
+from baft_client.introspect import nested_code, package_of
+
 __all__ = ["DECLARATIONS", "METADATA", "Branch", "ClassCode", "class_code", "is_framework_class", "is_own_attribute"]
 
 DECLARATIONS = "baft_state"
@@ -78,7 +80,7 @@ class _Statement:
 
 def is_framework_class(kind: type) -> bool:
     """Return True for a class of PyTorch, MindSpore or a training framework."""
-    return str(kind.__module__).partition(".")[0] in _FRAMEWORKS
+    return package_of(kind) in _FRAMEWORKS
 
 
 @cache
@@ -111,10 +113,7 @@ def _methods(kind: type) -> Iterator[tuple[str, CodeType]]:
     for name, member in list(vars(kind).items()):
         function = member.fget if type(member) is property else member
         if type(function) is FunctionType and isinstance(inner := inspect.unwrap(function), FunctionType):
-            pending = [inner.__code__]
-            for code in pending:
-                yield name, code
-                pending += [constant for constant in code.co_consts if type(constant) is CodeType]
+            yield from ((name, code) for code in nested_code(inner.__code__))
 
 
 @cache

@@ -55,6 +55,19 @@ def test_code_that_may_be_stateful(load: Callable[..., Any], reason: str) -> Non
     assert reason in UserCode([Source(load)]).state
 
 
+def test_an_unassigned_variable_does_not_end_the_search() -> None:
+    generator = random.Random(0)
+
+    def load(index: int) -> object:
+        return assigned_later(generator.random())
+
+    code = UserCode([load])
+    code.remember()()
+    assert code.generators == [generator]
+    assert "not assigned yet" in code.state
+    assigned_later = float
+
+
 def test_a_trial_read_is_undone() -> None:
     calls = 0
     seen = []

@@ -6,14 +6,13 @@ import dis
 import functools
 import weakref
 from collections.abc import Iterable
-from contextlib import suppress
 from inspect import unwrap
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, NamedTuple
 
-from baft_torch._data.holdings import has_type
+from baft_client.introspect import has_type, names_used, nested_code
 
-__all__ = ["Names", "closure_of", "is_in_state_dict", "names_in", "read_cell", "targets_of"]
+__all__ = ["Names", "is_in_state_dict", "names_in", "targets_of"]
 
 _TARGETS: dict[Any, tuple[str, ...]] = {
     MethodType: ("__self__", "__func__"),
@@ -43,23 +42,17 @@ def names_in(code: CodeType) -> Names:
     """Return the names that `code` uses."""
     variables: set[str] = set()
     imports: set[str] = set()
-    attributes = set(code.co_names)
+    attributes = frozenset(names_used(code))
     assigns = "setattr" in attributes
-    for instruction in dis.get_instructions(code):
-        operation, name = instruction.opname, instruction.argval
-        if operation.endswith("_GLOBAL"):
-            variables.add(name)
-        elif operation == "IMPORT_NAME":
-            imports.add(name)
-        assigns |= operation in _STORES or (operation == "STORE_DEREF" and name in code.co_freevars)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            nested = names_in(constant)
-            variables |= nested.variables
-            attributes |= nested.attributes
-            imports |= nested.imports
-            assigns |= nested.assigns
-    return Names(frozenset(variables), frozenset(attributes), frozenset(imports), assigns)
+    for nested in nested_code(code):
+        for instruction in dis.get_instructions(nested):
+            operation, name = instruction.opname, instruction.argval
+            if operation.endswith("_GLOBAL"):
+                variables.add(name)
+            elif operation == "IMPORT_NAME":
+                imports.add(name)
+            assigns |= operation in _STORES or (operation == "STORE_DEREF" and name in nested.co_freevars)
+    return Names(frozenset(variables), attributes, frozenset(imports), assigns)
 
 
 def is_in_state_dict(path: str, owners: Iterable[Any]) -> bool:
@@ -82,19 +75,6 @@ def _names_used_by(kind: type, methods: tuple[str, ...]) -> set[str]:
             if isinstance(method, FunctionType):
                 pending |= names_in(getattr(unwrap(method), "__code__", method.__code__)).attributes - found
     return found
-
-
-def closure_of(function: FunctionType) -> dict[str, Any]:
-    """Return the cells of a function's closure by name, without the one that `super()` uses."""
-    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    return {name: cell for name, cell in cells if name != "__class__"}
-
-
-def read_cell(name: str, cell: Any) -> dict[str, Any]:
-    """Return the variable in a closure's cell, if it is assigned."""
-    with suppress(ValueError):
-        return {name: cell.cell_contents}
-    return {}
 
 
 def targets_of(value: Any) -> dict[str, Any] | None:

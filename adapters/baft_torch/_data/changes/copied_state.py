@@ -10,10 +10,11 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
+from baft_client.introspect import has_type
 from baft_torch._data.changes import kinds
 from baft_torch._data.changes.inventory import Inventory
 from baft_torch._data.changes.watch import try_digest
-from baft_torch._data.holdings import NUMBERS, find_slots, has_type, is_generator
+from baft_torch._data.holdings import NUMBERS, find_slots, is_generator
 
 __all__ = ["digest_copied_state"]
 

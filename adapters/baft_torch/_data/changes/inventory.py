@@ -20,13 +20,22 @@ import torch
 from torch.utils.data import Dataset
 
 from baft_client.adapter import rng
-from baft_client.adapter._unsaved.graph import _is_user_code
 from baft_client.adapter.declarations import ATTRIBUTE, Declarations
+from baft_client.introspect import (
+    closure_cells,
+    has_type,
+    instance_dict,
+    is_user_code,
+    package_of,
+    package_of_globals,
+    read_cells,
+    select_variables,
+)
 from baft_torch._data.changes import kinds, library_streams
-from baft_torch._data.changes.code import closure_of, names_in, read_cell, targets_of
+from baft_torch._data.changes.code import names_in, targets_of
 from baft_torch._data.changes.parts import BASE_COST, Contents, Members, Part, Stamp, Variable
 from baft_torch._data.changes.values import array_bytes, array_digest, attributes_of, contents_of
-from baft_torch._data.holdings import MAX_ITEMS, SlotKey, has_type, instance_dict, is_generator
+from baft_torch._data.holdings import MAX_ITEMS, SlotKey, is_generator
 from baft_torch._state.rng import get_generator_state
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
@@ -162,14 +171,14 @@ class Inventory:
             for name, target in targets.items():
                 target_place = place if name.startswith("__") else place.child(name)
                 self._queue.append((target, target_place._replace(is_known=False)))
-        elif kinds.package_of(kind) == "pandas" and hasattr(kind, "iloc"):  # reading a table fills many caches
+        elif package_of(kind) == "pandas" and hasattr(kind, "iloc"):  # reading a table fills many caches
             self._visit_data([getattr(block.values, "_ndarray", block.values) for block in value._mgr.blocks], place)
         elif library_streams.is_library_stream(kind):
             self._visit_library_stream(value, place)
         elif kinds.has_native_state(kind):
             place.variable.is_shared |= kinds.may_be_shared(value)
             is_library_function = place.is_global and callable(value)
-            if hasattr(kind, "__next__") or not (is_library_function or kinds.is_known_package(kinds.package_of(kind))):
+            if hasattr(kind, "__next__") or not (is_library_function or kinds.is_known_package(package_of(kind))):
                 self._add_uncomparable(place)
         else:
             self._visit_object(value, place)
@@ -188,10 +197,10 @@ class Inventory:
 
     def _visit_object(self, value: Any, place: _Place) -> None:
         kind = type(value)
-        package = kinds.package_of(kind)
+        package = package_of(kind)
         is_known = kinds.is_known_package(package)
         if not place.is_global and (callable(value) or issubclass(kind, Dataset)):
-            self._packages.update(map(kinds.package_of, kind.__mro__))
+            self._packages.update(map(package_of, kind.__mro__))
         hidden = kinds.scratch_attributes(kind)
         if package == "pandas":
             hidden.append("_cache")
@@ -207,11 +216,11 @@ class Inventory:
     def _visit_library_stream(self, stream: Any, place: _Place) -> None:
         kind: Any = type(stream)
         place = place._replace(is_known=False)
-        self._packages.update(map(kinds.package_of, kind.__mro__))
+        self._packages.update(map(package_of, kind.__mro__))
         self.lazy_members.update((id(stream), name) for name in kinds.cached_properties(kind))
         self.declarations.add(place.path, getattr_static(stream, ATTRIBUTE, None))
         added = library_streams.added_attributes(kind)
-        self._add_variables(stream, partial(_select, instance_dict(stream), added), place)
+        self._add_variables(stream, partial(select_variables, instance_dict(stream), added), place)
         self._queue.extend((value, place.child(path)) for path, value in library_streams.held_transforms(stream))
         self._queue.append((kind, place))
 
@@ -243,10 +252,10 @@ class Inventory:
     # ------------------------------------------------------------ code
 
     def _is_followed(self, module_globals: dict[str, Any]) -> bool:
-        package = str(module_globals.get("__name__", "")).partition(".")[0]
+        package = package_of_globals(module_globals)
         if package in sys.stdlib_module_names or kinds.is_known_package(package) or package in library_streams.PACKAGES:
             return False
-        return package in self._packages or _is_user_code(module_globals)
+        return package in self._packages or is_user_code(module_globals)
 
     def _visit_class(self, kind: type) -> None:
         module_globals = instance_dict(sys.modules.get(kind.__module__)) or {"__name__": kind.__module__}
@@ -259,16 +268,16 @@ class Inventory:
 
     def _visit_function(self, function: FunctionType, place: _Place) -> None:
         if not place.is_global:
-            self._packages.add(kinds.package_of(function))
+            self._packages.add(package_of(function))
         is_followed = self._is_followed(function.__globals__)
         if place.is_global and not is_followed and "<locals>" not in function.__qualname__:
             self._queue.append((vars(function).get("__wrapped__"), place))
             return
         place = place._replace(is_known=not is_followed)
         self.declarations.add(place.path, vars(function).get(ATTRIBUTE))
-        for name, cell in closure_of(function).items():
-            if self._is_new(cell, place):
-                self._add_variables(cell, partial(read_cell, name, cell), place)
+        for name, cell in closure_cells(function).items():
+            if name != "__class__" and self._is_new(cell, place):  # that cell is only for `super()`
+                self._add_variables(cell, partial(read_cells, {name: cell}), place)
         if not is_followed:
             return
         names = names_in(function.__code__)
@@ -303,16 +312,16 @@ class Inventory:
             if variables:
                 place = _place_of_code(str(namespace.get("__name__")).replace("__mp_main__", "__main__"))
                 self.declarations.add(place.path, namespace.get(ATTRIBUTE))
-                self._add_variables(namespace, partial(_select, namespace, variables), place)
+                self._add_variables(namespace, partial(select_variables, namespace, variables), place)
 
     # ------------------------------------------------------------ data
 
     def _visit_container(self, container: Any, place: _Place) -> None:
         kind = type(container)
         base = kinds.container_base(kind)
-        if kinds.package_of(kind) not in sys.stdlib_module_names:
+        if package_of(kind) not in sys.stdlib_module_names:
             self._visit_object(container, place)
-            place = place._replace(is_known=kinds.is_known_package(kinds.package_of(kind)))
+            place = place._replace(is_known=kinds.is_known_package(package_of(kind)))
         length = base.__len__(container)
         items = partial(dict.values if issubclass(base, dict) else base.__iter__, container)
         is_small = length <= MAX_ITEMS and len(self.parts) < MAX_DETAILED_PARTS
@@ -406,10 +415,6 @@ def _may_be_global(namespace: dict[str, Any], name: str) -> bool:
     return name in namespace or name not in vars(sys.modules["builtins"])
 
 
-def _select(namespace: dict[str, Any], names: list[str]) -> dict[str, Any]:
-    return {name: namespace[name] for name in names if name in namespace}
-
-
 def _items_of(base: Any, container: Any) -> dict[Any, Any]:
     return dict(base.items(container) if issubclass(base, dict) else enumerate(base.__iter__(container)))
 
@@ -427,5 +432,5 @@ def _is_component(kind: Any) -> bool:
 
 def _is_record_type(kind: Any) -> bool:
     """Return True if an instance is just the data in its `__dict__`."""
-    has_other_state = kinds.has_native_state(kind) or kinds.slot_descriptors(kind)
+    has_other_state = kinds.has_native_state(kind) or kinds.slots_of(kind)
     return not (has_other_state or _is_component(kind) or hasattr(kind, ATTRIBUTE))

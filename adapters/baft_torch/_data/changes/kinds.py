@@ -19,12 +19,11 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
-from baft_torch._data.holdings import has_type
+from baft_client.introspect import has_type, package_of, slot_descriptors
 
 __all__ = [
     "ARRAYS", "cached_properties", "container_base", "has_native_state", "is_constant", "is_constant_type",
-    "is_custom", "is_file", "is_known_package", "is_mapped", "may_be_shared", "package_of", "scratch_attributes",
-    "slot_descriptors",
+    "is_custom", "is_file", "is_known_package", "is_mapped", "may_be_shared", "scratch_attributes", "slots_of",
 ]  # fmt: skip
 
 _Result = TypeVar("_Result")
@@ -69,11 +68,6 @@ _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
 
 def _cached(function: Callable[[Any], _Result]) -> Callable[[type], _Result]:
     return lru_cache(maxsize=1024)(function)
-
-
-def package_of(definition: Any) -> str:
-    """Return the top-level package that defines a class or a function."""
-    return str(definition.__module__).partition(".")[0]
 
 
 def is_custom(value: object) -> bool:
@@ -163,11 +157,9 @@ def container_base(kind: type) -> Any:
 
 
 @_cached
-def slot_descriptors(kind: type) -> dict[str, Any]:
+def slots_of(kind: type) -> dict[str, Any]:
     """Return the descriptors of the `__slots__` of a class and its bases, by name."""
-    namespaces = [vars(base) for base in kind.__mro__ if "__slots__" in vars(base)]
-    members = (item for namespace in namespaces for item in namespace.items())
-    return {name: member for name, member in members if type(member) is types.MemberDescriptorType}
+    return dict(slot_descriptors(kind))
 
 
 @_cached
@@ -183,5 +175,5 @@ def has_native_state(kind: Any) -> bool:
         return False
     if any(base.__module__ in ("multiprocessing.managers", "multiprocessing.queues") for base in kind.__mro__):
         return True
-    pointers = len(slot_descriptors(kind)) + (kind.__dictoffset__ > 0) + (kind.__weakrefoffset__ > 0)
+    pointers = len(slots_of(kind)) + (kind.__dictoffset__ > 0) + (kind.__weakrefoffset__ > 0)
     return bool(kind.__basicsize__ > object.__basicsize__ + pointers * _POINTER_BYTES)

@@ -15,9 +15,9 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from baft_client.introspect import instance_dict, package_of
 from baft_torch._data.changes.code import names_in
-from baft_torch._data.changes.kinds import package_of
-from baft_torch._data.holdings import MAX_ITEMS, MAX_SLOTS, instance_dict
+from baft_torch._data.holdings import MAX_ITEMS, MAX_SLOTS
 
 __all__ = ["PACKAGES", "added_attributes", "held_transforms", "is_library_stream"]
 

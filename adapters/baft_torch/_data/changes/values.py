@@ -7,7 +7,6 @@ import enum
 import operator
 import threading
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
 from itertools import chain
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
@@ -17,8 +16,9 @@ import numpy as np
 import torch
 import xxhash
 
+from baft_client.introspect import has_type, instance_dict, read_slots
 from baft_torch._data.changes import kinds
-from baft_torch._data.holdings import has_type, instance_dict, is_generator
+from baft_torch._data.holdings import is_generator
 from baft_torch._state.rng import get_generator_state
 
 __all__ = ["MISSING", "SCALARS", "array_bytes", "array_digest", "attributes_of", "contents_of", "value_digest"]
@@ -40,12 +40,11 @@ MISSING = _Missing.MISSING
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """Return a copy of an object's own attributes, including its `__slots__`."""
+    """Return a copy of an object's `__dict__`, followed by its slots. `value_digest` depends on that order."""
     kind: Any = type(value)
     attributes = dict(vars(value) if issubclass(kind, threading.local) else instance_dict(value))
-    for name, descriptor in kinds.slot_descriptors(kind).items():
-        with suppress(AttributeError):  # not assigned yet
-            attributes[name] = descriptor.__get__(value)
+    if slots := kinds.slots_of(kind):
+        attributes |= read_slots(value, slots.items())
     return attributes
 
 

@@ -12,10 +12,11 @@ from typing import Any
 import numpy as np
 
 from baft_client.adapter.declarations import ATTRIBUTE
+from baft_client.introspect import has_type
 from baft_torch._data.changes import kinds
 from baft_torch._data.changes.values import SCALARS, attributes_of
 from baft_torch._data.changes.watch import LoadingWatch
-from baft_torch._data.holdings import find_slots, has_type, is_accelerate_pass
+from baft_torch._data.holdings import find_slots, is_accelerate_pass
 from baft_torch._data.verdict import Finding
 
 __all__ = ["WrapperWatch"]

@@ -14,7 +14,7 @@ from functools import partial
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from baft_client.adapter._unsaved.graph import closure_variables
+from baft_client.introspect import closure_variables, nested_code
 
 __all__ = ["Reference", "Usage", "find_usage"]
 
@@ -56,7 +56,7 @@ def find_usage(owner: Any, method: Any, follows: Callable[[FunctionType], bool])
             continue
         variables, code = _variables(function), function.__code__
         owner_name = _owner_parameter(function)
-        for each in _nested_code(code):
+        for each in nested_code(code):
             usage.names.update(each.co_names)
             for variable, attributes, assigned in _chains(each):
                 root = owner if variable == owner_name else variables.get(variable)
@@ -99,14 +99,7 @@ def _variables(function: FunctionType) -> dict[str, Any]:
     code = function.__code__
     hidden = {*code.co_varnames, *code.co_cellvars, *code.co_freevars}
     variables = {name: value for name, value in function.__globals__.items() if name not in hidden}
-    return variables | dict(closure_variables(function))
-
-
-def _nested_code(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _nested_code(constant)
+    return variables | closure_variables(function)
 
 
 def _strings(constants: tuple[Any, ...]) -> Iterator[str]:

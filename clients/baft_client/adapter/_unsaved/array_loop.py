@@ -26,17 +26,12 @@ from baft_client.adapter._unsaved.assignments import Variable, variable_of
 from baft_client.adapter._unsaved.data_flow import DataFlow, callee_name, names_in
 from baft_client.adapter._unsaved.fingerprint import spread
 from baft_client.adapter._unsaved.framework import has_state_dict
-from baft_client.adapter._unsaved.graph import (
-    ObjectGraph,
-    class_attribute,
-    is_library_class,
-    user_frames,
-    visible_variables,
-)
+from baft_client.adapter._unsaved.graph import ObjectGraph, user_frames, visible_variables
 from baft_client.adapter._unsaved.late_changes import LATE_REMEDY, find_late_changes
 from baft_client.adapter._unsaved.loop_numbers import current_lines, find_loop_numbers
 from baft_client.adapter._unsaved.search import UnsavedStateSearch
 from baft_client.adapter._unsaved.source import UNSET, resolve
+from baft_client.introspect import class_attribute, is_library_class
 from baft_client.policy import FIRST_STEPS, Finding, ResumePolicy, subject_of
 from baftd.telemetry import Logger
 

@@ -15,7 +15,8 @@ import numpy as np
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.fingerprint import SAMPLE_SIZE, Sample
 from baft_client.adapter._unsaved.framework import Candidate, Framework, SavedObjects
-from baft_client.adapter._unsaved.graph import ATOMS, Edge, Node, ObjectGraph, class_attribute, user_frames
+from baft_client.adapter._unsaved.graph import ATOMS, Edge, Node, ObjectGraph, user_frames
+from baft_client.introspect import class_attribute, static_attribute
 
 __all__ = ["ArrayFramework", "SavedArrays", "has_get_state", "saved_by_functions"]
 
@@ -202,5 +203,5 @@ def saved_by_functions(arrays: list[Any], functions: Iterable[object], aux_state
             names.update(used)
             # The search does not enter a running trainer, such as the `self` of `lambda: self.rng`.
             owners = [owner for _, owner in ObjectGraph(lambda _: None).children(holder)]
-            holders += (ObjectGraph.attribute(owner, name) for owner in owners for name in used)
+            holders += (static_attribute(owner, name) for owner in owners for name in used)
     return SavedArrays(arrays, SavedObjects(holders=holders, data=[aux_state]), frozenset(names))

@@ -10,7 +10,8 @@ from typing import Any, ClassVar
 
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.fingerprint import Fingerprint
-from baft_client.adapter._unsaved.graph import Edge, Node, class_attribute
+from baft_client.adapter._unsaved.graph import Edge, Node
+from baft_client.introspect import class_attribute
 
 __all__ = [
     "ADD_TO_EXTRA", "NEW_JOB_NAME", "Candidate", "Framework", "SavedObjects", "default_candidate",

@@ -14,21 +14,24 @@ from dataclasses import dataclass
 from functools import partial
 from inspect import CO_OPTIMIZED
 from itertools import islice
-from types import (
-    CodeType,
-    FrameType,
-    FunctionType,
-    GeneratorType,
-    GetSetDescriptorType,
-    MemberDescriptorType,
-    MethodType,
-    ModuleType,
-)
+from types import CodeType, FrameType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+from baft_client.introspect import (
+    MAIN_MODULES,
+    OWN_PACKAGES,
+    class_attribute,
+    closure_variables,
+    is_user_code,
+    package_of_globals,
+    select_variables,
+    static_attributes,
+    top_package,
+)
+
 __all__ = [
-    "ATOMS", "MAX_ITEMS", "CallStack", "Callers", "Edge", "Item", "Member", "Node", "ObjectGraph", "class_attribute",
-    "closure_variables", "is_installed", "is_library_class", "is_user_class", "user_frames", "visible_variables",
+    "ATOMS", "MAX_ITEMS", "CallStack", "Callers", "Edge", "Item", "Member", "Node", "ObjectGraph", "user_frames",
+    "visible_variables",
 ]  # fmt: skip
 
 MAX_DEPTH = 6
@@ -37,7 +40,6 @@ MAX_ITEMS = 100
 """Number of items that are visited in a container, which may be a whole dataset."""
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
-_OWN_PACKAGES = frozenset({"baftd", "baft_client", "baft_torch", "baft_mindspore", "baft_jax"})
 _NAMESPACES = (("types", "SimpleNamespace"), ("argparse", "Namespace"))
 _SEQUENCES: tuple[Any, ...] = (list, tuple, deque)
 
@@ -140,11 +142,11 @@ class CallStack:
         caller = ""
         frame: FrameType | None = sys._getframe(1)
         while frame is not None:
-            package, variables = _package(frame.f_globals), _local_variables(frame)
+            package, variables = package_of_globals(frame.f_globals), _local_variables(frame)
             objects += (value for key, value in variables if key.name == "self")
-            if package not in _OWN_PACKAGES:
+            if package not in OWN_PACKAGES:
                 caller = caller or package
-                if _is_user_code(frame.f_globals):
+                if is_user_code(frame.f_globals):
                     user[:0] = variables  # outer frames first: attach() is usually called there
                     namespaces[id(frame.f_globals)] = frame.f_globals
                 elif package == caller:
@@ -165,7 +167,7 @@ def user_frames() -> Iterator[FrameType]:
     """Yield the calling thread's frames that run the user's code, innermost first."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        if _is_user_code(frame.f_globals):
+        if is_user_code(frame.f_globals):
             yield frame
         frame = frame.f_back
 
@@ -211,59 +213,26 @@ class ObjectGraph:
         if kind is FunctionType:
             return _function_variables(value)
         if kind is MethodType:
-            is_own = type(value.__func__) is FunctionType and _package(value.__func__.__globals__) in _OWN_PACKAGES
-            return () if is_own else [("__self__", value.__self__), (None, value.__func__)]
+            function = value.__func__
+            is_own = type(function) is FunctionType and package_of_globals(function.__globals__) in OWN_PACKAGES
+            return () if is_own else [("__self__", value.__self__), (None, function)]
         if kind is partial:
             return [("func", value.func), ("args", value.args), ("keywords", value.keywords)]
         if kind is GeneratorType:
             frame = value.gi_frame
-            return _local_variables(frame) if frame is not None and _is_user_code(frame.f_globals) else ()
+            return _local_variables(frame) if frame is not None and is_user_code(frame.f_globals) else ()
         if kind is ModuleType:
-            return _global_variables(vars(value)) if _is_user_code(vars(value)) else ()
+            return _global_variables(vars(value)) if is_user_code(vars(value)) else ()
         if issubclass(kind, type):
             return ()
         if (edges := self._framework_children(value)) is not None:
             return edges
         edges = _items(value)
-        package = str(class_attribute(kind, "__module__") or "builtins").partition(".")[0]
-        is_internal = package in sys.stdlib_module_names or (package in _OWN_PACKAGES and not own)
+        package = top_package(class_attribute(kind, "__module__") or "builtins")
+        is_internal = package in sys.stdlib_module_names or (package in OWN_PACKAGES and not own)
         if not is_internal or (kind.__module__, kind.__name__) in _NAMESPACES:
-            edges += self.attributes(value).items()
+            edges += static_attributes(value).items()
         return edges
-
-    @staticmethod
-    def attributes(value: object) -> dict[str, Any]:
-        """Return a copy of an instance's attributes."""
-        found: dict[str, Any] = {}
-        for base in type(value).__mro__:
-            members = vars(base)
-            if "__slots__" in members:
-                for name, slot in members.copy().items():  # Another thread may add to the class.
-                    if type(slot) is MemberDescriptorType:
-                        try:
-                            found[name] = slot.__get__(value)
-                        except AttributeError:  # the slot is empty
-                            continue
-        return found | {name: each for name, each in list(dict.items(_namespace(value))) if type(name) is str}
-
-    @staticmethod
-    def attribute(value: object, name: str, default: object = None) -> Any:
-        """Return one entry of an instance's `__dict__`. This is much faster than `attributes`."""
-        return dict.get(_namespace(value), name, default)
-
-
-def _namespace(value: object) -> dict[Any, Any]:
-    descriptor = class_attribute(type(value), "__dict__")
-    namespace = descriptor.__get__(value) if type(descriptor) in (GetSetDescriptorType, MemberDescriptorType) else None
-    return namespace if namespace is not None and issubclass(type(namespace), dict) else {}
-
-
-def class_attribute(kind: type, name: str) -> Any:
-    """Return an attribute of a class or its bases without binding it, or None."""
-    for base in kind.__mro__:
-        if name in vars(base):
-            return vars(base)[name]
-    return None
 
 
 def _items(value: Any) -> list[Edge]:
@@ -276,43 +245,10 @@ def _items(value: Any) -> list[Edge]:
     return []
 
 
-def _package(namespace: dict[str, Any]) -> str:
-    return str(namespace.get("__name__", "")).partition(".")[0]
-
-
-def is_installed(package: str, path: str) -> bool:
-    """Return True for a module of the standard library or of an installed package, given its package and its file."""
-    return package in sys.stdlib_module_names or "site-packages" in path or "dist-packages" in path
-
-
-def _is_user_code(namespace: dict[str, Any]) -> bool:
-    """Return True for the globals of the main script or of a module that is not installed."""
-    package = _package(namespace)
-    if package in _OWN_PACKAGES:
-        return False
-    return package in ("__main__", "__mp_main__") or not is_installed(package, str(namespace.get("__file__", "")))
-
-
-def _globals_of(kind: type) -> dict[str, Any]:
-    name = str(class_attribute(kind, "__module__") or "builtins")
-    return _namespace(sys.modules.get(name)) or {"__name__": name}
-
-
-def is_user_class(kind: type) -> bool:
-    """Return True for a class of the main script or of a module that is not installed."""
-    return _is_user_code(_globals_of(kind))
-
-
-def is_library_class(kind: type) -> bool:
-    """Return True for a class of an installed package other than baftd."""
-    package = _package(_globals_of(kind))
-    return not (package in _OWN_PACKAGES or package in sys.stdlib_module_names or is_user_class(kind))
-
-
 def _global_variables(namespace: dict[str, Any], names: Iterable[str] | None = None) -> list[Edge]:
     module = str(namespace.get("__name__", ""))
-    scope = "" if module in ("__main__", "__mp_main__") else module
-    found = dict(namespace) if names is None else {name: namespace[name] for name in names if name in namespace}
+    scope = "" if module in MAIN_MODULES else module
+    found = dict(namespace) if names is None else select_variables(namespace, names)
     return [(_Variable(name, scope), value) for name, value in found.items() if not str(name).startswith("__")]
 
 
@@ -337,17 +273,9 @@ def _local_names(code: CodeType) -> Iterable[str]:
 
 def _function_variables(function: FunctionType) -> list[Edge]:
     """Return the globals that one of the user's functions uses, and the variables that it captures."""
-    if not _is_user_code(function.__globals__):
+    if not is_user_code(function.__globals__):
         return []
     code = function.__code__
     found = _global_variables(function.__globals__, code.co_names)
-    return found + [(_Variable(name, f"{code.co_name}()"), value) for name, value in closure_variables(function)]
-
-
-def closure_variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    """Yield the name and value of each variable that a function captures."""
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        try:
-            yield name, cell.cell_contents
-        except ValueError:  # the variable is not assigned yet
-            continue
+    captured = closure_variables(function)
+    return found + [(_Variable(name, f"{code.co_name}()"), value) for name, value in captured.items()]

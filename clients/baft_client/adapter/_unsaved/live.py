@@ -15,7 +15,8 @@ import xxhash
 from baft_client._check import CheckedRunner
 from baft_client.adapter._unsaved.fingerprint import Fingerprinter, Sample
 from baft_client.adapter._unsaved.framework import Candidate, Framework, SavedObjects, default_candidate
-from baft_client.adapter._unsaved.graph import CallStack, Edge, Node, ObjectGraph, is_user_class
+from baft_client.adapter._unsaved.graph import CallStack, Edge, Node, ObjectGraph
+from baft_client.introspect import is_user_class
 from baftd.telemetry import Logger
 from baftd.tools.check.protocol import LiveObject
 

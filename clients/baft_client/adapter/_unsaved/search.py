@@ -22,19 +22,9 @@ from baft_client.adapter._unsaved.framework import (
     default_candidate,
     has_state_dict,
 )
-from baft_client.adapter._unsaved.graph import (
-    ATOMS,
-    MAX_ITEMS,
-    Callers,
-    CallStack,
-    Edge,
-    Node,
-    ObjectGraph,
-    class_attribute,
-    is_library_class,
-    is_user_class,
-)
+from baft_client.adapter._unsaved.graph import ATOMS, MAX_ITEMS, Callers, CallStack, Edge, Node, ObjectGraph
 from baft_client.adapter._unsaved.live import LiveObjects
+from baft_client.introspect import class_attribute, is_library_class, is_user_class, static_attribute
 from baft_client.policy import FIRST_STEPS, Finding, ResumePolicy, subject_of
 from baftd.bootstrap._baftd_hooks import JOB_VARIABLE
 from baftd.errors import UsageError
@@ -278,7 +268,7 @@ def _delegates(saved: SavedObjects) -> Iterator[object]:
             continue
         level = [holder]
         for _ in range(_MAX_NAMED_DEPTH):
-            named = [ObjectGraph.attribute(owner, name) for owner in level for name in names]
+            named = [static_attribute(owner, name) for owner in level for name in names]
             level = [item for value in named for item in (value[:MAX_ITEMS] if type(value) is list else [value])]
             level = [value for value in level if type(value) not in ATOMS]
             yield from filter(has_state_dict, level)

@@ -11,7 +11,8 @@ from types import FrameType
 from typing import Any
 
 from baft_client.adapter._unsaved.assignments import Function, Variable, lines_of
-from baft_client.adapter._unsaved.graph import Item, ObjectGraph
+from baft_client.adapter._unsaved.graph import Item
+from baft_client.introspect import static_attributes
 
 __all__ = [
     "UNSET",
@@ -81,7 +82,7 @@ def resolve(variable: Variable, variables: Mapping[str, object]) -> tuple[object
     for key in variable.keys:
         owner = value
         if not isinstance(key, Item):
-            value = ObjectGraph.attributes(owner).get(key, UNSET)
+            value = static_attributes(owner).get(key, UNSET)
         else:
             value = dict.get(owner, key.key, UNSET) if isinstance(owner, dict) else UNSET
     return owner, value
