@@ -30,8 +30,14 @@ from baftd.checkpoint.health.equality import find_difference, is_optimizer_state
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import Record, token_from_record
 from baftd.checkpoint.node.pool import MIN_SLOTS
-from baftd.checkpoint.planning.compared import with_comparisons, without_unequal
-from baftd.checkpoint.planning.dedup_policy import NodeSizes, is_interval_long, is_worth_switching, node_sizes
+from baftd.checkpoint.planning.dedup_policy import (
+    NodeSizes,
+    is_interval_long,
+    is_worth_switching,
+    node_sizes,
+    with_comparisons,
+    without_unequal,
+)
 from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, plan_node_dedup
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.checkpoint.redundancy.memory_estimate import slot_overhead
