@@ -1,4 +1,9 @@
-"""Handling of a running trainer's messages: declare, begin, seal, skip, timings, save, finish and leave."""
+"""Handling of a running trainer's messages: declare, begin, seal, skip, timings, save, finish and leave.
+
+Reported steps are validated, so that one wrong number cannot move a job ahead of its ranks. The rule is the same as for
+timings (`MAX_STEP_JUMP`): a step far ahead of the latest known one is rejected until a later message confirms it. A job
+that starts at a step unknown to this daemon therefore loses one message.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +24,12 @@ from baftd.checkpoint.sharding.slicing import slice_entry
 from baftd.daemon.durable.persist import persist_parent
 from baftd.daemon.handlers.dedup import DedupHandler
 from baftd.daemon.handlers.provision import RankSlots, SlotProvisioner
-from baftd.daemon.handlers.step_validation import check_step, is_plausible_step, is_possible_step
 from baftd.daemon.job.durable.requests import Reason, Request
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_cadence, wire_token
+from baftd.daemon.scheduling.planner import MAX_STEPS_AHEAD, max_step_jump
 from baftd.daemon.scheduling.schedules import schedule_from_record, schedule_to_record
 from baftd.daemon.status.health import final_problem
 from baftd.errors import Degraded, Fenced, FormatError, RankError, UsageError, VerificationFailed
@@ -342,7 +347,7 @@ class SnapshotHandler:
     def begin(self, job: LocalJob, client: Client, message: Begin) -> None:
         """Record that the trainer has started filling a slot."""
         token = self.authorize(job, client, message.token, message.rank)
-        check_step(job, client, message, "begin")
+        _check_step(job, client, message, "begin")
         self._record_step(job, client, message.step)
         writer = client.writer
         lasting = self._context.replicates and job.has_device(client.rank)
@@ -352,7 +357,7 @@ class SnapshotHandler:
     def seal(self, job: LocalJob, client: Client, message: Seal) -> None:
         """Accept a slot that holds the complete snapshot of a step."""
         token = read_token(message.token)
-        plausible = is_plausible_step(job, client, message.step)
+        plausible = _is_plausible_step(job, client, message.step)
         if plausible:
             self._record_step(job, client, message.step)
         rank, slot, generation = client.rank, message.slot, message.generation
@@ -397,7 +402,7 @@ class SnapshotHandler:
         token = read_token(message.token)
         writer = client.writer
         try:
-            check_step(job, client, message, "skip")
+            _check_step(job, client, message, "skip")
         except FormatError:
             if message.slot is not None:
                 job.apply(job.machine.discard_slot(client.rank, writer, message.slot, message.generation))
@@ -435,7 +440,7 @@ class SnapshotHandler:
         except FormatError:
             job.counters.add("timings_refused")
             raise
-        if is_possible_step(job, client, message.step + message.stride):  # The planner checks only registered ranks.
+        if _is_possible_step(job, client, message.step + message.stride):  # The planner checks only registered ranks.
             job.recorder.on_timings(client, message)
         self._dedup.review(job)
 
@@ -512,3 +517,45 @@ class SnapshotHandler:
         job.on_client_death(client)  # release the slots that it was filling, as for a dead trainer
         job.log.info("left", rank=client.rank, pid=client.pid, why=message.reason)
         self._context.server.send(client.peer, Ack(id=message.id))
+
+
+def _latest_known_step(job: LocalJob, client: Client) -> int:
+    """Return the latest step known on this node for the rank or its job."""
+    return max(client.step, job.planner.latest_step, job.machine.history.highest_step)
+
+
+def _is_plausible_step(job: LocalJob, client: Client, step: int) -> bool:
+    """Return True if `step` is at most `MAX_STEP_JUMP` boundaries ahead of the latest known step."""
+    return step <= _latest_known_step(job, client) + max_step_jump(client.max_stride)
+
+
+def _is_possible_step(job: LocalJob, client: Client, step: int) -> bool:
+    """Return True unless `step` is too far ahead for a later message to confirm it."""
+    return step <= _latest_known_step(job, client) + MAX_STEPS_AHEAD
+
+
+def _check_step(job: LocalJob, client: Client, message: Begin | Skip, message_type: str) -> None:
+    """Raise `FormatError` for a step far ahead of the job, unless it confirms the rank's previous message.
+
+    Rejections are counted, and the first one per trainer is logged as a warning.
+    """
+    client.max_stride = max(client.max_stride, message.max_stride)
+    step, jump = message.step, max_step_jump(client.max_stride)
+    known, before, client.unconfirmed_step = _latest_known_step(job, client), client.unconfirmed_step, -1
+    if step <= known + jump:
+        return
+    confirmable = _is_possible_step(job, client, step)
+    if confirmable and 0 <= before < step <= before + jump:
+        return
+    client.unconfirmed_step = step
+    job.counters.add("steps_refused")
+    outcome = "it is accepted once a later step confirms it" if confirmable else "it is ignored"
+    problem = (
+        f"rank {client.rank} reported step {step} ({message_type}), but the "
+        f"latest known step of job {job.name} is {known}: "
+        f"{outcome}."
+    )
+    log = job.log.debug if client.sent_implausible_step else job.log.warning
+    log("step_refused", rank=client.rank, why=problem)
+    client.sent_implausible_step = True
+    raise FormatError(problem)

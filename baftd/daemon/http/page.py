@@ -9,12 +9,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from importlib import resources
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from baftd.checkpoint.model.view import JobView
-from baftd.daemon.http.cache import CachedQuery
 from baftd.daemon.http.history import SAMPLE_INTERVAL, OverheadHistory, OverheadSample
 from baftd.daemon.http.redaction import Redactor, known_secrets
 from baftd.daemon.http.server import Request, Response, Route, text_response
@@ -22,13 +21,15 @@ from baftd.daemon.http.status import StatusSource
 from baftd.daemon.http.timeline import Timeline, select_timeline
 from baftd.daemon.http.views import Json, checkpoints_view, daemon_view, jobs_view, nodes_view
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.summary import STATUS_TIMEOUT
+from baftd.errors import BaftError
 from baftd.inspection.health import RUNNING_STATES
 from baftd.wire.cluster_timing import round_seconds
 from baftd.wire.messages import ListRequest, NodeLossStatus
 
-__all__ = ["PageApi", "static_routes"]
+__all__ = ["CachedQuery", "PageApi", "static_routes"]
 
 MAX_AGE = 0.9
 """Seconds for which a document is reused. The page polls once per second."""
@@ -59,6 +60,8 @@ _CONTENT_TYPES = {
     "svg": "image/svg+xml",
 }
 
+T = TypeVar("T")
+
 
 def static_routes() -> dict[str, Route]:
     """Return a route for each file of the page.
@@ -75,6 +78,57 @@ def static_routes() -> dict[str, Route]:
 
 async def _constant(response: Response, request: Request) -> Response:
     return response
+
+
+class CachedQuery(Generic[T]):
+    """Runs a query on demand, one run at a time, and at most once per `max_age` seconds.
+
+    Its cost is therefore independent of the number of clients. Callers wait for a run only during its first `timeout`
+    seconds and otherwise get the previous result, so a query that hangs does not hang them.
+    """
+
+    def __init__(
+        self, context: DaemonContext, name: str, query: Callable[[], Awaitable[T]], *, max_age: float, timeout: float
+    ) -> None:
+        self._context = context
+        self._name = name
+        self._query = query
+        self.max_age = max_age
+        self._timeout = timeout
+        self._running: asyncio.Task[None] | None = None
+        self._started = 0.0
+        self._expires = float("-inf")
+        self.value: T | None = None
+        """The newest result, or None if no run has succeeded."""
+        self.error = ""
+        """Why the last run failed, or an empty string."""
+
+    @property
+    def pending_seconds(self) -> float:
+        """Return how long the current run has taken, or 0 if there is none."""
+        return self._context.clock() - self._started if self._running is not None else 0.0
+
+    async def get(self) -> T | None:
+        """Return the newest result, after refreshing it if it is too old."""
+        if self._running is None and self._context.clock() >= self._expires:
+            self._started = self._context.clock()
+            self._running = self._context.tasks.start(self._run(), self._name)
+        if self._running is not None and (remaining := self._timeout - self.pending_seconds) > 0:
+            await asyncio.wait({self._running}, timeout=remaining)
+        return self.value
+
+    async def _run(self) -> None:
+        try:
+            self.value, self.error = await self._query(), ""
+        except (BaftError, OSError) as error:
+            self.error = str(error)
+            self._context.log.debug("query_failed", query=self._name, why=self.error)
+        except Exception:
+            self.error = "an internal error occurred; see the daemon's log."
+            raise
+        finally:
+            self._running = None
+            self._expires = self._context.clock() + self.max_age
 
 
 class _Survey(NamedTuple):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Protocol
@@ -40,7 +40,6 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.daemon.job.annotations import AnnotationQueue
 from baftd.daemon.job.attempt_end import AttemptEnd
 from baftd.daemon.job.durable.write import DurableWriter
 from baftd.daemon.job.final_replication import FinalReplication
@@ -63,7 +62,7 @@ from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.margin import slot_margin
 from baftd.daemon.slots.parity_store import ParityStore
 from baftd.daemon.slots.replica_store import ReplicaStore
-from baftd.errors import FormatError
+from baftd.errors import FormatError, Unreachable
 from baftd.memory.arena import JobArena
 from baftd.memory.control import ControlPage
 from baftd.memory.journal import Journal
@@ -84,6 +83,41 @@ class ReplicationBackend(Protocol):
     def start(self, command: StartReplication, /) -> None:
         """Start the replication that `command` asks for."""
         ...
+
+
+class AnnotationQueue:
+    """Adds annotations to a job's history in the background, and repeats those that an outage has dropped.
+
+    It holds those that the coordinator has not confirmed. Only `add` and `advance` send them.
+    """
+
+    def __init__(self, context: DaemonContext, job: str, send: Callable[[EpochMetadata], Awaitable[None]]) -> None:
+        self._context = context
+        self._job = job
+        self._send = send
+        self._unconfirmed: list[EpochMetadata] = []
+        self._task: asyncio.Task[None] | None = None
+
+    def add(self, epoch: EpochMetadata) -> None:
+        """Queue the annotations of `epoch`, unless they are queued already."""
+        if epoch not in self._unconfirmed:
+            self._unconfirmed.append(epoch)
+        self.advance()
+
+    def advance(self) -> None:
+        """Start sending, if the coordinator serves the job."""
+        is_sending = self._task is not None and not self._task.done()
+        if self._unconfirmed and not is_sending and self._context.coordinator.health().serves(self._job):
+            self._task = self._context.tasks.start(self._send_all(), f"annotations of {self._job}")
+
+    async def _send_all(self) -> None:
+        while self._unconfirmed:
+            try:
+                await self._send(self._unconfirmed[0])
+            except Unreachable as error:
+                self._context.log.warning("coordinator_away", job=self._job, why=str(error))
+                return
+            del self._unconfirmed[0]
 
 
 class LocalJob:

@@ -3,7 +3,7 @@
 1. All ranks of an attempt arrive at the rendezvous (`leader`), which takes the job's restore lease. `baftd restore`
    uses these steps in another order (`selection.py`), and a crash flush only fences (`replica_flush`).
 2. `_choose` surveys the nodes and the durable tier, and plans the checkpoint and the source of each shard. A restart
-   does not repeat a fresh start (`launch.py`).
+   does not repeat a fresh start (`_decide_launch`).
 3. `open_epoch` fences all older attempts, before any shard is fetched.
 4. `_read_with_fallback` has each node verify or fetch its shards (`shard_loader`, `sources`). If a shard is damaged, it
    is quarantined, the restore is planned again, and the epoch may get an older parent.
@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import msgpack
@@ -33,6 +33,7 @@ from msgspec import structs
 
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.launch import LaunchRecord, find_origin, next_record
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, StoredShard
 from baftd.checkpoint.recovery.availability import RestoreRefused
 from baftd.checkpoint.recovery.distribution import (
@@ -49,7 +50,6 @@ from baftd.daemon.durable.operation import ShardOperation
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.restore_spec import RestoreSpec
 from baftd.daemon.recovery.bystanders import find_replaced
-from baftd.daemon.recovery.launch import LaunchDecision, decide_launch
 from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.recovery.preserve import find_abandoned, preserve
 from baftd.daemon.recovery.retry import RetryWindow
@@ -106,7 +106,7 @@ class Restore:
         self._context = job.context
         self._job = job
         self._spec = spec
-        self._launch = LaunchDecision()
+        self._launch = _LaunchDecision()
         self._planner = Restorer(job.context)
         self._streamed: set[int] = set()
         """The saved ranks whose shards are too large for their node's slots."""
@@ -174,7 +174,7 @@ class Restore:
             self.highest_step = max(self.highest_step, self.survey.highest_step)
             history = await self._context.coordinator.history(name)
             self._branch_step = max(self._find_branch_step(history), self.survey.last_step_of(history.epoch))
-            self._launch = decide_launch(spec, history, self.survey)
+            self._launch = _decide_launch(spec, history, self.survey)
             self._spec = replace(spec, fresh=self._launch.is_fresh)
             epoch, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt
             own = head if head is not None and head.token.incarnation == spec.attempt_id else None
@@ -594,6 +594,53 @@ class Restore:
         for result in (await gather_from_live_nodes(context, writes)).values():
             if isinstance(result, BaseException):
                 raise result
+
+
+@dataclass(frozen=True)
+class _LaunchDecision:
+    """What follows from the way in which an attempt was started."""
+
+    is_fresh: bool = False
+    record: LaunchRecord | None = None
+
+    def is_restart_from(self, checkpoint: CheckpointId | None) -> bool:
+        """Return True if only failures lie between the attempt that saved `checkpoint` and this one."""
+        return self.record is not None and checkpoint is not None and checkpoint.epoch >= self.record.edit_epoch
+
+
+def _decide_launch(spec: RestoreSpec, history: History, survey: JobSurvey) -> _LaunchDecision:
+    """Decide whether an attempt starts fresh, and what its epoch records. See `baftd.checkpoint.model.launch`.
+
+    The result is the same if an earlier try has already opened its epoch.
+    """
+    earlier = [epoch for epoch in history.epochs() if epoch.token.incarnation != spec.attempt_id]
+    recorded = next((epoch for epoch in reversed(earlier) if epoch.launch), None)
+    previous = LaunchRecord.from_text(recorded.launch) if recorded else None
+    rollback = history.rollback
+    was_rolled_back = recorded is not None and rollback is not None and rollback.epoch > recorded.token.epoch
+    origin = find_origin(spec.launches, previous, was_rolled_back=was_rolled_back)
+
+    if not spec.fresh:
+        is_fresh = False
+    elif previous is None or origin == "launch":
+        # Without its history, only the durable tier knows whether the job has made progress since this launch.
+        is_unknown = not earlier and bool(survey.durable_problems)
+        is_fresh = not (is_unknown and any(launch.may_repeat for launch in spec.launches))
+    else:
+        is_replaced = previous.fresh_stage > max(launch.stage for launch in spec.launches)  # as in a sweep
+        is_fresh = is_replaced or _has_left_nothing(previous, history, survey)
+
+    epoch = earlier[-1].token.epoch + 1 if earlier else 1
+    return _LaunchDecision(is_fresh, next_record(spec.launches, previous, origin, epoch, is_fresh=is_fresh))
+
+
+def _has_left_nothing(launch: LaunchRecord, history: History, survey: JobSurvey) -> bool:
+    """Return True if a fresh start was lost together with the job's history, before it had a durable checkpoint."""
+    head = history.head
+    if head is None or head.parent is not None or head.revision >= 0 or survey.is_partial:
+        return False
+    saved = {held.shard.checkpoint for inventory in survey.inventories for held in inventory.shards} | survey.unread
+    return all(checkpoint.epoch < launch.launch_epoch for checkpoint in saved)
 
 
 def _pack_plan(plan: RestorePlan) -> bytes:

@@ -2,6 +2,8 @@
 
 A source that fails is reported as damaged or as unavailable (`baftd.storage.base.damage`), and nothing else is
 discarded. The restore's leader then plans again without that source.
+
+A node stops its part of a restore if its transfers would exceed the leader's limit. See `slow_sources.py`.
 """
 
 from __future__ import annotations
@@ -10,9 +12,10 @@ import asyncio
 import contextlib
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeVar
 
 from baftd.checkpoint.model.dedup_groups import shards_to_load
 from baftd.checkpoint.model.history import BadSource
@@ -21,14 +24,16 @@ from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredS
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import ReceiveSlot, RefuseGrant
 from baftd.checkpoint.node.slots import DAEMON
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.checkpoint.redundancy.transfer_pace import Transfer, exceeds_limit
+from baftd.coordination.cancellation import cancel_and_wait
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.early_verification import EarlyVerifier
 from baftd.daemon.recovery.prefetch import PrefetchedShard, Prefetcher
 from baftd.daemon.recovery.sources import fetch_into, slot_capacity
 from baftd.daemon.recovery.spare import Spare
-from baftd.daemon.recovery.transfer_watch import SlowTransfers, stop_if_slow
 from baftd.daemon.replication.parity_decoder import PartUnavailable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import run_until_stopped
@@ -46,6 +51,10 @@ MAX_RECYCLED_SIZE = 1.25
 """Maximum size of another rank's slot that is reused for a shard, relative to a new slot."""
 
 _FARTHEST_FIRST: tuple[TierName, ...] = ("durable", "peer", "memory")
+
+TRANSFER_POLL_INTERVAL = 1.0
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -230,10 +239,10 @@ class ShardLoader:
             on_progress(sum(done.values()), total)
 
         try:
-            return await stop_if_slow(
+            return await _stop_if_slow(
                 self._context, self._load(job, plan, progress), plan.sources, done, transfer_limit
             )
-        except SlowTransfers as slow:
+        except _SlowTransfers as slow:
             self.prefetcher.cancel(job.name)
             return {}, slow.shards
 
@@ -397,3 +406,57 @@ class ShardLoader:
                 if isinstance(command, RefuseGrant):
                     reason = command.reason
         raise NoRoom(f"job {job.name}: no slot for the shard of rank {rank}: {reason}.")
+
+
+class _SlowTransfers(Exception):
+    """The transfers of `shards` were stopped, because they would have exceeded their limit."""
+
+    def __init__(self, shards: list[BadShard]) -> None:
+        self.shards = shards
+
+
+async def _stop_if_slow(
+    context: DaemonContext,
+    loading: Awaitable[T],
+    sources: Mapping[int, StoredShard],
+    done: Mapping[int, int],
+    limit: float,
+) -> T:
+    """Await `loading`, which updates the bytes `done` by rank. Raises `_SlowTransfers`, unless `limit` is 0."""
+    remote = {rank: held for rank, held in sources.items() if _is_in_other_memory(context, held)}
+    if not limit or not remote:
+        return await loading
+    total = sum(held.shard.image_length for held in remote.values())
+    first: tuple[float, int] | None = None
+    task = asyncio.ensure_future(loading)
+    try:
+        while not (await asyncio.wait({task}, timeout=TRANSFER_POLL_INTERVAL))[0]:
+            now, received = context.clock(), sum(done.get(rank, 0) for rank in remote)
+            # Transfers begin once their slots are allocated, and an allocation cannot be canceled.
+            if first is None or received <= first[1] or context.allocation_lock.locked():
+                first = (now, received)
+                continue
+            observed = Transfer(received - first[1], now - first[0])
+            if exceeds_limit(observed, total - received, limit):
+                remaining = (total - received) * observed.seconds / observed.nbytes
+                unfinished = [held for rank, held in remote.items() if done.get(rank, 0) < held.shard.image_length]
+                raise _SlowTransfers([_describe_slow_shard(held, remaining) for held in unfinished])
+        return task.result()
+    finally:
+        await cancel_and_wait(task)
+
+
+def _is_in_other_memory(context: DaemonContext, held: StoredShard) -> bool:
+    is_rebuilt = ParityRebuild.from_source(held.source) is not None
+    return held.source.tier != "durable" and (is_rebuilt or held.source.node != context.node)
+
+
+def _describe_slow_shard(held: StoredShard, remaining: float) -> BadShard:
+    return BadShard(
+        rank=held.shard.rank,
+        tier=held.source.tier,
+        node=held.source.node,
+        reason=f"the transfer would take another {remaining:.0f} s",
+        absent=True,
+        remaining_seconds=remaining,
+    )

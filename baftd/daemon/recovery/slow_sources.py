@@ -3,7 +3,7 @@
 The leader tells the nodes how long a transfer may still take, from the time to read the newest durable checkpoint and
 to redo the later steps. A transfer at the job's usual speed stays far below that.
 
-A node stops one that would exceed that (`transfer_watch.py`). The leader then looks for other sources of the same step,
+A node stops one that would exceed that (`shard_loader.py`). The leader then looks for other sources of the same step,
 or else for a step that is no older than that checkpoint. An older step abandons the newer one, so each node first
 proves that it can read its durable shards in time. Otherwise the slow transfer is repeated without a limit.
 """

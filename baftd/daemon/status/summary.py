@@ -22,29 +22,33 @@ from baftd.daemon.durable.shutdown import format_pending
 from baftd.daemon.job.adaptation import recorded_adaptation
 from baftd.daemon.job.liveness import RUNNING
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.planning import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.fanout import REQUEST_TIMEOUT
+from baftd.daemon.runtime.gatherer import ask_gatherer
 from baftd.daemon.runtime.node_probe import probe_nodes
 from baftd.daemon.runtime.versions import list_mismatches
+from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.status.bubbles import pacing_status
-from baftd.daemon.status.final_save import final_save_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.job_progress import summarize_job
 from baftd.daemon.status.job_summary import limit_to_surveyed
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, recoverable_state
 from baftd.daemon.status.peers import REPORT_TIMEOUT
-from baftd.daemon.status.ranks import notable_ranks, rank_progress
 from baftd.daemon.status.tracker import MAX_JOBS, RETENTION, ActivityTracker
 from baftd.inspection.account import has_moved_on
 from baftd.inspection.health import RUNNING_STATES
 from baftd.inspection.runs import with_account, with_last_commit, with_roster
+from baftd.scheduling.final_save import ASSUMED_SHARD_RATE, final_save_seconds
 from baftd.settings import SETTINGS
 from baftd.system.procfs import status_fields, status_size
 from baftd.wire.cluster_timing import round_seconds
 from baftd.wire.messages import (
     ClientStatus,
+    FinalSaveStatus,
     JobStatus,
     NodeLossStatus,
     NodeStatus,
@@ -52,8 +56,10 @@ from baftd.wire.messages import (
     StatusReply,
     StatusRequest,
 )
+from baftd.wire.messages.gathering import RanksQuery, RanksSummary
 from baftd.wire.messages.job_reports import JobProgress, JobReport
 from baftd.wire.messages.nodes.status import NodeStatusReply
+from baftd.wire.messages.operator import RankProgress
 
 __all__ = ["StatusReporter", "private_rss_bytes"]
 
@@ -158,6 +164,60 @@ def _client_statuses(job: LocalJob, lock_holders: Mapping[int, int]) -> list[Cli
     return statuses
 
 
+def _final_save_status(job: LocalJob, pacing: PacingStatus | None) -> FinalSaveStatus | None:
+    """Estimate how long the job's final save would take on this node.
+
+    Return None unless the job trains here, has a commit and has a durable tier.
+    """
+    settings, newest = job.context.settings, job.view and job.view.committed
+    trainers = [client for client in job.clients.of_job(job.name) if client.is_training]
+    slots = [job.machine.find_slot(client.rank, newest) for client in trainers] if newest else []
+    sizes = [slot.shard.image_length for slot in slots if slot is not None and slot.shard is not None]
+    if job.context.tier is None or not sizes:
+        return None
+    measured, ranks = job.durable.meter.rate, pacing.ranks if pacing else []
+    rate = min(measured or ASSUMED_SHARD_RATE * sum(sizes) / max(sizes), settings.durable_rate or inf)
+    copy_seconds = max((rank.bytes / rank.copy_rate for rank in ranks if rank.copy_rate), default=0.0)
+    seconds = final_save_seconds(
+        # The host runs ahead of a device, so the copy usually waits for a step that is already queued.
+        step_seconds=job.progress.interval_seconds(1) if any(rank.device for rank in ranks) else 0.0,
+        commit_seconds=copy_seconds + job.planner.turnaround.commit_seconds,
+        node_bytes=sum(sizes),
+        disk_rate=rate,
+    )
+    exit_wait = min(client.exit_wait for client in trainers)
+    return FinalSaveStatus(seconds, sum(sizes), rate, measured is not None, exit_wait, job.durable.meter.is_store_busy)
+
+
+async def _rank_progress(
+    context: DaemonContext, jobs: Mapping[str, LocalJob], name: str | None
+) -> list[RankProgress] | None:
+    """Return the live trainers of the job's current attempt, or None if this node does not know that attempt.
+
+    `baftd run` needs their progress on all nodes to tell a hang from a pause.
+
+    Raises:
+        Unreachable: The coordinator does not respond.
+    """
+    job = jobs.get(name or "")
+    if job is None or job.token is None:
+        return None
+    replies = await SnapshotRequester(context, jobs).collect_states(job.name, job.token)
+    return [
+        RankProgress(rank.rank, node, rank.finished_step, rank.waiting, rank.silent)
+        for node, reply in replies.items()
+        for rank in reply.ranks
+    ]
+
+
+async def _notable_ranks(context: DaemonContext, job: LocalJob | None) -> list[RankProgress] | None:
+    """Like `_rank_progress`, but return only `RanksSummary.notable`."""
+    if job is None or job.token is None:
+        return None
+    query = RanksQuery(wire_token(job.token), REQUEST_TIMEOUT)
+    return (await ask_gatherer(context, job.name, query, RanksSummary)).notable
+
+
 def _is_removed(job: LocalJob, rank: int) -> bool:
     """Return whether the job no longer expects a trainer for the slots that a rank has on this node."""
     head = job.machine.history.head
@@ -220,9 +280,9 @@ class StatusReporter:
             if record.outcome == "finished" and name not in self._jobs and message.job in (None, name)
         }
         if message.ranks and message.local and context.coordinator.is_multi_node:
-            reply.ranks = await notable_ranks(context, self._jobs.get(message.job or ""))
+            reply.ranks = await _notable_ranks(context, self._jobs.get(message.job or ""))
         elif message.ranks:
-            reply.ranks = await rank_progress(context, self._jobs, message.job)
+            reply.ranks = await _rank_progress(context, self._jobs, message.job)
         if message.look:
             reply.settings = {name: context.settings.shown(name)[:4000] for name in SETTINGS}
         return reply
@@ -443,5 +503,5 @@ class StatusReporter:
             unrepaired=sorted({name for trainer in trainers for name in trainer.unrepaired}),
             problems=[problem.message for problem in job_problems(job)],
             outcome=job.recorder.outcome or "",
-            final_save=final_save_status(job, pacing),
+            final_save=_final_save_status(job, pacing),
         )

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from baftd.daemon.http import history, timeline
-from baftd.daemon.http.cache import CachedQuery
 from baftd.daemon.http.history import OverheadHistory, OverheadSample
+from baftd.daemon.http.page import CachedQuery
 from baftd.daemon.http.redaction import Redactor, known_secrets
 from baftd.daemon.http.timeline import select_timeline
 from baftd.daemon.runtime.context import BackgroundTasks

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from baftd.cli.doctor import replication
-from baftd.daemon.replication import bulk_address
+from baftd.daemon.replication import shard_server
 from baftd.errors import Degraded, SettingsError
 from baftd.settings import load_settings
 from baftd.system.interfaces import Interface, link_speed
@@ -28,7 +28,7 @@ def interfaces(monkeypatch: pytest.MonkeyPatch) -> None:
         Interface("eth0", (ip_address("10.0.0.3"),), 1000),
         Interface("lo", (ip_address("127.0.0.1"),)),
     ]
-    for module in (bulk_address, replication):
+    for module in (shard_server, replication):
         monkeypatch.setattr(module, "list_interfaces", lambda: found)
 
 
@@ -37,7 +37,7 @@ def parse(value: str) -> str:
 
 
 def resolve(value: str) -> str:
-    return asyncio.run(bulk_address.resolve_bulk_address(parse(value), "", keys=True))
+    return asyncio.run(shard_server.resolve_bulk_address(parse(value), "", keys=True))
 
 
 @pytest.mark.parametrize(

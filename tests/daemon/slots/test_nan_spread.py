@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry, map_shard
-from baftd.daemon.slots.nan_spread import NanSpread
-from baftd.daemon.slots.nonfinite import float_regions, sample_regions, scan
+from baftd.daemon.slots.nonfinite import NanSpread, float_regions, sample_regions, scan
 from baftd.memory.slot_file import SlotFile
 
 FINITE, NAN, INF = (np.full(16, value, np.float32) for value in (1, np.nan, np.inf))

@@ -27,18 +27,19 @@ from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job.validation.overflows import OverflowMonitor
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
-from baftd.daemon.slots.nan_spread import NanSpread
 from baftd.daemon.slots.nonfinite import (
     Findings,
+    NanSpread,
     Region,
     SampleScreen,
     StreamScanner,
+    find_bad_statistics,
     float_regions,
     sample_regions,
     scan,
+    statistics_regions,
     suspect_regions,
 )
-from baftd.daemon.slots.statistics import find_bad_statistics, statistics_regions
 from baftd.errors import BaftError, Degraded
 from baftd.memory.slot_file import SlotFile
 from baftd.storage.base.interface import DurableCheckpoint, HasherFactory, plain_hasher

@@ -5,7 +5,7 @@ without a message. Only a divergence is marked in the job's history. Under a hea
 the last checkpoint that the monitor has vouched for.
 
 Memory does not outlast a node, so the node of rank 0 has the kept checkpoint written if the overflows go on, or if the
-job ends during them. See `Precautions`. Until then, the last good replicas stay (`replication.good_replicas`).
+job ends during them. See `_Precautions`. Until then, the last good replicas stay (`replication.good_replicas`).
 """
 
 from __future__ import annotations
@@ -21,13 +21,18 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.checkpoint.model.overflows import OverflowReport
 from baftd.checkpoint.model.records import Effects
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.coordination.calls import WantOlder
 from baftd.daemon.job.exact_step import request_exact_step
-from baftd.daemon.job.validation.precautions import Precautions
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError
+
+MIN_OVERFLOWS = 3
+"""Overflows in a row after which the step before them is written. A scaler with hysteresis often has two."""
+BACKOFF_SECONDS = 600.0
+"""How long a write makes the next one less likely."""
 
 
 class OverflowMonitor:
@@ -58,7 +63,7 @@ class OverflowMonitor:
         self._unproven_before_restart = 0
         self._has_lacked_memory = False
         self._marking = asyncio.Lock()
-        self._precautions = Precautions()
+        self._precautions = _Precautions()
         self._requesting = asyncio.Lock()
 
     @property
@@ -274,3 +279,36 @@ class OverflowMonitor:
         if any(mark.start == start for mark in marks):  # Another rank has already seen the recovery.
             return None
         return replace(reported, start=start, last_finite=self._newest_before(rank, start))
+
+
+class _Precautions:
+    """Decides when the step before a run of overflows is written to the durable tier, ahead of any verdict.
+
+    Replication waits until that step is durable. A verdict takes 25 overflows or more, and the loss of several nodes in
+    that time would take the job back to its last periodic write. Healthy jobs skip one or two updates now and then,
+    which costs no write. Those with longer runs pay for few of them, since every write doubles the length that the next
+    one needs, for a while.
+    """
+
+    def __init__(self) -> None:
+        self._requested_at: dict[CheckpointId, float] = {}
+        self._last_request: tuple[CheckpointId, str, int] | None = None
+
+    def is_due(self, good: CheckpointId, overflows: int, now: float) -> bool:
+        """Return True if a run of `overflows` is long enough to write `good`, the checkpoint before it."""
+        recent = [other for other, at in self._requested_at.items() if other != good and now - at < BACKOFF_SECONDS]
+        return overflows >= MIN_OVERFLOWS << len(recent)
+
+    def is_requested(self, good: CheckpointId, view: JobView) -> bool:
+        """Return True if the coordinator of `view` has got the request. A new store or attempt forgets it."""
+        return self._last_request == _request_key(good, view)
+
+    def on_requested(self, good: CheckpointId, view: JobView, now: float) -> None:
+        """Record that the coordinator of `view` has accepted the request."""
+        self._last_request = _request_key(good, view)
+        self._requested_at = {other: at for other, at in self._requested_at.items() if now - at < BACKOFF_SECONDS}
+        self._requested_at[good] = now
+
+
+def _request_key(good: CheckpointId, view: JobView) -> tuple[CheckpointId, str, int]:
+    return good, view.store, view.lineage[0].token.epoch
