@@ -8,13 +8,20 @@ arguments as well.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from pathlib import Path
 
 from baftd.errors import UsageError
-from baftd.run.rank_table import find_disagreement, read_servers
+from baftd.limits import FileLimit
+from baftd.system.deadline import call_with_deadline
+from baftd.system.input_files import read_limited
+
+_RANK_TABLE_LIMIT = FileLimit("a rank table", 64 << 20)
+_SERVER_NAME_FIELDS = ("server_id", "pod_ip", "container_ip", "host_ip")
 
 
 @dataclass(frozen=True)
@@ -149,13 +156,40 @@ def _keeps_rank_table(name: str, path: str, assignment: Assignment, report: Call
     if not assignment.attempt_id:  # a spare is preparing, and no table fits both it and the member that it replaces
         return False
     try:
-        servers = read_servers(Path(path))
+        servers = _read_servers(Path(path))
     except (OSError, ValueError) as error:
         report(f"warning: cannot check {name}={path}: {error}. Unset it if the ranks fail to connect.")
         return True
-    if problem := find_disagreement(servers, assignment.nnodes, assignment.nodes, assignment.hosts):
+    if problem := _find_disagreement(servers, assignment.nnodes, assignment.nodes, assignment.hosts):
         report(f"this attempt runs without {name}={path}, because {problem}.")
     return not problem
+
+
+def _read_servers(path: Path) -> list[set[str]]:
+    """Return the addresses and names of each server, in the order of their ranks. Raises `OSError` or `ValueError`."""
+    try:
+        servers = json.loads(call_with_deadline(path, lambda: read_limited(path, _RANK_TABLE_LIMIT)))["server_list"]
+        servers = sorted(servers, key=lambda server: min(int(device["rank_id"]) for device in server["device"]))
+    except (KeyError, TypeError, OverflowError, RecursionError) as error:
+        raise ValueError("it has no server_list with a rank_id for each device") from error
+    if not servers:
+        raise ValueError("its server_list is empty")
+    return [{str(server[name]) for name in _SERVER_NAME_FIELDS if server.get(name)} for server in servers]
+
+
+def _find_disagreement(servers: Sequence[set[str]], nnodes: int, nodes: Sequence[str], hosts: Sequence[str]) -> str:
+    """Return how an Ascend rank table contradicts the members' names and addresses, or "".
+
+    MindSpore and torch_npu would prefer the table to the assigned node ranks. The answer is the same on every node.
+    """
+    if len(servers) != nnodes:
+        return f"its number of servers is {len(servers)}, not {nnodes}"
+    if set().union(*servers).isdisjoint([*nodes, *hosts]):  # it uses another network, so its order is unknown
+        return ""
+    for rank, (server, node, host) in enumerate(zip_longest(servers, nodes, hosts)):
+        if server.isdisjoint((node, host)):
+            return f"it does not have {node} at node rank {rank}"
+    return ""
 
 
 def is_launcher(command: Sequence[str]) -> bool:

@@ -8,15 +8,21 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+from baftd.bootstrap import _baftd_hooks as hooks
 from baftd.errors import UsageError
 from baftd.memory.reclaim import RUN_DIRECTORY_PREFIX
 from baftd.settings import Settings
+from baftd.supervision.model.incident import Refusal
 from baftd.system.deadline import call_with_deadline, probe_write
 
-__all__ = ["PrivateDirectory"]
+__all__ = ["PrivateDirectory", "read_refusal"]
 
 TIMEOUT = 3.0
 """Seconds after which a location that does not respond is skipped."""
+
+REFUSAL_TIMEOUT = 1.0
+"""Seconds for which a hung file system may delay the diagnosis."""
+MAX_REFUSAL_LENGTH = 1500
 
 
 class PrivateDirectory:
@@ -59,6 +65,29 @@ class PrivateDirectory:
             except OSError as error:
                 errors.append(str(error))
         raise UsageError(f"cannot create a directory: {'; '.join(errors)}.", hint="Set TMPDIR to a writable directory.")
+
+
+def read_refusal(directory: Path) -> Refusal | None:
+    """Return the most definite refusal in an attempt's directory, if it has one and can be read.
+
+    Its processes leave them there with `_baftd_hooks.record_refusal`.
+    """
+    try:
+        return call_with_deadline(directory, lambda: _read_refusal(directory), REFUSAL_TIMEOUT)
+    except OSError:  # the daemon reports a broken directory, and the crash loop's limit still applies
+        return None
+
+
+def _read_refusal(directory: Path) -> Refusal | None:
+    for kind in (hooks.JOB_OBSTACLE, hooks.NODE_OBSTACLE, hooks.SET_UP_ERROR, hooks.USAGE_ERROR):
+        if (path := directory / kind).exists():
+            return Refusal(
+                reason=path.read_text("utf-8", "replace")[:MAX_REFUSAL_LENGTH].rstrip(".")
+                or "baftd has stopped the job",
+                is_local=kind in (hooks.NODE_OBSTACLE, hooks.SET_UP_ERROR),
+                is_of_new_job=kind in (hooks.JOB_OBSTACLE, hooks.NODE_OBSTACLE),
+            )
+    return None
 
 
 def _remove(path: Path) -> None:

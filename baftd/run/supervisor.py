@@ -40,8 +40,7 @@ from baftd.run.limits import Limits
 from baftd.run.member import Member
 from baftd.run.membership import CANCELED, Membership, Notify, Start
 from baftd.run.monitor import AttemptMonitor, Outcome
-from baftd.run.private_directory import PrivateDirectory
-from baftd.run.refusals import read_refusal
+from baftd.run.private_directory import PrivateDirectory, read_refusal
 from baftd.run.relay import OutputRelay
 from baftd.run.restart_costs import RestartCostReporter
 from baftd.run.restart_policy import AttemptResult, Restart, RestartPolicy, Stop

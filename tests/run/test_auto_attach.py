@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from baftd.run.auto_attach import AutoAttach
-from baftd.run.refusals import read_refusal
+from baftd.run.private_directory import read_refusal
 
 TRAIN = "from transformers.trainer import Trainer; print(Trainer().train(3))"
 ACCEPTED = {"BAFTD_ACCEPT": "not_attached"}

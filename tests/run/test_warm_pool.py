@@ -19,7 +19,7 @@ from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.reclaim import reclaim
 from baftd.run.auto_attach import with_bootstrap
-from baftd.run.warm import memory
+from baftd.run.warm import pool
 from baftd.run.warm.profile import Profile
 from baftd.system.processes import find_process
 from scripts.harness.daemon import wait_until
@@ -165,7 +165,7 @@ def test_templates_give_way_when_the_host_is_short_of_memory(job, monkeypatch):
     job.start()
     template = the_template()
     readings = preflight.read("/")
-    assert not memory.is_short(memory.size_of([template]))
+    assert not pool._is_memory_short(pool._memory_of([template]))
     monkeypatch.setattr(preflight, "read", lambda _: replace(readings, memory_available=readings.memory_total // 25))
     job.wait_for("will start cold, because memory has been short")
     assert find_process(template) is None
@@ -179,7 +179,7 @@ def test_templates_give_way_to_an_allocation_that_they_keep_from_fitting(job, mo
     def read(_):
         return replace(readings, memory_available=free if find_process(template) else 3 * free)
 
-    monkeypatch.setattr(memory, "is_short", lambda _: False)
+    monkeypatch.setattr(pool, "_is_memory_short", lambda _: False)
     monkeypatch.setattr(preflight, "read", read)
     root = ArenaRoot(job.root)
     for limit, nbytes in [(free, 2 * free), (0, 1 << 30)]:  # neither would fit without the template

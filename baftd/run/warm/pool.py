@@ -18,11 +18,12 @@ from pathlib import Path
 
 from baftd.bootstrap._baftd_warm import MAX_DESCRIPTORS, REHEARSAL_VARIABLE, SOCKET_VARIABLE, peer, receive, send
 from baftd.errors import BaftError
+from baftd.memory import preflight
 from baftd.memory.reclaim import ReclaimListener
 from baftd.run.attempt import Attempt, CannotExecute, Shims
 from baftd.run.auto_attach import with_bootstrap
 from baftd.run.launchers import with_log_directory
-from baftd.run.warm import memory, rehearsal
+from baftd.run.warm import rehearsal
 from baftd.run.warm.handover import Handover
 from baftd.run.warm.messages import Reporter, Saving
 from baftd.run.warm.profile import Profile
@@ -37,7 +38,7 @@ from baftd.run.warm.roles import (
 )
 from baftd.run.warm.worker import Hosts, WarmAttempt, Worker
 from baftd.system.processes import Process, find_process
-from baftd.system.procfs import stat_fields
+from baftd.system.procfs import stat_fields, status_fields, status_size
 
 __all__ = ["WarmPool"]
 
@@ -50,6 +51,9 @@ EXIT_TIMEOUT = 5.0
 """Seconds to wait for processes that were sent SIGKILL."""
 TICK, MEMORY_INTERVAL = 0.1, 1.0
 _NO_MEMORY = "memory has been short"
+
+HEADROOM_FACTOR, HEADROOM_SHARE = 2, 0.05
+"""Templates stay while the free memory is so many times their size, and this share of the tightest limit."""
 
 
 class WarmPool:
@@ -286,7 +290,7 @@ class WarmPool:
             self._report_readiness()
         if now >= self._check_memory_at and (pids := self._template_pids()):
             self._check_memory_at = now + MEMORY_INTERVAL
-            if memory.is_short(memory.size_of(pids)):
+            if _is_memory_short(_memory_of(pids)):
                 self._give_way(0)
         if (self._trainers or now >= self._greeted_at + START_SPREAD) and not (self._handovers or self._is_spare):
             self._reporter.report_starts()
@@ -408,7 +412,7 @@ class WarmPool:
     def _give_way(self, missing: int) -> bool:
         """End all templates if that can free `missing` bytes, and return whether it has. A cold rank delays all."""
         processes = [role.template.process for role in self._roles if role.template is not None]
-        if not processes or memory.size_of(self._template_pids()) < missing:
+        if not processes or _memory_of(self._template_pids()) < missing:
             return False
         for role in self._roles:
             role.drop_template(_NO_MEMORY)
@@ -468,6 +472,25 @@ class WarmPool:
 
     def _has_own_rank(self, role: Role) -> bool:
         return role.profile.rank != self._base_rank and not role.profile.is_launcher
+
+
+def _memory_of(pids: Iterable[int]) -> int:
+    """Return the most memory that ending these processes would free. They still share a part with the trainers."""
+    size = 0
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has exited
+            size += status_size(status_fields(pid), "RssAnon")
+    return size
+
+
+def _is_memory_short(size: int) -> bool:
+    """Return whether templates of this size could be what makes a trainer run out of memory."""
+    readings = preflight.read(Path("/"))
+    limits = [(readings.memory_available, readings.memory_total)]
+    limits += [(group.available, group.limit) for group in readings.cgroups]
+    if readings.numa is not None:
+        limits.append((readings.numa.available, readings.numa.total))
+    return any(available < max(HEADROOM_FACTOR * size, HEADROOM_SHARE * total) for available, total in limits)
 
 
 def _stack_address(pid: int) -> bytes | None:

@@ -24,10 +24,8 @@ from baftd.supervision.diagnosis import diagnose, diagnose_ongoing
 from baftd.supervision.failures import failures_in_order
 from baftd.supervision.model.account import END, Exit
 from baftd.supervision.model.incident import CANCELED_STATUS, STALLING, Action, Evidence, Incident, Request
-from baftd.supervision.model.roster import SAVING, Eviction, Roster, RunReport
+from baftd.supervision.model.roster import SAVING, CachePlan, Eviction, Roster, RunReport
 from baftd.supervision.node_names import name_nodes
-from baftd.supervision.roster.compile_cache import identify_launch, plan_cache
-from baftd.supervision.roster.notifiers import name_notifiers
 from baftd.supervision.roster.size import growth, observe_size, reconsider_size, undo_resize
 from baftd.supervision.roster.spares import by_preference, find_reserves, update_availability
 from baftd.text.display import join_limited, pluralize
@@ -172,7 +170,7 @@ class _Turn:
         self._name_successors()
         known = self._earlier | reports
         able = {node: one for node, one in known.items() if self._seen.silent[node] < UNRESPONSIVE}
-        name_notifiers(roster, self._seen.reports.values(), able, after=self._last_entry)
+        _name_notifiers(roster, self._seen.reports.values(), able, after=self._last_entry)
 
     def _reports(self) -> dict[str, RunReport]:
         """Return the reports of the roster's nodes."""
@@ -574,8 +572,8 @@ class _Turn:
         roster.port = reports[roster.members[0]].port
         roster.attempt_id = hashlib.sha256(f"{roster.tag}{self._seen.now}{roster.nodes}".encode()).hexdigest()[:32]
         members = {node: reports[node] for node in roster.members}
-        roster.cache = plan_cache(roster, members)
-        roster.launch_id, roster.revision_id = identify_launch(roster, members)
+        roster.cache = _plan_cache(roster, members)
+        roster.launch_id, roster.revision_id = _identify_launch(roster, members)
         roster.request = None
         self._members = set(ranks)
         size = pluralize(len(ranks), "node")
@@ -666,3 +664,65 @@ class _Turn:
             self._close_costs(has_vanished=end is VANISHED)
             accounting.add_end(self._roster.account, self._seen.now, self._roster.attempts, end)
             self._roster.has_end_entry = True
+
+
+def _name_notifiers(
+    roster: Roster, reports: Iterable[RunReport], responsive: Mapping[str, RunReport], *, after: int
+) -> None:
+    """Choose the node that runs `--on-incident` for each entry of the account `after` that number.
+
+    Choose another if that one falls silent before it has begun.
+    """
+    able = {node: one for node, one in responsive.items() if one.notified is not None and one.state != "left"}
+    begun = {one.instance: one.notified or () for one in reports}
+    assigned, roster.notifiers = roster.notifiers, {}
+    for entry in roster.account.entries:
+        instance = assigned.get(entry.number, "")
+        if entry.number in begun.get(instance, ()) or not (instance or entry.number > after):
+            continue
+        # After the end of a run, silence does not mean that the command has not run.
+        if instance and (entry.kind == END or not able or any(one.instance == instance for one in able.values())):
+            roster.notifiers[entry.number] = instance
+        elif able:
+            _, _, node = min((one.is_leaving, node in entry.suspects, node) for node, one in able.items())
+            roster.notifiers[entry.number] = able[node].instance
+
+
+def _plan_cache(roster: Roster, members: Mapping[str, RunReport]) -> CachePlan:
+    """Decide for all members how the starting attempt uses the compile cache.
+
+    If only some nodes compile, the others wait for them in a collective, and XLA's autotuner waits for the others.
+    Call this before the roster's `request` is cleared.
+    """
+    run_id = roster.cache.run_id
+    if not run_id or _is_new_launch(roster, members) or _has_operator_acted(roster, members):
+        run_id = roster.attempt_id
+    for node, report in members.items():
+        if report.cache_problem:
+            return CachePlan(run_id=run_id, problem=f"on node {node}, {report.cache_problem}")
+    return CachePlan(run_id=run_id, problem="")
+
+
+def _identify_launch(roster: Roster, members: Mapping[str, RunReport]) -> tuple[str, str]:
+    """Return `launch_id` and `revision_id` for the attempt that is starting. Call this together with `_plan_cache`.
+
+    A node that replaces a preempted one gets a new cache, but continues the launch.
+    """
+    has_survivor = any(report.instance in roster.launch.members for report in members.values())
+    if not has_survivor and _is_new_launch(roster, members):
+        return roster.attempt_id, roster.attempt_id
+    return roster.launch_id, roster.attempt_id if _has_operator_acted(roster, members) else roster.revision_id
+
+
+def _is_new_launch(roster: Roster, members: Mapping[str, RunReport]) -> bool:
+    """Return whether the job was launched again. A spare that is left over keeps the roster's run alive meanwhile."""
+    instances = {report.instance for report in members.values()}
+    has_newcomer = not instances.issubset(roster.launch.commands)
+    has_survivor = not instances.isdisjoint(roster.launch.members)
+    replaces_failed_node = has_survivor and not roster.is_planned
+    return has_newcomer and not replaces_failed_node
+
+
+def _has_operator_acted(roster: Roster, members: Mapping[str, RunReport]) -> bool:
+    is_rolled_back = roster.plan == "rollback" or any(report.is_restored for report in members.values())
+    return is_rolled_back or roster.request is not None
