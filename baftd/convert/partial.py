@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -15,14 +15,21 @@ from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.salvage import tensor_digests
 from baftd.checkpoint.serialization.header import ShardHeader
 from baftd.checkpoint.serialization.shard import TensorEntry, TensorPlacement
-from baftd.checkpoint.serialization.state_tree import encode
-from baftd.convert.partial_state import AdvancedState
+from baftd.checkpoint.serialization.state_tree import TreeTensor, encode
 from baftd.convert.tables import FUSED_PREFIX, fused_tables
 from baftd.errors import NothingRestorable, UsageError
 from baftd.text.display import join_limited
 
 _RESUME_HINT = "Start the job as usual: it resumes exactly from step {}."
 _NEAREST_FIRST = ("memory", "peer", "durable")
+
+_Changes = Sequence[tuple[Any, Any]]
+"""The survivors' counterparts of a value, each at the older and at the newer step."""
+
+_UNKNOWN = object()
+_INDIVISIBLE = ("rng", "loader", "loader_workers", "other_loaders")
+_POSITION_ONLY = ("batch_probes", "batch_seek", "entered_epoch", "read_ahead_rng")
+"""Keys that are valid only at the saved data position."""
 
 
 def select_steps(
@@ -106,7 +113,7 @@ class PartialPlan:
         self.notes = self._describe_state(old[0].aux_state)
 
     def _rebuild(self, own: SavedRank) -> RebuiltRank:
-        advanced = AdvancedState(own.aux_state, [(old.aux_state, new.aux_state) for old, new in self._survivors])
+        advanced = _AdvancedState(own.aux_state, [(old.aux_state, new.aux_state) for old, new in self._survivors])
         sources, stale = {}, set(advanced.unusable)
         for entry in own.header.registered:
             is_table = entry.name in self._tables or entry.name.startswith(FUSED_PREFIX)
@@ -153,3 +160,64 @@ class PartialPlan:
         if others := sorted(stale - {"rng", "batches", "loader"}):
             notes.append(f"These values of theirs are also from step {self._step}: {join_limited(others)}."[:4000])
         return notes
+
+
+class _AdvancedState:
+    """A lost rank's auxiliary state, advanced to the survivors' step, and the paths of its stale values.
+
+    A value follows the survivors that had the same value at the older step, as a learning rate does. Any other value
+    stays as it was, and is stale if the survivors' counterparts have changed.
+    """
+
+    def __init__(self, own: dict[str, Any], changes: _Changes) -> None:
+        self.stale: list[str] = []
+        self.unusable: list[str] = []
+        """Stale tensors, and stale optimizer options, with which the ranks' dense weights would drift apart."""
+        self.state = {
+            key: self._advance(value, _children(changes, key), key)
+            for key, value in own.items()
+            if key not in _POSITION_ONLY or _follow(value, _children(changes, key)) is not _UNKNOWN
+        }
+
+    def _advance(self, own: Any, changes: _Changes, path: str) -> Any:
+        if (followed := _follow(own, changes)) is not _UNKNOWN:
+            return followed
+        if path == "batches":
+            return self._advance_position(own, changes)
+        if isinstance(own, dict) and path not in _INDIVISIBLE:
+            return {key: self._advance(value, _children(changes, key), f"{path}.{key}") for key, value in own.items()}
+        if type(own) in (list, tuple) and path not in _INDIVISIBLE:
+            # Ranks have one parameter group for each of their kernels, so positions do not correspond.
+            alike = [(old, new) for old, new in changes if type(old) is type(new) is type(own) and len(old) == len(new)]
+            items = [pair for old, new in alike for pair in zip(old, new, strict=True)]
+            return type(own)(self._advance(item, items, path) for item in own)
+        is_unusable = isinstance(own, TreeTensor) or path.startswith("optimizers")
+        (self.unusable if is_unusable else self.stale).append(path)
+        return own
+
+    def _advance_position(self, own: dict[str, Any], changes: _Changes) -> dict[str, Any]:
+        """Move `ckpt.batches()` to the survivors' batch, so that all ranks reach the end of the data together."""
+        moved = {key: _follow(value, _children(changes, key)) for key, value in own.items()}
+        if moved["epoch"] is _UNKNOWN or moved["index"] is _UNKNOWN:
+            self.stale.append("batches")
+            return own
+        # A resume finds the batch by its number. The RNG state from the epoch's start gives it the same order.
+        return {key: value for key, value in moved.items() if value is not _UNKNOWN}
+
+
+def _follow(own: Any, changes: _Changes) -> Any:
+    """Return what the survivors show that `own` has become, or `_UNKNOWN`."""
+    before = encode(own)
+    successors = {encode(new): new for old, new in changes if encode(old) == before}
+    if len(successors) == 1:
+        return successors.popitem()[1]
+    return own if changes and all(encode(old) == encode(new) for old, new in changes) else _UNKNOWN
+
+
+def _children(changes: _Changes, key: Any) -> _Changes:
+    """Return the changes under `key`. A table that no survivor has is compared with their other tables."""
+    dicts = [(old, new) for old, new in changes if isinstance(old, dict) and isinstance(new, dict)]
+    found = [(old[key], new[key]) for old, new in dicts if key in old and key in new]
+    if found or not str(key).startswith(FUSED_PREFIX):
+        return found
+    return [(old[name], new[name]) for old, new in dicts for name in old.keys() & new if name.startswith(FUSED_PREFIX)]

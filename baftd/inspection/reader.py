@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from msgspec import structs
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.recovery.planner import RestorePlan, format_ranks
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.recovery.availability import RestoreRefused, find_unavailable_step
+from baftd.checkpoint.recovery.planner import RestorePlan, format_ranks, plan_restore
 from baftd.errors import Degraded, NothingRestorable, TryAgain, UsageError
-from baftd.inspection.history import plan_from_tier, reconstruct_history
 from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.rows import checkpoint_row, inexact_reason, matches, pin_names
 from baftd.inspection.verify_report import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
+from baftd.memory.journal import read_journal
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
-from baftd.storage.base.interface import DurableCheckpoint, Tier
+from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, Tier
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import CHECKPOINT_MANIFEST, checkpoint_of
-from baftd.storage.base.recovery import StoredJob
+from baftd.storage.base.recovery import NO_INSTANCE_ID, StoredJob, assume_epoch
 from baftd.storage.factory import open_tier
 from baftd.storage.io.file_ops import FileOps, OsFiles, ReadOnlyFiles, intercept
 from baftd.system.deadline import call_with_deadline, check_responsive
@@ -136,7 +139,7 @@ class DurableReader:
         found = [one.checkpoint for one in stored.checkpoints]
         if any(matches(one, step, epoch, at_most) for one in found):
             try:
-                plan = plan_from_tier(stored, self._history(job, stored), step=step, at_most=at_most, epoch=epoch)
+                plan = _plan_from_tier(stored, self._history(job, stored), step=step, at_most=at_most, epoch=epoch)
             except NothingRestorable as error:
                 hint = f"`baftd list --job {job}` shows the steps; --step also selects abandoned or diverged ones."
                 raise NothingRestorable(f"{self.location}: {error.message}", hint=hint) from error
@@ -191,7 +194,7 @@ class DurableReader:
     def _history(self, job: str, stored: StoredJob) -> History:
         journal = node_state_dir(self._settings) / job / "history"
         with translating_os_errors(f"reading the history of job {job}", str(journal)):
-            history = reconstruct_history(stored, journal)
+            history = _reconstruct_history(stored, journal)
         is_relocated = any(one.saved_as for one in stored.checkpoints)  # its rows explain the foreign fence
         for record, problem in stored.damage.items():
             if (job, record) not in self._warned and not is_relocated:
@@ -240,3 +243,60 @@ class DurableReader:
             elsewhere=sorted({f"the durable directory of {node}" for one in chosen for _, node in one.elsewhere}),
             none_whole=not any(one.state in ("complete", "unavailable") for one in chosen),
         )
+
+
+def _reconstruct_history(stored: StoredJob, journal: Path) -> History:
+    """Return the history that the durable tier implies.
+
+    Args:
+        journal: The job's history in this node's state directory. Its epochs are used if it knows the attempt that
+            last wrote to the tier, because 0.1.0 recorded a pending rollback nowhere else.
+    """
+    history = History()
+    local = _read_local_history(journal)
+    if stored.fence is not None and any(epoch.token == stored.fence for epoch in local.epochs()):
+        history.merge(local.epochs())
+    history.merge(stored.inventory(history, "").epochs)
+    # An ancestor epoch has no manifest if it saved only to memory, or if retention has deleted its checkpoints.
+    while history.lineage and (parent := history.lineage[-1].parent) and history.find(parent.epoch) is None:
+        earlier = [one for one in stored.checkpoints if one.checkpoint.step <= parent.step]
+        token = FencingToken(parent.epoch, NO_INSTANCE_ID)
+        history.merge([assume_epoch(token, earlier, stored.ancestor_filter(history.epoch))])
+    return history
+
+
+def _read_local_history(journal: Path) -> History:
+    try:
+        return History.replay(read_journal(journal).all_records)
+    except (PermissionError, NotADirectoryError):  # the state directory is not this user's
+        return History()
+
+
+def _plan_from_tier(
+    stored: StoredJob, history: History, *, step: int | None, at_most: int | None, epoch: int | None
+) -> RestorePlan:
+    """Select a checkpoint as `plan_restore` does. With `epoch`, select among its checkpoints, even abandoned ones."""
+    checkpoints = [_with_remote_shards(one) for one in stored.checkpoints if epoch in (None, one.checkpoint.epoch)]
+    if epoch is not None:
+        known, history = history.find(epoch), History()
+        history.merge([known] if known is not None else [])
+    inventory = replace(stored, checkpoints=checkpoints, fence=None).inventory(history, "")
+    plan = plan_restore(history, [inventory], step=step, at_most=at_most)
+    skipped = find_unavailable_step(history, None, [inventory], plan.checkpoint, at_most=at_most)
+    if step is None and skipped is not None:
+        raise RestoreRefused(
+            f"step {skipped[0].step} is unavailable and may be intact, so it is not skipped: {skipped[1]}",
+            hint=f"Fix the cause and try again, or select step {plan.step} with --step.",
+        )
+    return plan
+
+
+def _with_remote_shards(found: DurableCheckpoint) -> DurableCheckpoint:
+    """Add placeholders for the shards on other nodes' disks, so that the selection is the same on every node.
+
+    The deduplication plans are dropped: they were compared when the checkpoint was committed.
+    """
+    if not found.elsewhere:
+        return found
+    remote = [ShardRecord(rank, node, "", 0, b"", b"", b"") for rank, node in found.elsewhere]
+    return replace(found, parts=(*(replace(part, plan=b"") for part in found.parts), *remote))

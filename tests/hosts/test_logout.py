@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.doctor.host import check_login
-from baftd.cli.doctor.logind import LogoutPolicy
+from baftd.cli.doctor.host import LogoutPolicy, check_login
 
 UID = 4_000_000
 MAIN = "etc/systemd/logind.conf"

@@ -175,8 +175,8 @@ def _fault_findings(status: StatusReply) -> list[Finding]:
 
 def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
     """Check that the running daemon has the same version and settings as this command, and reports no problems."""
-    from baftd.cli.doctor.containers import check_shared_memory
     from baftd.cli.doctor.file_systems import start_check
+    from baftd.cli.doctor.host import check_shared_memory
     from baftd.cli.doctor.replication import check_network, check_replication
 
     findings = [Finding("daemon", "ok", f"running on {status.node}, pid {status.pid}, up {format_age(status.uptime)}")]

@@ -136,8 +136,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _plan(arguments: argparse.Namespace) -> int:
-    from baftd.cli.plan.report import plan_document, print_plan
-    from baftd.cli.plan.reshard import print_restore, restore_document
+    from baftd.cli.plan.report import plan_document, print_plan, print_restore, restore_document
 
     source = read_source(arguments)
     layout = source.layout

@@ -2,33 +2,46 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
+import pwd
+import re
 import resource
 import stat
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from baftd.cli.doctor.file_systems import check_writable, nearest_existing, start_check
 from baftd.cli.doctor.finding import Finding
-from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.cli.doctor.secrets import check_secrets
 from baftd.errors import UsageError
 from baftd.memory import preflight
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
 from baftd.system import acl
-from baftd.system.procfs import start_time
+from baftd.system.procfs import file_id, start_time
 from baftd.system.syscalls import pidfd_open
 from baftd.text.display import format_bytes
+from baftd.text.parsing import decode_lossy
 from baftd.tools.selftest.decision import MIN_CORES_FOR_CALLBACKS, decide
 
-__all__ = ["check_settings", "start_machine_checks"]
+if TYPE_CHECKING:
+    from baftd.wire.messages import StatusReply
+
+__all__ = ["LogoutPolicy", "check_settings", "check_shared_memory", "start_machine_checks"]
 
 _RUN_DIR_ADVICE = "Set run_dir to a directory that you own."
+
+_LOGIND_CONFIG_DIRS = ("usr/lib/systemd", "usr/local/lib/systemd", "run/systemd", "etc/systemd")
+"""Lowest precedence first."""
+_MAX_SYSTEM_UID = 999
+"""RemoveIPC does not apply to root and other system users."""
 
 
 def start_machine_checks(settings: Settings) -> Callable[[], list[Finding]]:
@@ -172,6 +185,22 @@ def check_shm(readings: preflight.MemoryLimits) -> Finding:
     return Finding(name, "ok", text)
 
 
+def check_shared_memory(shm_dir: Path, status: StatusReply) -> list[Finding]:
+    """Return a failure if the daemon's `shm_dir` is neither at its own path nor at this process's `shm_dir`.
+
+    This process may be in another container than the daemon.
+    """
+    if not status.shm_dir_id:  # The daemon has not measured its memory yet.
+        return []
+    for path in (status.shm_dir, shm_dir):
+        with contextlib.suppress(PermissionError):
+            if file_id(path) == status.shm_dir_id:
+                return []
+    text = f"the daemon's shm_dir, {status.shm_dir}, is not mounted here, so trainers cannot run in this container"
+    advice = "Mount it into this container. If it is mounted at another path, set BAFTD_SHM_DIR to that path."
+    return [Finding("daemon's memory", "fail", text, advice)]
+
+
 def check_available(readings: preflight.MemoryLimits, reserve: int = 0) -> Finding:
     """Check the memory that a daemon would have for slots if this shell started it."""
     limit = preflight.tightest(readings, reserve)
@@ -240,6 +269,55 @@ def check_run_dir(directory: Path) -> Finding:
     if not acl.is_private(directory, found.st_mode):
         return Finding(name, "fail", f"mode {stat.S_IMODE(found.st_mode):04o}", f"Run `chmod 700 {directory}`.")
     return check_writable(name, directory, _RUN_DIR_ADVICE) or Finding(name, "ok", "owned by you, mode 0700")
+
+
+@dataclass(frozen=True)
+class LogoutPolicy:
+    """The directories that systemd-logind clears when the last session of user `uid` ends.
+
+    `root` is the file system root from which its state is read.
+    """
+
+    uid: int
+    root: Path = Path("/")
+
+    @property
+    def user(self) -> str:
+        """Return the login name, or the uid if it has none."""
+        try:
+            return pwd.getpwuid(self.uid).pw_name
+        except KeyError:
+            return str(self.uid)
+
+    @property
+    def lingers(self) -> bool:
+        """Return whether lingering is enabled, which turns off both kinds of cleanup."""
+        return (self.root / "var/lib/systemd/linger" / self.user).exists()
+
+    def removes_runtime_dir(self, path: Path) -> bool:
+        """Return whether `path` is in the user's runtime directory."""
+        return path.resolve().is_relative_to(f"/run/user/{self.uid}")
+
+    def removes_ipc(self, path: Path) -> bool:
+        """Return whether RemoveIPC applies to the user's files in `path`."""
+        return (
+            self.uid > _MAX_SYSTEM_UID
+            and path.resolve().is_relative_to(Path("/dev/shm").resolve())
+            and (self.root / "run/systemd/seats").is_dir()  # created by logind
+            and self._remove_ipc_enabled()
+        )
+
+    def _remove_ipc_enabled(self) -> bool:
+        directories = [self.root / name for name in _LOGIND_CONFIG_DIRS]
+        try:
+            main = [path for directory in directories for path in directory.glob("logind.conf")][-1:]
+            drop_ins = {path.name: path for directory in directories for path in directory.glob("logind.conf.d/*.conf")}
+            files = [*main, *(drop_ins[name] for name in sorted(drop_ins))]
+            text = "\n".join(decode_lossy(path.read_bytes()) for path in files)
+        except OSError:
+            return True  # unknown, so assume systemd's default and warn
+        values = re.findall(r"^[ \t]*RemoveIPC[ \t]*=[ \t]*(\w+)", text, re.MULTILINE)
+        return not values or values[-1].lower() not in ("no", "n", "false", "f", "off", "0")
 
 
 def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy | None = None) -> Finding | None:

@@ -18,16 +18,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from redis.exceptions import OutOfMemoryError, ReadOnlyError
+from redis.exceptions import OutOfMemoryError, ReadOnlyError, RedisError
 
 from baftd.cli.doctor.cluster_limits import check_node_limits, check_redis_limits, read_node_limits
 from baftd.cli.doctor.finding import Finding
-from baftd.cli.doctor.redis_sentinel import check_sentinels
-from baftd.coordination.redis_errors import ServerUnusable
+from baftd.coordination.redis_errors import ServerUnusable, describe_error
 from baftd.coordination.redis_link import Address, RedisLink, info_fields
+from baftd.coordination.redis_sentinel import SentinelClient, SentinelReply
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.settings import Settings
-from baftd.settings.addresses import is_loopback
+from baftd.settings.addresses import is_loopback, join_address
 from baftd.settings.redis_url import parse_sentinel_url, redis_endpoints
 from baftd.text.display import format_bytes
 
@@ -80,6 +80,9 @@ COMMANDS: Sequence[tuple[str, ...]] = (
 )
 """Every command that the daemons or their scripts use, in test order. KEY stands for the temporary key."""
 
+_MIN_SENTINELS = 3
+"""The fewest Sentinels that keep a majority when one fails."""
+
 
 @dataclass(frozen=True)
 class Readings:
@@ -121,7 +124,7 @@ async def _check(address: Address, durable_dir: Path | None) -> list[Finding]:
             findings += check_node_limits(readings.nodes, read_node_limits())
         except BaftError as error:
             findings = [Finding("redis", "fail", error.message, _connection_advice(link, error))]
-        return findings + (await check_sentinels(sentinel) if sentinel is not None else [])
+        return findings + (await _check_sentinels(sentinel) if sentinel is not None else [])
     finally:
         await link.close()
         if sentinel is not None:
@@ -314,3 +317,56 @@ def _check_replicas(info: Mapping[str, str]) -> Finding:
     if replicas:
         return Finding(name, "ok", f"{len(replicas)} online")
     return Finding(name, "ok", "none: while Redis is down, training continues but no job can start or restore")
+
+
+async def _check_sentinels(client: SentinelClient) -> list[Finding]:
+    """Check the Sentinels, their quorum and their replicas. Return nothing if no Sentinel names a primary."""
+    replies = await client.query()
+    newest = max(replies, key=lambda reply: reply.config_epoch)
+    if newest.primary is None:  # the `redis` finding has the reasons
+        return []
+    return [
+        _check_agreement(list(replies), newest.primary),
+        await _check_quorum(client, newest.sentinel),
+        await _check_failover(client, newest.sentinel),
+    ]
+
+
+def _check_agreement(replies: list[SentinelReply], primary: tuple[str, int]) -> Finding:
+    name = "redis sentinels"
+    others = [reply for reply in replies if reply.primary != primary]
+    text = f"{len(replies) - len(others)} of {len(replies)} name the primary {join_address(*primary)}"
+    if others:
+        details = "; ".join(
+            f"{reply.sentinel}: {f'it names {join_address(*reply.primary)}' if reply.primary else reply.error}"
+            for reply in others
+        )
+        advice = next((reply.hint for reply in others if reply.hint), "Check those Sentinels and their logs.")
+        return Finding(name, "warn", f"{text} ({details})", advice)
+    if len(replies) < _MIN_SENTINELS:
+        return Finding(name, "warn", text, f"Run at least {_MIN_SENTINELS} Sentinels, and list them all in `redis`.")
+    return Finding(name, "ok", text)
+
+
+async def _check_quorum(client: SentinelClient, sentinel: str) -> Finding:
+    name = "redis quorum"
+    problem = await client.check_quorum(sentinel)
+    if not problem:
+        return Finding(name, "ok", "enough Sentinels are up to authorize a failover")
+    if problem.startswith("NOQUORUM"):
+        advice = "Start the missing Sentinels. After removing one for good, run `SENTINEL RESET` on the others."
+        return Finding(name, "fail", f"no failover is possible: {problem}", advice)
+    return Finding(name, "warn", f"unknown: {sentinel}: {problem}", "Allow this user `+sentinel|ckquorum`.")
+
+
+async def _check_failover(client: SentinelClient, sentinel: str) -> Finding:
+    name = "redis failover"
+    try:
+        replicas = await client.promotable_replicas(sentinel)
+    except (RedisError, OSError, asyncio.TimeoutError) as error:
+        text = f"unknown: {sentinel}: {describe_error(error)}"
+        return Finding(name, "warn", text, "Allow this user `+sentinel|slaves`.")
+    if not replicas:
+        advice = "Start a replica of the primary, with a `replica-priority` other than 0."
+        return Finding(name, "fail", "the Sentinels have no replica to promote", advice)
+    return Finding(name, "ok", f"the Sentinels can promote {', '.join(replicas)}")

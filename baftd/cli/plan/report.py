@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
+from itertools import groupby
 from math import ceil, comb, isinf
 from typing import TYPE_CHECKING, Any
 
 from baftd.cli.common.render import print_line, print_table
-from baftd.cli.plan.rows import merged_saver_rows, merged_stage_rows
 from baftd.errors import NoRoom
 from baftd.storage.base.retention import Limits
 from baftd.text.display import format_bytes, pluralize
 from baftd.tools.plan.plan import CapacityPlan, broken_domains, join_words, steps_per_snapshot
-from baftd.tools.plan.rows import share_rows, stages_of
+from baftd.tools.plan.reshard import ReshardEstimate
+from baftd.tools.plan.rows import SaverRow, StageRow, share_rows, stages_of
 
 if TYPE_CHECKING:
     from baftd.tools.plan.modes import ModeEstimate
 
-__all__ = ["plan_document", "print_plan"]
+__all__ = ["plan_document", "print_plan", "print_restore", "restore_document"]
 
+_MAX_LISTED_TENSORS = 3
 _MAX_SETS_IN_JSON = 1000
 _MAX_SETS_IN_TEXT = 3
 _RECOVERY_SOURCE = {"parity": "from the parity of its group"}
@@ -46,11 +49,11 @@ def print_plan(plan: CapacityPlan, ranks: range, rank: int | None, *, bubbles: b
         f"{format_bytes(layout.held_bytes)} on all ranks together ({times:.2f}x)"
     )
     print()
-    rows = [[stages, str(count), *rest] for stages, count, *rest in merged_stage_rows(plan.stages)]
+    rows = [[stages, str(count), *rest] for stages, count, *rest in _merged_stage_rows(plan.stages)]
     columns = ["stages", "ranks", "state per rank", "after deduplication"]
     print_table(columns, rows, right=columns[1:])
     print()
-    saved = [[stages, held, str(count), *rest] for stages, held, count, *rest in merged_saver_rows(plan.savers)]
+    saved = [[stages, held, str(count), *rest] for stages, held, count, *rest in _merged_saver_rows(plan.savers)]
     columns = ["stages", "held by", "savers", "unique size", "saved per rank"]
     print_table(columns, saved, right=columns[2:])
     print()
@@ -80,6 +83,59 @@ def print_plan(plan: CapacityPlan, ranks: range, rank: int | None, *, bubbles: b
             [[name, where, format_bytes(nbytes)] for name, where, nbytes in shares],
             right=["size"],
         )
+
+
+def _merged_stage_rows(rows: Sequence[StageRow]) -> list[tuple[str, int, str, str]]:
+    """Return (stages, ranks, held, deduplicated) cells. Adjacent rows with the same text are merged."""
+
+    def cells(row: StageRow) -> tuple[object, ...]:
+        return len(row.stages), row.ranks, str(row.held), str(row.divided)
+
+    merged = []
+    for _, group in groupby(rows, cells):
+        similar = list(group)
+        first = similar[0]
+        ranks = sum(row.ranks for row in similar)
+        stages = _format_stage_sets([row.stages for row in similar])
+        merged.append((stages, ranks, str(first.held), str(first.divided)))
+    return merged
+
+
+def _merged_saver_rows(rows: Iterable[SaverRow]) -> list[tuple[str, str, int, str, str]]:
+    """Return (stages, held by, ranks, unique size, saved per rank) cells. Rows with the same text are merged."""
+    groups: dict[tuple[int, tuple[str, ...], int, int, str, str], list[SaverRow]] = {}
+    for row in rows:
+        key = len(row.stages), row.axes, row.holders, row.ranks, format_bytes(row.copy), str(row.each)
+        groups.setdefault(key, []).append(row)
+    merged = []
+    ordered = sorted(groups.items(), key=lambda item: (item[0][2], item[0][1], item[1][0].stages))
+    for (count, axes, holders, ranks, _, each), similar in ordered:
+        if count == 1:
+            stages = _format_stage_sets([row.stages[0] for row in similar])
+        else:
+            stages = "; ".join(" and ".join("+".join(map(str, one)) or "-" for one in row.stages) for row in similar)
+        along = f" along {' x '.join(axes)}" if axes else ""
+        held = "one rank" if holders == 1 else f"{holders} ranks{along}"
+        merged.append((stages, held, ranks * len(similar), format_bytes(sum(row.copy for row in similar)), each))
+    return merged
+
+
+def _format_stage_sets(sets: Sequence[tuple[int, ...]]) -> str:
+    """Format the stages of several ranks: "1-14" if each has one stage, else "0+4, 1+5"."""
+    if all(len(one) == 1 for one in sets):
+        return _format_runs([one[0] for one in sets])
+    return ", ".join("+".join(map(str, one)) for one in sets) if any(sets) else "-"
+
+
+def _format_runs(listed: Sequence[int]) -> str:
+    """Format numbers with runs collapsed: "0, 2-5"."""
+    runs: list[list[int]] = []
+    for number in sorted(listed):
+        if runs and number == runs[-1][-1] + 1:
+            runs[-1].append(number)
+        else:
+            runs.append([number])
+    return ", ".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs) or "-"
 
 
 def _format_durable_space(plan: CapacityPlan) -> str:
@@ -293,6 +349,21 @@ def _format_node_sets(sets: list[frozenset[str]], number: int, nodes: int) -> st
     return f"{named}; or {rest} other {other}" if rest > 0 else named
 
 
+def print_restore(restore: ReshardEstimate) -> None:
+    """Print the result of `--onto FILE`: the reads of a restore onto a different layout."""
+    count = f"{restore.sources.least}-{restore.sources.most}"
+    if restore.sources.least == restore.sources.most:
+        count = str(restore.sources.most)
+    shards = f"{count} shard{'s' * (restore.sources.most != 1)} of up to {format_bytes(restore.whole.most)} in total"
+    print_line(f"restore onto {restore.words}:")
+    print_line(f"  each of {restore.ranks} ranks reads {restore.read} from {shards}")
+    print_line(f"  all ranks together read {restore.given} of each shard")
+    if restore.own:
+        more = f" and {len(restore.own) - _MAX_LISTED_TENSORS} more" if len(restore.own) > _MAX_LISTED_TENSORS else ""
+        named = ", ".join(restore.own[:_MAX_LISTED_TENSORS]) + more
+        print_line(f"  rank-local tensors, restorable only if identical on all ranks that saved them: {named}")
+
+
 # ---------------------------------------------------------------- JSON output
 
 
@@ -401,3 +472,8 @@ def _rank_document(plan: CapacityPlan, rank: int) -> dict[str, Any]:
         "divided": plan.deduplicated.bytes_of(rank),
         "saves": plan.offer.assignment.bytes_of(rank),
     }
+
+
+def restore_document(restore: ReshardEstimate) -> dict[str, Any]:
+    """Return the result of `--onto FILE` as JSON values."""
+    return {"onto": restore.words, **{key: value for key, value in asdict(restore).items() if key != "words"}}

@@ -1,15 +1,20 @@
-"""List the steps in a MindSpore or MindFormers checkpoint directory, newest first."""
+"""List the steps in a MindSpore or MindFormers checkpoint directory, newest first.
+
+`ModelCheckpoint` names a file <prefix>[_<run>]-<epoch>_<batch>[_breakpoint].<format>, which shows the files of
+different ranks that belong to one step. Scripts often put the rank into the prefix (`pangu3`, `llama_rank_3`). The run
+number is added if the directory has files from an earlier run.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
-from baftd.convert.mindspore.file_names import FileName, index_files
 from baftd.convert.mindspore.importer import find_checkpoints, list_checkpoints, opened_checkpoints
 from baftd.convert.mindspore.iteration import has_optimizer_files
 from baftd.convert.mindspore.strategy_files import read_file
@@ -21,6 +26,9 @@ __all__ = ["SavedStep", "default_strategy", "list_steps", "read_updates"]
 
 _ITERATION = re.compile(r"iteration_([0-9]{8,18})")
 _TRACKER = "latest_checkpointed_iteration.txt"
+
+_FILE_NAME = re.compile(r"(.*)-([0-9]{1,9})_([0-9]{1,9})((?:_breakpoint)?\.[a-z]+)")
+_RUN = "(?:_([1-9][0-9]{0,8}))?"
 
 
 @dataclass(frozen=True)
@@ -146,16 +154,73 @@ def _file_steps(location: Path, pattern: str) -> list[SavedStep]:
     return steps[::-1]
 
 
-def _index(found: Mapping[Path, Sequence[Path]]) -> list[dict[FileName, Path]] | None:
+class _FileName(NamedTuple):
+    """The parts of a file name that all ranks share. Newer steps compare greater."""
+
+    run: int
+    epoch: int
+    batch: int
+    ending: str
+
+    @property
+    def is_breakpoint(self) -> bool:
+        """Return True for a file that `exception_save` wrote. These have run numbers of their own."""
+        return self.ending.startswith("_breakpoint")
+
+
+class _Template(NamedTuple):
+    """A prefix with a field of at least `width` digits for the rank. It has no such field if `width` is 0."""
+
+    before: str
+    width: int = 0
+    after: str = ""
+
+    def select(self, rank: int, paths: Sequence[Path]) -> dict[_FileName, Path]:
+        """Return the files of `rank` that have this prefix."""
+        number = str(rank).zfill(self.width) if self.width else ""
+        prefix = re.compile(re.escape(self.before + number + self.after) + _RUN)
+        return {
+            _FileName(int(run[1] or 0), int(name[2]), int(name[3]), name[4]): path
+            for path in paths
+            if (name := _FILE_NAME.fullmatch(path.name)) and (run := prefix.fullmatch(name[1]))
+        }
+
+
+def _index_files(ranks: Sequence[Sequence[Path]], like: str | None = None) -> list[dict[_FileName, Path]] | None:
+    """Index the files of each rank by the parts of their names, or return None if the names define no order.
+
+    Args:
+        ranks: The files of each rank.
+        like: The name of a file of rank 0. Files with another prefix are then ignored. Otherwise all files must have
+            the same prefix, apart from the rank and the run.
+    """
+    example = _FILE_NAME.fullmatch(like or next((path.name for path in ranks[0]), ""))
+    if example is None:
+        return None
+    candidates = ([one.select(rank, paths) for rank, paths in enumerate(ranks)] for one in _templates(example[1]))
+    best = max(candidates, key=lambda indexed: sum(map(len, indexed)))
+    is_complete = list(map(len, best)) == list(map(len, ranks))
+    return best if is_complete or (like and best[0]) else None
+
+
+def _templates(prefix: str) -> Iterator[_Template]:
+    """Yield every way to read a prefix of rank 0."""
+    for base in dict.fromkeys((prefix, re.sub(f"{_RUN}$", "", prefix, count=1))):
+        yield _Template(base)
+        for zeros in re.finditer("(?=(0+))", base):
+            yield _Template(base[: zeros.start()], len(zeros[1]), base[zeros.end(1) :])
+
+
+def _index(found: Mapping[Path, Sequence[Path]]) -> list[dict[_FileName, Path]] | None:
     """Index each rank's files by name. Of several prefixes, keep the one that `meta.json` of MindFormers names."""
     ranks = list(found.values())
-    indexed, meta = index_files(ranks), next(iter(found)) / "meta.json"
+    indexed, meta = _index_files(ranks), next(iter(found)) / "meta.json"
     if indexed is None and meta.is_file():
-        return index_files(ranks, like=parse_last_file(read_file(meta), str(meta)))
+        return _index_files(ranks, like=parse_last_file(read_file(meta), str(meta)))
     return indexed
 
 
-def _align_last_run(ranks: list[dict[FileName, Path]]) -> list[dict[FileName, Path]]:
+def _align_last_run(ranks: list[dict[_FileName, Path]]) -> list[dict[_FileName, Path]]:
     """Give the last run the same number on all ranks.
 
     Each rank numbers a run by the files that it finds, so one that saved nothing in some run stays a number behind.
@@ -183,11 +248,11 @@ def _align_last_run(ranks: list[dict[FileName, Path]]) -> list[dict[FileName, Pa
     ]
 
 
-def _is_one_step(ranks: Sequence[Mapping[FileName, Path]], name: FileName) -> bool:
+def _is_one_step(ranks: Sequence[Mapping[_FileName, Path]], name: _FileName) -> bool:
     return all(name in files for files in ranks) and _read_counters([files[name] for files in ranks]) is not None
 
 
-def _oldest_first(ranks: Sequence[Mapping[FileName, Path]]) -> list[FileName]:
+def _oldest_first(ranks: Sequence[Mapping[_FileName, Path]]) -> list[_FileName]:
     """Order the steps. After a restart, only its update count places a `_breakpoint` file among the others."""
     paths = {name: path for files in ranks for name, path in files.items()}
     names = sorted(paths)

@@ -26,8 +26,9 @@ from baftd.settings import SETTINGS, Settings, format_duration, load_settings
 from baftd.settings.isolation import CHECK_VARIABLE, ISOLATED_SETTINGS, write_isolation
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE
 from baftd.tools.check.protocol import PLAN_FILE, RECORDS_SUFFIX, Plan, Record
-from baftd.tools.check.real_jobs import RealJobs
 from baftd.tools.check.trace import Trace
+from baftd.wire.client import Connection
+from baftd.wire.messages import StatusReply, StatusRequest
 
 __all__ = ["INHERITED_SETTINGS", "OUTPUT_VARIABLE", "Command", "Launcher", "Run", "open_launcher"]
 
@@ -56,6 +57,8 @@ _KILL_TIMEOUT = 60.0
 """Seconds to wait for killed processes. A driver may need a while to release a device."""
 _ORPHAN_GRACE = 5.0
 """Seconds between SIGTERM and SIGKILL for the command if the check itself is killed."""
+
+_REAL_JOBS_INTERVAL = 5.0
 
 
 @dataclass(frozen=True)
@@ -115,7 +118,7 @@ class Launcher:
     """Runs the command. Each run finds the checkpoints of the earlier ones. Create it with `open_launcher`."""
 
     def __init__(self, command: Command, daemon: PrivateDaemon, real_socket: Path) -> None:
-        self._real_jobs = RealJobs(real_socket, command.on_warning)
+        self._real_jobs = _RealJobs(real_socket, command.on_warning)
         self._command = command
         self._daemon = daemon
         self._restarts = 0
@@ -255,3 +258,50 @@ class _Output:
     def close(self) -> None:
         os.close(self._read_end)
         os.close(self.write_end)
+
+
+class _RealJobs:
+    """Notices jobs that start on the user's own daemon, at `socket`, during a check. `warn` prints a message.
+
+    A service that is already running, such as a Ray cluster, starts trainers with its own environment, so they escape
+    the private daemon. Nothing ties them to the command, and someone else may have started the job, so it is only
+    reported.
+    """
+
+    def __init__(self, socket: Path, warn: Callable[[str], None]) -> None:
+        self.started: list[str] = []
+        """The jobs that have new trainers or a new attempt."""
+        self._socket, self._warn = socket, warn
+        self._before = self._read()
+        self._polled_at = time.monotonic()
+
+    def poll(self, *, force: bool = False) -> None:
+        """Update `started` if that is due, and warn once about each job."""
+        if not force and time.monotonic() - self._polled_at < _REAL_JOBS_INTERVAL:
+            return
+        found, self._polled_at = self._read(), time.monotonic()
+        if self._before is None:
+            self._before = found
+        elif found is not None:
+            for job in sorted({job for job, _ in found - self._before}.difference(self.started)):
+                self.started.append(job)
+                self._warn(
+                    f"job {job} has started on your real daemon. If this command started it, it is training with your "
+                    "real checkpoints, and the check cannot stop it."
+                )
+
+    def _read(self) -> set[tuple[str, str]] | None:
+        """Return each job's attempt and trainers, or None if the daemon does not answer. A check works without it."""
+        try:
+            if not self._socket.exists():
+                return set()
+            with Connection(self._socket, connect_timeout=0.5) as connection:
+                reply = connection.request(StatusRequest(remains=True), 10.0)
+        except (BaftError, OSError):
+            return None
+        if not isinstance(reply, StatusReply):
+            return None
+        return {
+            *((job, f"epoch {one.epoch}") for job, one in reply.progress.items()),
+            *((job.job, f"pid {client.pid}") for job in reply.jobs for client in job.clients),
+        }

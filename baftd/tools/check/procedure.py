@@ -4,18 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from msgspec.structs import replace
+from msgspec import structs
 
 from baftd.errors import BaftError
-from baftd.tools.check.epoch_end import check_epoch_end
 from baftd.tools.check.kill_points import choose_kills, find_epoch_ends
 from baftd.tools.check.launcher import OUTPUT_VARIABLE, Launcher, Run
 from baftd.tools.check.protocol import Plan
 from baftd.tools.check.trace import Trace
-from baftd.tools.check.verdict import Verdict, format_names, format_warning, judge, needs_control_run
+from baftd.tools.check.verdict import (
+    Cause,
+    Verdict,
+    explain_empty_epoch,
+    format_names,
+    format_warning,
+    judge,
+    needs_control_run,
+)
 
 __all__ = ["Options", "run_check"]
 
@@ -64,7 +71,7 @@ def run_check(
     plan = Plan(timeout=options.timeout, job=options.job)
     report(f"run 1: {options.steps} steps without interruption.")
     with open_launcher() as launcher:
-        reference = launcher.run(replace(plan, max_steps=options.steps), options.steps)
+        reference = launcher.run(structs.replace(plan, max_steps=options.steps), options.steps)
     steps = reference.trace.steps
     require(reference, "run 1", _too_short(steps, options))
     if len(steps) < options.steps:
@@ -75,14 +82,14 @@ def run_check(
     restarts: list[Trace] = []
     with open_launcher() as launcher:
         report(f"run 2 of {runs}: from the beginning again, with SIGKILL after step {first_kill}.")
-        killed = launcher.run(replace(plan, last_step=first_kill), kills[0])
+        killed = launcher.run(structs.replace(plan, last_step=first_kill), kills[0])
         require(killed, "run 2", _not_repeatable(killed.trace.steps, steps, first_kill))
         for number, (start, end) in enumerate(pairwise([*kills, len(steps)]), 3):
             is_last, step = number == runs, steps[end - 1]
             report(f"run {number} of {runs}: restart, {'up to' if is_last else 'with SIGKILL after'} step {step}.")
             # If the training has ended by itself, the restart must do so too, so it is allowed one more step.
             last_step = step + (is_last and not reference.trace.reached_limit)
-            restarted = launcher.run(replace(plan, last_step=last_step), end - start)
+            restarted = launcher.run(structs.replace(plan, last_step=last_step), end - start)
             restarts.append(restarted.trace)
             ended = " and ".join(filter(None, (restarted.failure, _describe_unsaved(restarted.trace))))
             failure = ended and f"The restart {ended}."
@@ -95,12 +102,50 @@ def run_check(
     elif needs_control_run(verdict):
         report("the runs differ. One more without interruption shows whether the restart is the reason.")
         with open_launcher() as launcher:
-            control = launcher.run(replace(plan, last_step=steps[-1]), len(steps))
+            control = launcher.run(structs.replace(plan, last_step=steps[-1]), len(steps))
         require(control, f"run {len(restarts) + 3}", None)
         verdict = judge(reference.trace, killed.trace, restarts, [control.trace], seed=options.seed)
     if options.kill_after:
         return verdict
-    return check_epoch_end(verdict, reference.trace, options.timeout, open_launcher, report, show_output)
+    return _check_epoch_end(verdict, reference.trace, options.timeout, open_launcher, report, show_output)
+
+
+def _check_epoch_end(
+    verdict: Verdict,
+    reference: Trace,
+    timeout: float,
+    open_launcher: Callable[[], AbstractContextManager[Launcher]],
+    report: Callable[[str], None],
+    show_output: Callable[[str], None],
+) -> Verdict:
+    """Return `verdict`, or a mismatch if the script fails when it resumes an epoch that has no batch left.
+
+    Unless a kill has done so, this restarts at the end of an epoch, whose loop body then does not run at all.
+
+    A real epoch outlasts the check. `ckpt.batches()` then yields nothing in the restart, as if the epoch had ended.
+    That shows whether the code after the loop fails, but it leaves nothing to compare.
+    """
+    steps, ends = reference.steps, find_epoch_ends(reference) or []
+    is_covered = any(steps[end - 1] in verdict.kill_points for end in ends)
+    if verdict.result == "mismatch" or is_covered or not (ends or reference.job in reference.epoch_loops):
+        return verdict
+    count = min(ends, default=len(steps))
+    step = steps[count - 1]
+    report(f"two more runs: SIGKILL after step {step}, and a restart with no batch left in its epoch.")
+    with open_launcher() as launcher:
+        run = launcher.run(Plan(timeout=timeout, job=verdict.job, last_step=step), count)
+        if is_restarted := run.trace.reached_limit:
+            run = launcher.run(Plan(timeout=timeout, job=verdict.job, max_steps=1, skips_epoch=not ends), 1)
+    if is_restarted and not run.failure:
+        return verdict
+    show_output(run.output)
+    causes = explain_empty_epoch(run.trace)
+    if is_restarted and (ends or causes):
+        causes.insert(0, Cause("restart_failed", f"The restart with no batch left in its epoch {run.failure}."))
+        return replace(verdict, result="mismatch", killed_after=step, causes=[*causes, *verdict.causes])
+    # A validation that no other run has reached may simply take longer than the timeout.
+    gap = Cause("epoch_end", f"A restart with no batch left in its epoch: the command {run.failure or 'ended early'}.")
+    return replace(verdict, not_tested=[*verdict.not_tested, gap])
 
 
 def _too_short(steps: list[int], options: Options) -> BaftError | None:

@@ -17,18 +17,20 @@ for every step, it replicates every second step or fewer.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 
 from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_per_node, assign_to_all_holders
 from baftd.checkpoint.redundancy.fault_tolerance import FaultTolerance, fault_tolerance
+from baftd.checkpoint.redundancy.holder_search import MAX_FULL_NODES
 from baftd.checkpoint.redundancy.memory_estimate import NodeMemory, describe_shortfall, memory_per_node, with_metadata
 from baftd.checkpoint.redundancy.memory_policy import MIN_SLOTS, MemoryPolicy, SlotCounts, SlotRule, slot_counts
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Redundancy, ReplicaPlan
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import UsageError
-from baftd.tools.plan.refusals import place_within
 
 __all__ = ["MODES", "ModeComparison", "ModeEstimate", "compare_modes"]
 
@@ -282,7 +284,7 @@ class _Estimator:
             return placement
 
         free = {node: self.memory - kept[node] for node in need}
-        fitting = place_within(placement.replica_plan, ranges, slot_bytes, free)
+        fitting = _place_within(placement.replica_plan, ranges, slot_bytes, free)
         drops_replicas = fitting is None or _count_replicas(fitting) < _count_replicas(placement.replica_plan)
         replica_plan = fitting or ReplicaPlan(mode)
         return _Placement(
@@ -328,6 +330,49 @@ class _Estimator:
             return need
         has_third = rule is SlotRule.CAPPED and policy.slots.steady * need.slot_bytes <= self.memory
         return need.with_slots(policy.slots.steady if has_third else MIN_SLOTS)
+
+
+def _place_within(
+    plan: ReplicaPlan, ranges: NodeRanges, slot_bytes: Mapping[str, int], free: Mapping[str, int]
+) -> ReplicaPlan | None:
+    """Predict where replicas end up when their planned holders refuse them for lack of memory.
+
+    Return None if some node gets no replica, so that no step is replicated.
+
+    Args:
+        plan: The placement that does not fit.
+        slot_bytes: The size of one slot of each of a node's ranks together.
+        free: The bytes that each node has beside its slots.
+    """
+    if plan.mode == "parity":  # A group has no stand-ins.
+        return None
+    nodes, left = list(ranges.nodes), dict(free)
+    position_of = {node: position for position, node in enumerate(nodes)}
+    peers: dict[str, dict[str, int]] = {node: {} for node in plan.peers}
+
+    def place(sender: str, holder: str) -> bool:
+        total = ranges.total_bytes(sender)
+        tensors = total if plan.mode == "peer" else ranges.missing_bytes(sender, holder)
+        needed = NUM_BUFFERS * (tensors + slot_bytes[sender] - total)
+        qualifies = plan.mode != "replicas" or tensors < total
+        if not qualifies or holder in peers[sender] or needed > left[holder]:
+            return False
+        left[holder] -= needed
+        peers[sender][holder] = tensors
+        return True
+
+    def stand_ins(sender: str, holder: str) -> Iterable[str]:
+        following = (nodes[(position_of[holder] + offset) % len(nodes)] for offset in range(1, len(nodes)))
+        return islice((node for node in following if node != sender), MAX_FULL_NODES - 1)
+
+    for copy in range(max(map(len, plan.peers.values()))):
+        planned = {sender: list(holders)[copy] for sender, holders in plan.peers.items() if copy < len(holders)}
+        refused = [sender for sender, holder in planned.items() if not place(sender, holder)]
+        for sender in refused:
+            is_placed = any(place(sender, node) for node in stand_ins(sender, planned[sender]))
+            if not is_placed and not peers[sender]:
+                return None
+    return ReplicaPlan(plan.mode, peers=peers)
 
 
 def _mode_problem(

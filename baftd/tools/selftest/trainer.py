@@ -16,6 +16,7 @@ import random
 import signal
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -32,10 +33,12 @@ from baft_client.source import DeviceCounters
 from baft_client.windows.tracker import NO_LIMIT
 from baftd import telemetry
 from baftd.errors import BaftError, Degraded
-from baftd.tools.selftest.measure import measure_device, measure_host
+from baftd.scheduling.events import EventKind, unpack_events
 from baftd.tools.selftest.protocol import (
+    JOB,
     NOT_COMMITTED,
     Collectives,
+    Measurements,
     Platform,
     RecorderState,
     Restore,
@@ -47,10 +50,11 @@ from baftd.tools.selftest.protocol import (
 )
 from baftd.tools.selftest.reads import measure_reads
 from baftd.tools.selftest.reference import COUNTER, Array, Reference
-from baftd.wire.messages import CopyPlan
+from baftd.wire.client import Connection
+from baftd.wire.messages import CopyPlan, TraceReply, TraceRequest
 
 __all__ = ["WARMUP_SNAPSHOTS", "WINDOWS_PER_STEP", "Backend", "Monitor", "RankBackend", "Workload", "compute_seconds",
-           "main"]  # fmt: skip
+           "main", "measure_device"]  # fmt: skip
 
 WINDOWS_PER_STEP = 4
 SLOW_COPY_RATE = 2e9
@@ -62,6 +66,9 @@ _SEED = 1
 _SLOT_TIMEOUT = 5.0
 _KILL_TIMEOUT = 120.0
 _POLL_SECONDS = 0.001
+
+_GIB = 1 << 30
+_COPIES = (EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE)
 
 
 class Workload(NamedTuple):
@@ -280,7 +287,7 @@ class Monitor:
         elif result.host_memory:
             result.measurements = measure_device(self._ckpt.device_counters, self._after_warmup)
         else:
-            result.measurements = measure_host(self._session.settings.socket, process.task.rank, self._warmup)
+            result.measurements = _measure_host(self._session.settings.socket, process.task.rank, self._warmup)
         if self.kind == "collectives" and isinstance(process.backend, RankBackend):
             result.collectives = process.backend.measure_collectives()
             result.recorder = process.backend.check_recorder()
@@ -319,6 +326,64 @@ class Monitor:
                 self._round.failures.append(f"the snapshot of step {event.get('step')} was dropped: {reason}")
             elif event["event"] != "skipped":
                 self._round.warnings.append(f"{event['event']}: {text}")
+
+
+def measure_device(counters: DeviceCounters, before: DeviceCounters) -> Measurements | None:
+    """Summarize the copies that device events have timed since `before`. Return None if there were none."""
+    return _summarize_copies(
+        counters.snapshots - before.snapshots,
+        (
+            counters.bytes_in_windows - before.bytes_in_windows,
+            counters.bytes_overlapped - before.bytes_overlapped,
+            counters.bytes_at_barrier - before.bytes_at_barrier,
+        ),
+        counters.copy_seconds - before.copy_seconds,
+        counters.stall_seconds - before.stall_seconds,
+        counters.enqueue_seconds - before.enqueue_seconds,
+    )
+
+
+def _measure_host(socket: Path, rank: int, warmup: int) -> Measurements | None:
+    """Summarize the host copies that a rank has reported after its first `warmup`. Return None if there were none."""
+    with Connection(socket) as connection:
+        trace = connection.request(TraceRequest(job=JOB))
+    assert isinstance(trace, TraceReply)
+    # The first step boundary allocates the slots.
+    steps = [step for step in trace.steps if step.copied and step.rank == rank][max(1, warmup) :]
+    nbytes: Counter[EventKind] = Counter()
+    nanoseconds: Counter[EventKind] = Counter()
+    for step in steps:
+        for event in unpack_events(step.events):
+            nbytes[event.kind] += event.amount
+            nanoseconds[event.kind] += event.end - event.begin
+    inside, outside, at_barrier = (nbytes[kind] for kind in _COPIES)
+    return _summarize_copies(
+        len(steps),
+        (inside, outside, at_barrier),
+        sum(nanoseconds[kind] for kind in _COPIES) * 1e-9,
+        (nanoseconds[EventKind.BOUNDARY] + nanoseconds[EventKind.FENCE]) * 1e-9,
+    )
+
+
+def _summarize_copies(
+    snapshots: int,
+    nbytes: tuple[int, int, int],
+    copy_seconds: float,
+    stall_seconds: float,
+    enqueue_seconds: float | None = None,
+) -> Measurements | None:
+    in_windows, overlapped, _ = nbytes
+    total = sum(nbytes)
+    if not (snapshots and total and copy_seconds > 0):
+        return None
+    return Measurements(
+        bytes_per_second=total / copy_seconds,
+        overlap=(in_windows + overlapped) / total,
+        in_windows=in_windows / total,
+        stall_seconds=stall_seconds / snapshots,
+        copy_seconds=copy_seconds / snapshots,
+        enqueue_seconds_per_gib=None if enqueue_seconds is None else enqueue_seconds * _GIB / total,
+    )
 
 
 def _force_plan(session: Session, **fields: Any) -> None:

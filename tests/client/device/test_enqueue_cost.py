@@ -11,7 +11,7 @@ from baft_client.source import DeviceCounters
 from baft_client.windows.tracker import NO_LIMIT
 from baftd.scheduling.governor import Governor, RankSetup, StepRecord
 from baftd.scheduling.interval import Interval
-from baftd.tools.selftest.measure import measure_device
+from baftd.tools.selftest.trainer import measure_device
 from baftd.wire.messages import Timings
 from scripts.harness.device.training import Tensor
 from tests.client.device.test_retiming import report
