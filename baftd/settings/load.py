@@ -6,6 +6,7 @@ import difflib
 import errno
 import os
 import re
+import stat
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,6 @@ from baftd.limits import MAX_VALUE_LENGTH, SETTINGS_FILE
 from baftd.settings.isolation import isolate
 from baftd.settings.paths import check_no_variable
 from baftd.settings.table import MAX_SOCKET_PATH, SETTINGS, Settings, is_auto_tier
-from baftd.settings.trust import check_trusted
 from baftd.system.input_files import read_limited
 from baftd.text.parsing import decode_text, parse_toml, shorten, syntax_hint
 
@@ -122,7 +122,7 @@ def _read_file(path: Path, display_name: str) -> Iterator[tuple[str, object, str
     """Yield (setting name, value, "file:line") for each key in a file. A missing file yields nothing."""
     try:
         if not os.path.isabs(display_name):  # only an administrator can put a file into /etc
-            check_trusted(path, display_name)
+            _check_trusted(path, display_name)
         data = read_limited(path, SETTINGS_FILE)
     except (FileNotFoundError, NotADirectoryError):
         return
@@ -153,6 +153,36 @@ def _read_file(path: Path, display_name: str) -> Iterator[tuple[str, object, str
             raise SettingsError(problem, hint="Keep one of them.")
         seen[name] = origin
         yield name, value, origin
+
+
+def _check_trusted(path: Path, display_name: str) -> None:
+    """Accept a file of this user or root, or of the directory's owner unless anyone can write to the directory.
+
+    Settings say who may read the weights (`clients`) and where they go (`durable_dir`, `redis`). Nobody has named this
+    file, and in a directory such as /tmp any user could have put it there.
+
+    The owner of a symlink has chosen its target, so the target may belong to anyone.
+
+    Raises:
+        SettingsError: Someone else may have written the settings.
+        OSError: The file does not exist or cannot be examined.
+    """
+    owner = path.lstat().st_uid
+    directory = path.parent.stat()
+    is_public = bool(directory.st_mode & stat.S_IWOTH)
+    is_directory_owners = owner == directory.st_uid and not is_public
+    if owner not in (0, os.geteuid()) and not is_directory_owners:
+        reason = "and anyone can write to its directory" if is_public else "who does not own its directory"
+        raise SettingsError(
+            f"{display_name} is not trusted: it belongs to uid {owner}, {reason}.",
+            hint="Work in a directory of your own. To use these settings there, copy the file or link to it.",
+        )
+    found = path.stat()
+    if stat.S_ISREG(found.st_mode) and found.st_mode & stat.S_IWOTH:
+        raise SettingsError(
+            f"{display_name} is not trusted: anyone can write to it.",
+            hint=f"Check its contents, and run `chmod o-w {display_name}`.",
+        )
 
 
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:

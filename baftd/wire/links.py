@@ -22,6 +22,7 @@ from typing import TypeVar
 import msgspec
 import zmq
 import zmq.asyncio
+from zmq.utils.monitor import recv_monitor_message
 
 from baftd.checkpoint.model.membership import PROTOCOL_HINT, NodeInfo, describe_protocol_mismatch
 from baftd.errors import BaftError, Fenced, FormatError, JobNameError, ProtocolError, TryAgain, Unreachable, UsageError
@@ -38,7 +39,6 @@ from baftd.wire.local_users import listener_user, peer_user
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 from baftd.wire.server import WireCounters
-from baftd.wire.strangers import HandshakeMonitor
 
 __all__ = ["Links"]
 
@@ -69,6 +69,12 @@ _CLIENT_ERRORS = (ProtocolError, JobNameError, FormatError, Fenced)
 """Errors that a correct peer never causes. They are the requester's fault, and are counted and logged here."""
 
 _KEYGEN_HINT = "Run `baftd keygen` on every node, and give each of them the list of all public keys."
+
+_HANDSHAKE_FAILURES: dict[int, str] = {
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: "did not complete the handshake in time, or disconnected",
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "used a wrong key, or is not a daemon",
+}
+_HANDSHAKE_EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | sum(_HANDSHAKE_FAILURES)
 
 
 def _host(address: str) -> str:
@@ -134,7 +140,7 @@ class Links:
         self._context: zmq.asyncio.Context | None = None
         self._router: zmq.asyncio.Socket | None = None
         self._authenticator: Authenticator | None = None
-        self._handshake_monitor: HandshakeMonitor | None = None
+        self._handshake_monitor: _HandshakeMonitor | None = None
         self._trusted: set[bytes] = set()
         """Connections known to belong to this user. Used only without keys."""
         self._log = get_logger("links")
@@ -186,7 +192,7 @@ class Links:
             await self.close()
             hint = "Set `listen` to an address of this host and a free port."
             raise UsageError(f"{listen} cannot be listened on: {error.strerror}.", hint=hint) from error
-        self._handshake_monitor = HandshakeMonitor(
+        self._handshake_monitor = _HandshakeMonitor(
             router, lambda who, why: self._record_rejection("greeting", who, why)
         )
         self._spawn(self._handshake_monitor.watch())
@@ -492,3 +498,48 @@ class Links:
             authenticator.stop()
         if context is not None:
             await asyncio.get_running_loop().run_in_executor(None, call_uninterrupted, context.term)
+
+
+class _HandshakeMonitor:
+    """Monitors a bound ROUTER socket for failed handshakes. Use it only from the event loop thread.
+
+    ZeroMQ disconnects a peer that has a wrong key, uses another protocol (which it does not report), or never completes
+    the handshake. The connection may be gone by the time the failure is reported, so its address is recorded on accept.
+    """
+
+    def __init__(self, router: zmq.asyncio.Socket, on_failure: Callable[[str, str], None]) -> None:
+        """Start monitoring. `on_failure` is called with the peer and the reason, which together form a sentence."""
+        self._router = router
+        self._on_failure = on_failure
+        self._hosts: dict[int, str] = {}
+        """Source address of each connection, by descriptor."""
+        self._monitor: zmq.asyncio.Socket = call_uninterrupted(router.get_monitor_socket, _HANDSHAKE_EVENTS)
+
+    async def watch(self) -> None:
+        """Report failed handshakes until canceled."""
+        why = ""
+        while True:
+            event = await recv_monitor_message(self._monitor)
+            kind, value = event["event"], int(event["value"])
+            if kind == zmq.EVENT_ACCEPTED:
+                self._hosts[value] = _peer_host(value)
+            elif kind in _HANDSHAKE_FAILURES:
+                why = _HANDSHAKE_FAILURES[kind]  # a disconnect event with the descriptor follows
+            elif kind == zmq.EVENT_DISCONNECTED:
+                host = self._hosts.pop(value, "an unknown host")
+                if why:
+                    self._on_failure(f"a connection from {host}", f"{why}.")
+                why = ""
+
+    def close(self) -> None:
+        """Stop monitoring. Call this before closing the ROUTER."""
+        self._router.disable_monitor()
+        self._monitor.close(0)
+
+
+def _peer_host(descriptor: int) -> str:
+    try:
+        with socket.socket(fileno=os.dup(descriptor)) as connection:
+            return str(connection.getpeername()[0])
+    except OSError:  # already disconnected
+        return "an unknown host"

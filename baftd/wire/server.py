@@ -31,7 +31,6 @@ from baftd.wire.duplicates import DuplicateFilter
 from baftd.wire.interrupts import call_uninterrupted
 from baftd.wire.lock import DaemonLock
 from baftd.wire.messages import Reply, Request
-from baftd.wire.mismatches import MismatchLog
 from baftd.wire.router import AsyncRouter
 
 __all__ = ["Incoming", "Peer", "Server", "WireCounters"]
@@ -57,6 +56,10 @@ _NEEDS_HELLO = (
     messages.Leave,
     messages.Timings,
 )
+
+MISMATCH_RETENTION = 120.0
+"""Seconds for which a mismatch is shown after its last occurrence."""
+MAX_MISMATCHES = 8
 
 
 @dataclass(frozen=True)
@@ -108,6 +111,25 @@ class _PeerState:
         self.peer = peer
         self.heard = heard
         self.greeted = False
+
+
+class MismatchLog:
+    """The distinct recent protocol mismatches, which `baftd status` shows after the client has given up."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._seen_at: dict[str, float] = {}
+
+    def record(self, description: str) -> None:
+        """Add or refresh a mismatch, dropping the oldest one if there are too many."""
+        self._seen_at.pop(description, None)
+        self._seen_at[description] = self._clock()
+        if len(self._seen_at) > MAX_MISMATCHES:
+            del self._seen_at[next(iter(self._seen_at))]
+
+    def recent(self) -> list[str]:
+        """Return the mismatches, oldest first."""
+        return [text for text, seen_at in self._seen_at.items() if self._clock() - seen_at < MISMATCH_RETENTION]
 
 
 class Server:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Literal
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
-from baftd.errors import JobNameError, NoRoom, UsageError
+from baftd.errors import BaftError, Degraded, FormatError, JobNameError, NoRoom, UsageError
 from baftd.storage.base.interface import (
     Cancel,
     ChunkSelector,
@@ -47,15 +47,15 @@ from baftd.storage.base.paths import (
 )
 from baftd.storage.base.relocated import check_not_relocated
 from baftd.storage.base.tags import Tag
-from baftd.storage.base.verify_checkpoint import verify_checkpoint
+from baftd.storage.base.verify_checkpoint import failed_result, shard_result, verify_checkpoint
 from baftd.storage.filesystem.checkpoint_dir import VISIBILITY_TIMEOUT, CheckpointDir, WriteTransaction
 from baftd.storage.filesystem.delete import CheckpointDeleter
 from baftd.storage.filesystem.fence import Fence, OpenFences
 from baftd.storage.filesystem.incremental import IncrementalWrite, LinksUnsupported
+from baftd.storage.filesystem.inventory import Inventory
 from baftd.storage.filesystem.shard_data import ShardData
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.filesystem.tag_files import TagFiles
-from baftd.storage.filesystem.verify_shard import verify_shard
 from baftd.storage.io.file_ops import FileOps, OsFiles
 from baftd.storage.io.mkdir import make_job_directory
 from baftd.storage.io.reader import ShardRead, read_file
@@ -309,7 +309,7 @@ class DirectoryTier:
 
         def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyResult:
             bounds = TransferControl(self._clock, None, cancel, None, on_progress)
-            return verify_shard(self._ops, directory.inventory, record, bounds, self._threads)
+            return _verify_shard(self._ops, directory.inventory, record, bounds, self._threads)
 
         results = verify_checkpoint(found, directory.path, verify_one, progress)
         files = re.findall(DATA_FILE_PATTERN, found.reason) if found is not None and found.state == "damaged" else []
@@ -467,3 +467,39 @@ class DirectoryTier:
 
     def _fence(self, job: str) -> Fence:
         return Fence(self._ops, self._writer, job, self._job_path(job))
+
+
+def _verify_shard(
+    ops: FileOps, inventory: Inventory, record: ShardRecord, bounds: TransferControl, threads: int
+) -> VerifyResult:
+    """Verify one shard. Damage and read errors are returned in the result, and cancellation raises `Degraded`."""
+    what = f"rank {record.rank}: {record.path}"
+    try:
+        manifest, _ = inventory.shard(record.rank, record.manifest_digest)
+        data = ShardData(ops, inventory.path, manifest)
+        read = ShardRead(manifest, bounds, what, stop_at_first=False)
+        data.read(read, threads)
+        bad = read.damaged
+        result = shard_result(what, manifest, bad, data.read_header)
+        if bad and manifest.incremental is not None and (others := list(_also_damaged(inventory, data, bad))):
+            return replace(result, text=f"{result.text}; the damaged data is shared with {', '.join(others)}")
+    except Degraded:
+        raise
+    except (BaftError, OSError) as error:
+        return failed_result(what, record, error)
+    return result
+
+
+def _also_damaged(inventory: Inventory, data: ShardData, bad: Sequence[int]) -> Iterator[str]:
+    """Yield the job's other checkpoints that the damage in the `bad` chunks of `data` affects."""
+    job_path = os.path.dirname(inventory.path)
+    for checkpoint in sorted(filter(None, map(checkpoint_of, data.ops.listdir(job_path)))):
+        if checkpoint == inventory.checkpoint:
+            continue
+        other = replace(inventory, checkpoint=checkpoint, path=f"{job_path}/{checkpoint}")
+        try:
+            manifest, _ = other.shard(data.manifest.rank)
+            if ShardData(data.ops, other.path, manifest).shares_damage(data, bad):
+                yield str(checkpoint)
+        except (FormatError, OSError):
+            continue  # it has no such shard here, or its own verification reports the problem
