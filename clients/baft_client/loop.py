@@ -13,7 +13,7 @@ from __future__ import annotations
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from time import monotonic_ns, perf_counter
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
@@ -49,6 +49,7 @@ from baft_client.source import (
 from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
 from baftd.scheduling.events import EventKind
 from baftd.telemetry import get_logger
+from baftd.wire.messages import Saved
 
 __all__ = ["CaptureReason", "LoopCheckpointer", "StepUpdates", "Updates"]
 
@@ -114,7 +115,7 @@ class StepUpdates:
 
 
 class LoopCheckpointer(ABC):
-    """Base class of the PyTorch, MindSpore and JAX checkpointers.
+    """Base class of the PyTorch, MindSpore, JAX and NumPy checkpointers.
 
     Call `resume()` once, then `step()` at the end of every training step. Snapshot errors are logged and never reach
     the training loop, except in strict mode, where the next call raises them.
@@ -127,6 +128,8 @@ class LoopCheckpointer(ABC):
     """If False, `resume()` does not read the headers of the other ranks' shards unless `_load` needs them."""
     _handles_early_writes = False
     """Whether the adapter itself repairs or reports writes between a step boundary and the next update."""
+    _extra_key: str | None = "extra"
+    """The item of the auxiliary state that holds the script's own values, or None if they are all of it."""
 
     def __init__(self, session: Session, updates: Updates, *, framework: str) -> None:
         """Initialize the checkpointer.
@@ -151,6 +154,8 @@ class LoopCheckpointer(ABC):
         self._step: int | None = None
         self._since_resume = 0
         self._begun = False
+        self._outcome: Outcome | None = None
+        """The result of the last step boundary, if it has passed the state to the session."""
         self._updates_at_boundary = 0
         self._updated_last_step = False
         """Whether an optimizer ran between the last two step boundaries."""
@@ -159,8 +164,9 @@ class LoopCheckpointer(ABC):
         """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
         self._large_tensors, self._saved_tensors = LargeTensors(), SavedTensors()
         self._newest_step = LastStep(
-            session._state, session.settings.overhead_budget, self._warn_once, self._large_tensors
-        )
+            session._state, session.settings.overhead_budget, self._warn_once, self._large_tensors,
+            extra_key=self._extra_key,
+        )  # fmt: skip
         self._save_request: SaveRequest = "save"
         """The call that is forcing a snapshot."""
         self._iterator_names: Sequence[str] = ()
@@ -320,7 +326,7 @@ class LoopCheckpointer(ABC):
         aux_state = None
         if resumed.image is not None or resumed.shards is not None:
             try:
-                with self._saved_tensors.open(resumed, self.rank) as checkpoint:
+                with self._open_checkpoint(resumed) as checkpoint:
                     aux_state = self._saved_aux_state(resumed)
                     if resumed.step == step:
                         self._load(checkpoint)
@@ -343,6 +349,10 @@ class LoopCheckpointer(ABC):
         if resumed.image is not None:
             self._prepare_slots(resumed.image)
         return self._step
+
+    def _open_checkpoint(self, resumed: Resumed) -> AbstractContextManager[Resumed]:
+        """Provide the checkpoint as `_load` sees it, which is without the large tensors of `extra`."""
+        return self._saved_tensors.open(resumed, self.rank)
 
     def _saved_aux_state(self, resumed: Resumed) -> dict[str, Any]:
         if resumed.image is not None:
@@ -492,6 +502,9 @@ class LoopCheckpointer(ABC):
             Fenced: A newer run of the job has taken over.
             Unreachable: The daemon did not respond in time.
         """
+        return self._save(durable=durable, timeout=timeout, pin=pin).path
+
+    def _save(self, *, durable: bool, timeout: float | None, pin: str | None) -> Saved:
         check_pin(pin, durable=durable)
         if pin is not None and self._session.taken(self.steps):
             self._update_snapshot()
@@ -499,7 +512,7 @@ class LoopCheckpointer(ABC):
         self._force_snapshot(timeout)
         saved = self._session.save(durable=durable, timeout=timeout, pin=pin)
         self._after_save()
-        return saved.path
+        return saved
 
     def finish(self, timeout: float | None = None) -> None:
         """Finish the job: write the last step to the durable tier, if there is one, and free the slots.
@@ -683,18 +696,12 @@ class LoopCheckpointer(ABC):
             self._accumulation.record_step(updated=self._updated_last_step)
         self._updates_at_boundary = hooks.updates
         self._fenced_manually = self._begun = self._fenced = False
-        self._versions_at_fence = None
+        self._versions_at_fence = self._outcome = None
         hooks.forget()
         self._on_boundary()
 
         due = force or session.due(self._step, ended=True)
-        if due:
-            needs_state = True
-        elif self._is_unsavable and not self._policy.is_new:  # reading such state again may be slow
-            needs_state = session.requested(self._step)
-        else:
-            needs_state = session.needs_state(self._step)
-        if not needs_state:
+        if not due and not self._needs_state(self._step):
             session.pass_by(self._step)
             is_readable = self._state_was_read and not self._is_unsavable and session._on_demand.enabled
             if is_readable and session._state.is_active and self._can_record():
@@ -733,19 +740,25 @@ class LoopCheckpointer(ABC):
         described = self._large_tensors.describe_in(small)
         # The state has been collected anyway, because other ranks may need this one in a collective for that.
         if (self._is_doubtful or self._withholds_step) and not force:
-            session._withhold(self._step, all_sources, described)
+            self._outcome = session._withhold(self._step, all_sources, described)
             self._newest_step.record(lambda: (sources, small))
             return
         if self._is_doubtful:
             self._policy.note_doubtful_save(self._step)
 
-        outcome = session.boundary(
+        self._outcome = session.boundary(
             self._step, hooks.updates, all_sources, described,
             recheck=self._identities, force=force, gathered=perf_counter() - began, stopwatch=stopwatch,
         )  # fmt: skip
-        self._begun = outcome.kind is OutcomeKind.BEGAN
+        self._begun = self._outcome.kind is OutcomeKind.BEGAN
         if not (self._begun or force):
             self._newest_step.record(lambda: (sources, small))
+
+    def _needs_state(self, step: int) -> bool:
+        """Return whether to collect the state of a step whose snapshot is not due."""
+        if self._is_unsavable and not self._policy.is_new:  # reading such state again may be slow
+            return self._session.requested(step)
+        return self._session.needs_state(step)
 
     def _skip_due_step(self, reason: str, began: float, *, force: bool, interrupted: bool) -> None:
         """Report that a step cannot be saved for `reason`, and whether the loop's structure explains that."""

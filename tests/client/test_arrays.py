@@ -47,6 +47,36 @@ def train(ckpt: ArrayCheckpointer, arrays: dict[str, Array], start: int, stop: i
         ckpt.step()
 
 
+def test_weights_swapped_in_a_pause_are_not_saved(where: Places, scripted: ScriptedDaemon) -> None:
+    arrays = some()
+    with attach(where, arrays) as ckpt:
+        ckpt.resume()
+        train(ckpt, arrays, 0, 3)
+        expected = arrays["w"].copy()
+        with ckpt.paused():
+            arrays["w"][:] = -1
+            arrays["w"][:] = expected
+        assert ckpt.steps == 3
+    assert ckpt.counters.torn == 0
+    resume_from(scripted, 3)
+    again = some()
+    with attach(where, again) as ckpt:
+        assert ckpt.resume() == 3
+    np.testing.assert_array_equal(again["w"], expected)
+
+
+def test_extra_may_use_the_names_of_other_adapters_items(where: Places, scripted: ScriptedDaemon) -> None:
+    extra = {"overflows": 5, "extra": {"a": 1}, "imported": True, "format": "mine"}
+    arrays = some()
+    with attach(where, arrays, extra=extra) as ckpt:
+        ckpt.resume()
+        train(ckpt, arrays, 0, 3)
+    resume_from(scripted, 3)
+    with attach(where, some()) as ckpt:
+        assert ckpt.resume() == 3
+        assert ckpt.extra_restored == extra
+
+
 def test_the_loop_of_the_documentation(where: Places, scripted: ScriptedDaemon) -> None:
     arrays = some()
     with attach(where, arrays, extra=lambda: {"seed": 7}) as ckpt:
