@@ -1,4 +1,9 @@
-"""Collect a job's checkpoints and tags from all nodes, and resolve the step that a user has named."""
+"""Collect a job's checkpoints and tags from all nodes, and resolve the step that a user has named.
+
+A restore's survey asks another question: which shards can be loaded. It reopens the job on every node, reports its
+history to the coordinator, and leaves out the nodes that have no part in the newest steps. A catalog changes nothing,
+lists one entry per checkpoint instead of one per shard, and names all silent nodes, because a removal needs them.
+"""
 
 from __future__ import annotations
 

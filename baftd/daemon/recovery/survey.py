@@ -21,6 +21,7 @@ from baftd.daemon.recovery.bystanders import find_bystanders, find_replaced, fin
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.data_movement import DIGESTS, LOADS
 from baftd.daemon.runtime.fanout import ask_node, gather_from_live_nodes
+from baftd.daemon.runtime.stores import group_by_store
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.wire.messages.nodes.inventory import InventoryReply, InventoryRequest
@@ -194,11 +195,9 @@ class Surveyor:
         known = tuple(await self._context.coordinator.nodes(sure=True))
         leases = [lease for lease in known if lease.alive]
         names = {lease.info.name for lease in leases} | {self._context.node}
-        own = next((lease.info.store for lease in leases if lease.info.name == self._context.node), "")
         # Only one node reports each durable directory.
-        stores = {lease.info.store: lease.info.name for lease in reversed(leases)}
-        stores[own] = self._context.node
-        reporters = set(stores.values())
+        stores = group_by_store(self._context.node, leases)
+        reporters = {members[0] for members in stores.values()} | {self._context.node}
         epochs = (await self._context.coordinator.history(name)).epochs() if shards else ()
         request = InventoryRequest(
             node=self._context.node,

@@ -21,19 +21,26 @@ from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes.delegates import DelegatedKeep, DelegatedShed
 from baftd.wire.messages.nodes.management import DeleteDurable, UpdateTags, WireTag
 
-__all__ = ["delete_in_stores", "keep_requested", "nodes_by_store", "shed_everywhere", "tag_in_stores"]
+__all__ = ["delete_in_stores", "group_by_store", "keep_requested", "nodes_by_store", "shed_everywhere", "tag_in_stores"]
 
 STORE_TIMEOUT = 10.0
 """Seconds to wait for a node. Its work continues afterwards."""
 
 
-def nodes_by_store(context: DaemonContext, leases: Iterable[NodeLease]) -> list[list[str]]:
-    """Group the running nodes by their store. This node is the first of its group."""
+def group_by_store(own_name: str, leases: Iterable[NodeLease]) -> dict[str, list[str]]:
+    """Return the nodes of each store ID, in the order in which to ask them: this node first, and stopped ones last."""
     groups: dict[str, list[str]] = {}
-    for lease in leases:
-        if (lease.alive and not lease.stopped) or lease.info.name == context.node:
-            groups.setdefault(lease.info.store or lease.info.name, []).append(lease.info.name)
-    return [sorted(members, key=lambda node: node != context.node) for members in groups.values()]
+    for lease in sorted(leases, key=lambda lease: (lease.info.name != own_name, lease.stopped)):
+        groups.setdefault(lease.info.store, []).append(lease.info.name)
+    return groups
+
+
+def nodes_by_store(context: DaemonContext, leases: Iterable[NodeLease]) -> list[list[str]]:
+    """Group the running nodes by their store. A node whose store is unknown forms a group of its own."""
+    running = [lease for lease in leases if (lease.alive and not lease.stopped) or lease.info.name == context.node]
+    groups = group_by_store(context.node, running)
+    unknown = groups.pop("", [])
+    return [*groups.values(), *([node] for node in unknown)]
 
 
 async def keep_requested(context: DaemonContext, job: str, checkpoint: CheckpointId) -> None:
