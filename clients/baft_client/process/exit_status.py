@@ -15,20 +15,22 @@ here: it makes one more attempt to save the step, and has that status itself.
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import dis
 import os
 import sys
 import threading
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from types import FrameType
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
 from baft_client.process._exit_order import WORK_TIMEOUT, ExitOrder, SharedCounters
-from baft_client.process._own_status import OwnStatus, is_failure, replace_exit_status
 from baft_client.process.launcher import find_rank
 from baftd.errors import BaftError, Degraded, RankError
-from baftd.system.fast_exit import call_after_handlers, flush_output
+from baftd.system.fast_exit import call_after_handlers, flush_output, has_crashed
 from baftd.telemetry import get_logger
 from baftd.wire.client import Connection
 from baftd.wire.messages import ListReply, ListRequest
@@ -50,13 +52,72 @@ class JobEnd(Struct, frozen=True):
     socket: Path
 
 
+def _is_failure(error: BaseException | None) -> bool:
+    """Return whether a script that ends with `error` has a nonzero status."""
+    if isinstance(error, SystemExit):
+        return error.code not in (None, 0)
+    return error is not None
+
+
+class _OwnStatus:
+    """Watches for the exception that leaves the main thread's outermost frame.
+
+    Python tells exit handlers nothing about `SystemExit`, and ignores what they raise.
+    """
+
+    def __init__(self) -> None:
+        self._is_raising_failure = False
+        self._has_failed = False
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the script is known to have ended with a nonzero status."""
+        return self._has_failed or has_crashed()
+
+    def watch(self) -> None:
+        """Start watching, unless a debugger does. This slows down Python code, so a healthy job must not call it."""
+        if sys.gettrace() is not None or threading.current_thread() is not threading.main_thread():
+            return
+        frame = sys._getframe()
+        while frame.f_back is not None:
+            frame = frame.f_back
+        frame.f_trace, frame.f_trace_lines = self._trace, False
+        sys.settrace(_ignore_call)
+
+    def unwatch(self) -> None:
+        """Undo `watch`."""
+        if sys.gettrace() is _ignore_call:
+            sys.settrace(None)
+
+    def _trace(self, frame: FrameType, event: str, argument: Any) -> Any:
+        if event == "exception":
+            self._is_raising_failure = _is_failure(argument[1])
+        elif event == "return":  # also the event of a frame that an exception leaves
+            has_returned = dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN")
+            self._has_failed |= self._is_raising_failure and not has_returned
+            self.unwatch()
+        return self._trace
+
+
+def _ignore_call(frame: FrameType, event: str, argument: Any) -> None:
+    """Trace no other frame. Python calls a frame's trace function only while a global one is set."""
+
+
+def _replace_exit_status(status: int) -> None:
+    """Have the process exit with `status`, after the interpreter has shut down as usual and all output is flushed."""
+    libc = ctypes.CDLL(None)
+    register = libc["__cxa_atexit"]  # unlike `atexit`, it passes an argument
+    register(libc._exit, ctypes.c_void_p(status), None)
+    register(libc.fflush, None, None)  # the last handler runs first
+
+
 class _ProcessExit:
     """The unsaved jobs of this process."""
 
     def __init__(self) -> None:
         self.unsaved: dict[str, JobEnd] = {}
         self.order = ExitOrder()
-        self.own_status = OwnStatus()
+        self.own_status = _OwnStatus()
         self.has_joined_attempt = False
 
     def conclude(self, *, has_failed: bool = False) -> bool:
@@ -130,7 +191,7 @@ def _install(process: _ProcessExit) -> None:
 
 def _exit(process: _ProcessExit) -> None:
     if process.conclude():
-        replace_exit_status(Degraded.exit_code)
+        _replace_exit_status(Degraded.exit_code)
 
 
 def _exit_forked(process: _ProcessExit) -> None:
@@ -140,7 +201,7 @@ def _exit_forked(process: _ProcessExit) -> None:
     for thread in threading.enumerate():
         if not thread.daemon and thread is not threading.current_thread():
             thread.join(WORK_TIMEOUT)
-    if process.conclude(has_failed=is_failure(sys.exc_info()[1])):
+    if process.conclude(has_failed=_is_failure(sys.exc_info()[1])):
         os._exit(Degraded.exit_code)
 
 

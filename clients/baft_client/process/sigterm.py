@@ -9,7 +9,7 @@ early, and a loop that continues is otherwise unaffected. Without a handler, the
 step is safe, or after `exit_wait` at the latest. Training continues only until all ranks have a step in common, and
 then stops at its next staging barrier or step boundary.
 
-The wakeup descriptor also delivers `save_signal` (`baft_client.process.save_signal`).
+The wakeup descriptor also delivers `save_signal`, on which a job saves its newest step and continues.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Protocol
 
-from baft_client.process.save_signal import SaveSignal
 from baftd.supervision.environment import RESTART_VARIABLE
 from baftd.telemetry import get_logger
 
@@ -69,6 +68,49 @@ class Terminable(Protocol):
         """Ask the daemon to save the job."""
 
 
+class _SaveSignal:
+    """Handles one signal, and passes it on to the program's own handler. Create it in the main thread.
+
+    A forked child, such as a data loader worker, keeps the handler so that a signal to the whole process group does not
+    kill it. It saves nothing there.
+    """
+
+    def __init__(self, number: signal.Signals, save: Callable[[], None], read_wakeup: Callable[[], None]) -> None:
+        """Install the handler.
+
+        Args:
+            number: The signal.
+            save: Called once for each delivery, in any thread. It must not block.
+            read_wakeup: Reads Python's wakeup descriptor, and calls `on_wakeup` if that has the signal.
+        """
+        self.number = number
+        self._save = save
+        self._read_wakeup = read_wakeup
+        self._pid = os.getpid()
+        self._handled = False
+        self._previous = signal.getsignal(number)
+        signal.signal(number, self._handle)
+
+    def on_wakeup(self) -> None:
+        """Handle the signal without waiting for the main thread, which may be blocked in a collective."""
+        self._handled = True
+        self._save()
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        if os.getpid() == self._pid:
+            self._read_wakeup()
+            handled, self._handled = self._handled, False
+            if not handled:  # an event loop owns the wakeup descriptor
+                self._save()
+        if callable(self._previous):
+            self._previous(number, frame)
+
+    def uninstall(self) -> None:
+        """Restore the previous handler, unless the program has installed another since."""
+        if signal.getsignal(self.number) == self._handle:
+            signal.signal(self.number, signal.SIG_DFL if self._previous is None else self._previous)
+
+
 class _SignalState:
     """The signal handling state of this process. Only the main thread may install or remove handlers."""
 
@@ -79,7 +121,7 @@ class _SignalState:
         """Set when the thread that saves the newest step has finished. None if it was never started."""
         self.terminating = False
         """Whether the signal will terminate the process once the newest step is safe."""
-        self.save_signals: dict[str, SaveSignal] = {}
+        self.save_signals: dict[str, _SaveSignal] = {}
 
     def save(self) -> None:
         """Handle `save_signal` in a new thread, because a signal handler may have interrupted code that holds locks."""
@@ -119,7 +161,7 @@ def listen(sessions: Callable[[], Iterable[Terminable]], save_signal: str = "") 
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _handle)
     if save_signal and save_signal not in _process.save_signals:
-        _process.save_signals[save_signal] = SaveSignal(signal.Signals[save_signal], _process.save, handle_wakeup)
+        _process.save_signals[save_signal] = _SaveSignal(signal.Signals[save_signal], _process.save, handle_wakeup)
     return _process.read
 
 
