@@ -336,7 +336,7 @@ class LoopCheckpointer(ABC):
                         self._load_superseded(checkpoint)
             except Exception as error:
                 with suppress(BaftError):  # the local error is more specific than the job-wide one
-                    self._session.restored(ok=False, reason=str(error) or type(error).__name__)
+                    self._session.restored(ok=False, reason=f"{type(error).__name__}: {error}")
                 raise
         if resumed.shards is not None and not self._uses_shards_after_load:
             resumed.shards.close()
