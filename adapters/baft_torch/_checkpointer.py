@@ -55,13 +55,13 @@ from baft_torch._observe.observe import PipelineObserver
 from baft_torch._observe.scaler import ScalerWatch
 from baft_torch._observe.state_samples import StateSamples
 from baft_torch._observe.waits import WaitTracker, count_collectives
-from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.hyperparameters import Hyperparameters
 from baft_torch._restore.loader import FORMAT, CheckpointLoader
 from baft_torch._restore.restart_checks import RestartChecks
 from baft_torch._restore.shape_inference import isolate_shape_inference
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import TorchWalker
+from baft_torch._state.custom_state import CustomState
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.held_generators import find_held_generators
 from baft_torch._state.megatron_rng import tracked_generators

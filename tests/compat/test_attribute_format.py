@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._restore import model_entries
+from baft_torch._state import model_entries
 from scripts.harness.daemon import Daemon
 from tests.compat.archive import unpack
 from tests.support.fakes.torch_process_group import state_of

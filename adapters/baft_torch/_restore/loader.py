@@ -21,13 +21,13 @@ from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import base_name
 from baft_torch._restore.buffers import resize_buffers
 from baft_torch._restore.changed_attributes import select_attributes
-from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.optimizer_attributes import load_attributes
 from baft_torch._restore.restore import find_mismatches, load
 from baft_torch._restore.single_load import SingleLoads
 from baft_torch._restore.subclasses import inner_tensors_as_saved
 from baft_torch._state import rng as _rng
 from baft_torch._state.changed_attributes import saved_objects
+from baft_torch._state.custom_state import CustomState
 from baft_torch._state.extra import OWN_VALUES, ExtraState
 from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unwrap import merges_states

@@ -7,8 +7,7 @@ saved bytes. This needs no dummy update and leaves no reference to the shard's m
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
@@ -30,7 +29,13 @@ from baft_torch._layout.layout import tensor_name, unregistered_chunks
 from baft_torch._restore.subclasses import load_context, rebuild, rebuild_problems, wrapper_differences
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.optimizer_attributes import split_attributes
-from baft_torch._state.optimizers import OptimizerTree, map_references, referenced_names
+from baft_torch._state.optimizers import (
+    OptimizerTree,
+    map_references,
+    preserve_containers,
+    referenced_names,
+    undo_casts,
+)
 from baft_torch._state.rng import preserved
 from baft_torch._state.subclasses import FlatTensor, flatten_if_wrapper
 from baft_torch._state.torchrec_tables import FUSED_PREFIX
@@ -52,9 +57,7 @@ __all__ = [
     "model_items",
     "model_subclasses",
     "owner_of",
-    "preserve_containers",
     "state_device",
-    "undo_casts",
 ]  # fmt: skip
 
 
@@ -540,24 +543,6 @@ def _configure_dion(optimizer: Any) -> None:
                     optimizer._init_opt_state_dion(param, {}, group["rank_fraction"], group["rank_multiple_of"])
 
 
-@contextmanager
-def preserve_containers(optimizer: Any) -> Iterator[None]:
-    """Keep the identity of `state` and `param_groups`: `load_state_dict()` replaces them, but wrappers alias them."""
-    state, groups = optimizer.state, optimizer.param_groups
-    own = {param for group in groups for param in group["params"]}
-    # The optimizers of a container can share one `state`.
-    siblings = {key: value for key, value in state.items() if isinstance(key, torch.Tensor) and key not in own}
-    yield
-    if "state" not in vars(optimizer) or "param_groups" not in vars(optimizer):
-        return
-    for old, new in zip([state, *groups], [optimizer.state, *optimizer.param_groups], strict=True):
-        if old is not new:
-            old.clear()
-            old.update(new)
-    state.update(siblings)
-    optimizer.state, optimizer.param_groups = state, groups
-
-
 def owner_of(name: str, prefix: str, params: Container[str]) -> str | None:
     """Return the parameter that a saved state tensor belongs to: the longest name that is a prefix of its own."""
     if not name.startswith(prefix):
@@ -647,37 +632,6 @@ def _groups(optimizer: Any, options: Sequence[Mapping[str, Any]]) -> list[dict[s
         groups.append({**saved, "params": list(range(number, number + count))})
         number += count
     return groups
-
-
-def undo_casts(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
-    """Undo the conversions made by `load_state_dict`.
-
-    It casts floating-point state to the parameter's dtype, which truncates the fp32 state of a bf16 parameter. It also
-    turns strings into the repr of a generator.
-    """
-    for param, given in values.items():
-        loaded = state.get(param)
-        if loaded is None:
-            continue
-        for key, value in given.items():
-            now = loaded.get(key)
-            if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now is not value:
-                if now.dtype != value.dtype or now.device != value.device:
-                    loaded[key] = value
-            elif isinstance(value, dict | list | tuple | str) and _was_cast(value, now):
-                loaded[key] = value
-
-
-def _was_cast(given: object, now: object) -> bool:
-    if isinstance(given, torch.Tensor) and isinstance(now, torch.Tensor):
-        return given.dtype != now.dtype or given.device != now.device
-    if isinstance(given, str):
-        return given != now
-    if isinstance(given, dict) and isinstance(now, dict):
-        return any(_was_cast(value, now.get(key)) for key, value in given.items())
-    if isinstance(given, list | tuple) and isinstance(now, list | tuple):
-        return any(_was_cast(a, b) for a, b in zip(given, now, strict=False))
-    return False
 
 
 def _restore_tensor_options(optimizer: Any, tensor_options: list[dict[str, torch.Tensor]]) -> None:

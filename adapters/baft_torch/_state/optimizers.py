@@ -9,7 +9,8 @@ state too. Tensors in the optimizer's attributes are added to the state of their
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -30,7 +31,9 @@ __all__ = [
     "StateTensor",
     "map_references",
     "placement_of",
+    "preserve_containers",
     "referenced_names",
+    "undo_casts",
 ]
 
 MAX_STRUCTURE_CHANGES = 5
@@ -337,3 +340,55 @@ def referenced_names(value: object) -> set[str]:
     names: set[str] = set()
     map_references(value, names.add)
     return names
+
+
+# ---------------------------------------------------------------- side effects of `load_state_dict()`
+
+
+@contextmanager
+def preserve_containers(optimizer: Any) -> Iterator[None]:
+    """Keep the identity of `state` and `param_groups`: `load_state_dict()` replaces them, but wrappers alias them."""
+    state, groups = optimizer.state, optimizer.param_groups
+    own = {param for group in groups for param in group["params"]}
+    # The optimizers of a container can share one `state`.
+    siblings = {key: value for key, value in state.items() if isinstance(key, torch.Tensor) and key not in own}
+    yield
+    if "state" not in vars(optimizer) or "param_groups" not in vars(optimizer):
+        return
+    for old, new in zip([state, *groups], [optimizer.state, *optimizer.param_groups], strict=True):
+        if old is not new:
+            old.clear()
+            old.update(new)
+    state.update(siblings)
+    optimizer.state, optimizer.param_groups = state, groups
+
+
+def undo_casts(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
+    """Undo the conversions made by `load_state_dict`.
+
+    It casts floating-point state to the parameter's dtype, which truncates the fp32 state of a bf16 parameter. It also
+    turns strings into the repr of a generator.
+    """
+    for param, given in values.items():
+        loaded = state.get(param)
+        if loaded is None:
+            continue
+        for key, value in given.items():
+            now = loaded.get(key)
+            if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now is not value:
+                if now.dtype != value.dtype or now.device != value.device:
+                    loaded[key] = value
+            elif isinstance(value, dict | list | tuple | str) and _was_cast(value, now):
+                loaded[key] = value
+
+
+def _was_cast(given: object, now: object) -> bool:
+    if isinstance(given, torch.Tensor) and isinstance(now, torch.Tensor):
+        return given.dtype != now.dtype or given.device != now.device
+    if isinstance(given, str):
+        return given != now
+    if isinstance(given, dict) and isinstance(now, dict):
+        return any(_was_cast(value, now.get(key)) for key, value in given.items())
+    if isinstance(given, list | tuple) and isinstance(now, list | tuple):
+        return any(_was_cast(a, b) for a, b in zip(given, now, strict=False))
+    return False

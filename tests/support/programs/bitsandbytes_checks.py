@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 import baft_torch
-from baft_torch._restore.model_entries import ModelEntries
+from baft_torch._state.model_entries import ModelEntries
 from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import ModelMismatch
 from scripts.harness.device.torch_backend import install
@@ -76,7 +76,7 @@ def _save(kind: str, *, as_auxiliary_state: bool = False) -> tuple[str, object]:
     job, name = Job(Adapted(kind)), next(_jobs)
     with ExitStack() as stack:
         if as_auxiliary_state:  # as release 0.2.0 did
-            stack.enter_context(mock.patch("baft_torch._restore.model_entries.find_attribute_tensors", return_value=()))
+            stack.enter_context(mock.patch("baft_torch._state.model_entries.find_attribute_tensors", return_value=()))
             stack.enter_context(mock.patch.object(ModelEntries, "_checksum_unsaved", return_value=None))
         ckpt = stack.enter_context(job.attached(name))
         ckpt.resume()

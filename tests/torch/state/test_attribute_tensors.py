@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._restore import model_entries
+from baft_torch._state import model_entries
 from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import FormatError, ModelMismatch
 from scripts.harness.daemon import Daemon

@@ -16,10 +16,10 @@ import torch
 from torch import nn
 
 from baft_torch._restore.changed_attributes import select_attributes
-from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.loader import CheckpointLoader
 from baft_torch._state import changed_attributes
 from baft_torch._state.changed_attributes import MAX_BUILT_BYTES, saved_objects
+from baft_torch._state.custom_state import CustomState
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import FormatError, NotResumable
 from scripts.harness.daemon import ROOT

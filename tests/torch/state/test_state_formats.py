@@ -21,10 +21,10 @@ from baft_client.restore._own_checkpoint import OwnCheckpoint
 from baft_torch._data.batches import BatchCursor
 from baft_torch._data.data import DataState
 from baft_torch._loop.epoch_parts import read_options
-from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.hyperparameters import Hyperparameters
 from baft_torch._state import rng
 from baft_torch._state.aux_state import from_tree
+from baft_torch._state.custom_state import CustomState
 from baft_torch._state.unwrap import unwrap_optimizers
 from baftd.checkpoint.serialization.state_tree import decode
 from baftd.errors import FormatError

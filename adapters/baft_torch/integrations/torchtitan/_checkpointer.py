@@ -19,8 +19,8 @@ from baft_client.session import Session
 from baft_client.source import Resumed
 from baft_torch._checkpointer import Checkpointer
 from baft_torch._layout.layout import JobLayout
-from baft_torch._restore.custom_state import CustomState, _copy_into
 from baft_torch._state.aux_state import from_tree
+from baft_torch._state.custom_state import CustomState, _copy_into
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.models import ModelTree
 from baft_torch._state.training_state import TrainingState

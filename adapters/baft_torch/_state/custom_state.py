@@ -25,13 +25,12 @@ from baft_torch._device.tensors import (
     unwrap_dtensor,
 )
 from baft_torch._layout.local_shards import local_shards
-from baft_torch._restore.model_entries import ModelEntries, differing_keys
-from baft_torch._restore.restore import preserve_containers, undo_casts
 from baft_torch._state.attributes import TensorTrace
 from baft_torch._state.aux_state import from_tree, to_tree, walk_values
 from baft_torch._state.changed_attributes import ChangedAttributes
+from baft_torch._state.model_entries import ModelEntries, differing_keys
 from baft_torch._state.optimizer_attributes import fill_tensor
-from baft_torch._state.optimizers import OptimizerTree
+from baft_torch._state.optimizers import OptimizerTree, preserve_containers, undo_casts
 from baft_torch._state.training_state import LARGE_BUFFER, TrainingState
 from baft_torch._state.unwrap import OptimizerSet, is_zero
 from baft_torch._util.classes import is_sharded_tensor
