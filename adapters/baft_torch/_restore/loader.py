@@ -37,7 +37,7 @@ from baftd.formats.tensor_subclasses import AUX_FORMAT
 from baftd.telemetry import Logger
 
 if TYPE_CHECKING:
-    from baft_torch._restore.shared_state import SharedState
+    from baft_torch._restore.reshard.shared_state import SharedState
 
 __all__ = ["FORMAT", "CheckpointLoader"]
 
@@ -202,7 +202,7 @@ class CheckpointLoader:
 
     def _load_resharded(self, shards: SavedShards, aux_states: Mapping[int, Mapping[str, Any]]) -> None:
         """Load from the shards of all saved ranks."""
-        from baft_torch._restore.reshard import plan_reshard  # most restarts do not reshard
+        from baft_torch._restore.reshard.plan import plan_reshard  # most restarts do not reshard
 
         ranks = sorted(aux_states, key=lambda rank: rank == self.rank)  # this rank's own values take precedence
         own_entries = list(shards.image(self.rank).entries.values()) if self.rank in aux_states else []

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from baft_torch._data import own_state
 from baft_torch._data.loader import inner_loader, unwrap_fabric
-from baft_torch._restore.shared_state import select_shared_state
+from baft_torch._restore.reshard.shared_state import select_shared_state
 from baftd.checkpoint.serialization.state_tree import decode
 from baftd.settings.isolation import CHECK_VARIABLE
 from scripts.harness.daemon import ROOT

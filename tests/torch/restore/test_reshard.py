@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from baft_torch._layout.layout import JobLayout
-from baft_torch._restore.reshard import ReshardPlan, plan_reshard
+from baft_torch._restore.reshard.plan import ReshardPlan, plan_reshard
 from baft_torch._state.models import ModelTree
 from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._restore.reshard import plan_reshard
+from baft_torch._restore.reshard.plan import plan_reshard
 from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import ModelMismatch

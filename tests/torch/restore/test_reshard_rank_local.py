@@ -16,7 +16,7 @@ from torch.distributed.tensor import Shard
 
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import JobLayout
-from baft_torch._restore.reshard import ReshardPlan, plan_reshard
+from baft_torch._restore.reshard.plan import ReshardPlan, plan_reshard
 from baft_torch._restore.restore import load as load_as_it_is
 from baft_torch._state.models import ModelTree
 from baft_torch._state.training_state import TrainingState

@@ -16,7 +16,7 @@ from torch.optim import Adam
 from torch.optim.swa_utils import AveragedModel
 
 from baft_torch._layout.layout import JobLayout
-from baft_torch._restore.reshard import plan_reshard
+from baft_torch._restore.reshard.plan import plan_reshard
 from baft_torch._state.models import ModelTree
 from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription

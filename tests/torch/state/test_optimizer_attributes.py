@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.optim import Optimizer
 
-from baft_torch._restore.reshard import plan_reshard
+from baft_torch._restore.reshard.plan import plan_reshard
 from baft_torch._state import custom_state, optimizer_attributes
 from baft_torch._state.optimizer_attributes import AttributeScan, OptimizerAttributes
 from baftd.errors import ModelMismatch

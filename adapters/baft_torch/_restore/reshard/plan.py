@@ -2,8 +2,8 @@
 
 The live tensors define the target layout. With the shards of all saved ranks open, `baftd.checkpoint.planning.reshard`
 computes which bytes each tensor needs. Only those are copied, directly into the tensor if it is contiguous host memory.
-Tensors are matched by base name (`_saved_state`), and optimizer state by the base name of its parameter. Auxiliary
-state is restored if it is identical on all saved ranks (`_shared_state`).
+Tensors are matched by base name (`saved_state`), and optimizer state by the base name of its parameter. Auxiliary
+state is restored if it is identical on all saved ranks (`shared_state`).
 
 The whole load is planned first, so all mismatches are reported together and before any tensor is modified.
 """
@@ -19,12 +19,12 @@ from baft_torch._device.tensors import is_dtensor
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import base_name
 from baft_torch._layout.layout import unsharded as unsharded_spec
-from baft_torch._restore.reshard_optimizers import OptimizerPlan, plan_optimizer
+from baft_torch._restore.reshard.optimizers import OptimizerPlan, plan_optimizer
+from baft_torch._restore.reshard.saved_state import SavedState, format_ranks
+from baft_torch._restore.reshard.shared_state import SharedState, select_shared_state
+from baft_torch._restore.reshard.targets import Target
 from baft_torch._restore.restore import model_items, model_subclasses
-from baft_torch._restore.saved_state import SavedState, format_ranks
-from baft_torch._restore.shared_state import SharedState, select_shared_state
 from baft_torch._restore.subclasses import load_context, wrapper_differences
-from baft_torch._restore.targets import Target
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.extra import OWN_VALUES
 from baft_torch._state.subclasses import FlatTensor
