@@ -16,12 +16,11 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from baft_client._body_checkpointer import BodyCheckpointer
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._omissions import Omissions
-from baft_client.adapter._private_names import MEGATRON_RNG
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter._unsaved.start_over import OPENING, StartOverCheck
 from baft_client.adapter.epoch_work import EPOCH_WORK
 from baft_client.adapter.loop_body import Batches, BodyEnd, LoopBody, PlainLoop
-from baft_client.adapter.release_checks import check_features, check_objects, report_if_untested
+from baft_client.adapter.release_checks import check_objects, report_if_untested
 from baft_client.device import script_errors
 from baft_client.loop import CaptureReason
 from baft_client.policy import Finding
@@ -55,25 +54,18 @@ from baft_torch._observe.observe import PipelineObserver
 from baft_torch._observe.scaler import ScalerWatch
 from baft_torch._observe.state_samples import StateSamples
 from baft_torch._observe.waits import WaitTracker, count_collectives
-from baft_torch._restore.hyperparameters import Hyperparameters
-from baft_torch._restore.loader import FORMAT, CheckpointLoader
-from baft_torch._restore.restart_checks import RestartChecks
-from baft_torch._restore.shape_inference import isolate_shape_inference
+from baft_torch._restore.resume import FORMAT, Loaded, ResumeRunner
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import TorchWalker
 from baft_torch._state.custom_state import CustomState
 from baft_torch._state.extra import ExtraState
-from baft_torch._state.held_generators import find_held_generators
-from baft_torch._state.megatron_rng import tracked_generators
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
-from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unsaved import TorchObjects, host_rates
 from baft_torch._state.unwrap import OptimizerSet
 from baft_torch._state.watch import PLAIN_READS
 from baft_torch._state.weight_samples import WeightSampler, WeightSamples
 from baft_torch._util.patching import MethodHooks
-from baft_torch._util.resume_step import ResumeStep
 from baftd.errors import Degraded, UsageError
 from baftd.scheduling.events import EventKind
 from baftd.telemetry import get_logger
@@ -161,10 +153,8 @@ class Checkpointer(BodyCheckpointer):
         self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
         self._data.cursor.extra_generators = extra.generators()
         self._data.cursor.parts.find = extra.parts
+        self._optimizer_set = optimizers
         self._optimizers = optimizers.optimizers
-        self._wrappers = optimizers.wrappers
-        self._given = optimizers.given
-        self._containers = optimizers.containers
         self._barrier_lock = RLock()
         """Held at step boundaries and staging barriers, because an offloader may run a barrier in its own thread."""
         self._checked_layout: object = None
@@ -172,7 +162,7 @@ class Checkpointer(BodyCheckpointer):
         self._check_extras = False
         self._watches_attributes = False
         self._has_pickles = False
-        self._saved_hyperparameters: bytes | None = None
+        self._load_result = Loaded()
         self._resume_step = 0
         self._count = 1
         self._pinned_buffers = PinnedBuffers()
@@ -278,52 +268,16 @@ class Checkpointer(BodyCheckpointer):
         if self._step is not None:
             raise UsageError("resume() was called twice.")
         position = parse_position(initial_position)
-        self._state.models.reshard_fsdp()
-        self._state.track_changes()
-        extra, owners = self._extra.objects, [*self._optimizers, *self._state.models.table_optimizers()]
-        optimizers = [*owners, *self._wrappers, *self._containers]
-        nested = {path.removeprefix("extra."): each for path, each in self._extra.nested.items()}
-        schedulers = saved_schedulers({**extra, **nested}, optimizers)
-        self._hyperparameters = Hyperparameters(owners, schedulers, extra, keep)
-        self._state.requires_grad.mark_configured()
-        self._custom.record_attributes([*extra.values(), *nested.values()])
-        self._checks = RestartChecks(self._state, extra)
-        self._add_held_generators()
-        _RESUMED.add(self)
-        objects = TorchObjects(self._state, self._saved_objects, tracked_dataset_generators)
-        self._search = UnsavedStateSearch(objects, self._log, self._session._check, self._policy)
-        self._start_over = StartOverCheck(
-            self._policy, self._warn_once, lambda: host_rates(self._optimizers), self._search.find_saved
-        )
-        self._data.job.begin(self._session)
-        step = super().resume(
+        self._resume = self._create_resume_runner()
+        self._hyperparameters, self._checks = self._resume.record_script(keep)
+        self._create_searches()
+        step = super().resume(  # calls `_load`
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
-        self._extra.ddp.start(self._state.models, [*extra.values(), *nested.values()], self._warn_once)
-        self._report(self._hyperparameters.resumed(self._saved_hyperparameters, self._session))
-        if self._data.attached is not None:
-            self._hyperparameters.note_loader(self._data.attached._loader)
-        self._resume_step = self._data.resumed(step, position if step == initial_step else None)
-        if isinstance(self._resume_step, ResumeStep):  # the attached loader is at its last step
-            self._session.run_reporter.empty_loop.has_ended = True
-        if step and self._pipeline_schedule is not None:
-            self._inference_hooks = isolate_shape_inference(
-                self._pipeline_schedule, self._state.models, self._generators, self._custom.attributes
-            )
-        self._watch_attributes()
-        self._watch_epoch_start()
-        if self._watches_backward:
-            self._backward_updates.watch()
-        self._writes.start(watches_aliases=self._watches_backward)  # the other frameworks move `.data` all the time
-        self._search.on_resume(step)
-        if not self._positions_data:
-            self._start_over.start(step)
-            self._unpositioned = UnpositionedLoaders(
-                self._policy,
-                self._search,
-                has_updated=lambda: self._hooks.updates != self._updates_at_boundary,
-                is_tracked=lambda: self._data.is_fetching,
-            )
+        stated_position = position if step == initial_step else None
+        self._resume_step = self._resume.complete(step, self._hyperparameters, self._load_result, stated_position)
+        del self._resume  # it refers to objects that the load may have replaced
+        self._start_watching(step)
         return self._resume_step
 
     def restore_rng(self) -> None:
@@ -544,16 +498,6 @@ class Checkpointer(BodyCheckpointer):
         """
         self._state.set_extra_modules({**self._state.models.extra_modules, name: module})
 
-    def _add_held_generators(self) -> None:
-        """Save the generators in attributes of the modules and optimizers as if they were in `extra`."""
-        optimizers = [*self._optimizers, *self._wrappers]
-        held = find_held_generators(self._state.models, optimizers, self._generators.values())
-        if not self._saves_megatron_tracker:
-            check_features(MEGATRON_RNG)
-            held |= tracked_generators()
-        self._generators.update(held)
-        self._data.cursor.extra_generators.update(held)
-
     def _saved_elsewhere(self, objects: Callable[[], Iterable[object]]) -> None:
         """Exempt objects that an integration saves indirectly, and what they hold, from the unsaved-state search."""
         self._indirectly_saved.append(objects)
@@ -564,9 +508,9 @@ class Checkpointer(BodyCheckpointer):
         holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
         holders += [*self._generators.values(), *self._extra.nested.values(), *self._extra.ddp.saved_objects()]
         holders += self._data.cursors  # the search looks only a few levels into a holder
-        holders += [*self._containers, *self._state.models.table_holders()]
+        holders += [*self._optimizer_set.containers, *self._state.models.table_holders()]
         for other in _RESUMED - {self}:  # further jobs of this process
-            holders += [*other._state.models.given, *other._given, other._data, other._extra]
+            holders += [*other._state.models.given, *other._optimizer_set.given, other._data, other._extra]
         return SavedObjects(holders=holders, data=[v for v in self._extra.objects.values() if isinstance(v, dict)])
 
     def _report(self, findings: Iterable[tuple[str, str]]) -> None:
@@ -897,26 +841,38 @@ class Checkpointer(BodyCheckpointer):
 
     # ------------------------------------------------------------ restore
 
-    def _load(self, resumed: Resumed) -> None:
-        loader = CheckpointLoader(
+    def _create_resume_runner(self) -> ResumeRunner:
+        return ResumeRunner(
+            self._session,
             self._state,
-            self._given,
+            self._optimizer_set,
             extra=self._extra,
             optional_modules=self._optional_modules,
             custom=self._custom,
             data=self._data,
             generators=self._generators,
-            rank=self.rank,
-            world=self.world,
+            schedule=self._pipeline_schedule,
+            inference_hooks=self._inference_hooks,
+            saves_megatron_tracker=self._saves_megatron_tracker,
             reducer=self._reducer,
             view_shard=self._view_shard,
             log=self._log,
             warn=self._warn_once,
-            is_superseded=self._session._own_checkpoint.choice == "own",
         )
-        loader.load(resumed)
+
+    def _create_searches(self) -> None:
+        """Create the searches for state that a restart would lose. They look at nothing until `_start_watching`."""
+        _RESUMED.add(self)
+        objects = TorchObjects(self._state, self._saved_objects, tracked_dataset_generators)
+        self._search = UnsavedStateSearch(objects, self._log, self._session._check, self._policy)
+        self._start_over = StartOverCheck(
+            self._policy, self._warn_once, lambda: host_rates(self._optimizers), self._search.find_saved
+        )
+
+    def _load(self, resumed: Resumed) -> None:
+        self._load_result = self._resume.load(resumed)
         self._saved_epoch_work = self._saved_aux_state(resumed).get(EPOCH_WORK)
-        self._saved_hyperparameters, self._not_carried = loader.hyperparameters, loader.not_carried
+        self._not_carried = self._load_result.not_carried
 
     def _after_load(self, aux_state: Mapping[str, Any]) -> None:
         self._start_over.load(aux_state)
@@ -925,6 +881,23 @@ class Checkpointer(BodyCheckpointer):
     def _load_superseded(self, resumed: Resumed) -> None:
         if self._loads_superseded:
             self._load(resumed)
+
+    def _start_watching(self, step: int) -> None:
+        """Take the state at the end of `resume()` as the baseline from which changes are found."""
+        self._watch_attributes()
+        self._watch_epoch_start()
+        if self._watches_backward:
+            self._backward_updates.watch()
+        self._writes.start(watches_aliases=self._watches_backward)  # the other frameworks move `.data` all the time
+        self._search.on_resume(step)
+        if not self._positions_data:
+            self._start_over.start(step)
+            self._unpositioned = UnpositionedLoaders(
+                self._policy,
+                self._search,
+                has_updated=lambda: self._hooks.updates != self._updates_at_boundary,
+                is_tracked=lambda: self._data.is_fetching,
+            )
 
     @contextmanager
     def _loading_own_checkpoint(self) -> Iterator[None]:

@@ -16,7 +16,7 @@ from baftd.errors import ModelMismatch
 
 
 class MemoryImage:
-    """The shard interface that `baft_torch._restore.restore.load` uses."""
+    """The shard interface that `baft_torch._restore.resume.load_tensors` uses."""
 
     def __init__(self, entries: Mapping[str, TensorEntry], data: Mapping[str, bytes], small: Any) -> None:
         self.entries = entries

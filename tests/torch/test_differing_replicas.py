@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from baft_torch._restore.restore import load
+from baft_torch._restore.resume import load_tensors
 from baftd.cli.main import main
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import free_port
@@ -226,7 +226,7 @@ def test_dion_is_configured_for_its_restored_state() -> None:
     saved, loaded = (FakeDion(model.parameters(), {"rank_fraction": 0.5, "rank_multiple_of": 1}) for _ in range(2))
     saved.state[model.weight]["Q"] = torch.ones(2)
     image = snapshot(state_of(model, [saved]))
-    load(image, state_of(model, [loaded]), image.small)
+    load_tensors(image, state_of(model, [loaded]), image.small)
     assert loaded.compresses
     assert loaded.state[model.weight]["Q"].tolist() == [1, 1]
 

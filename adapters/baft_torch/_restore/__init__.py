@@ -1,1 +1,1 @@
-"""Loading a checkpoint into live objects, with or without resharding."""
+"""Loading a checkpoint into live objects. `resume` has the steps in order, and the other modules carry them out."""

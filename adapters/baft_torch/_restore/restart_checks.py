@@ -18,7 +18,7 @@ from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.policy import Finding, subject_of
 from baft_torch._device.tensors import is_dtensor
 from baft_torch._restore.buffers import resizable_buffers
-from baft_torch._restore.restore import model_items
+from baft_torch._restore.model_tensors import model_items
 from baft_torch._state.aux_state import TorchWalker, keeps_factory, walk_values
 from baft_torch._state.comparison import is_same_state
 from baft_torch._state.training_state import LARGE_BUFFER, TrainingState

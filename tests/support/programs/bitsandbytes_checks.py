@@ -98,7 +98,7 @@ def other_base_models() -> None:
         name, expected = _save(kind)
         assert _resume(name, Adapted(kind)) == expected, kind
         assert _resume(name, Adapted(kind, seed=1)) == expected, kind
-        with mock.patch("baft_torch._restore.loader.CheckpointLoader._matches_layout", return_value=False):
+        with mock.patch("baft_torch._restore.resume.ResumeRunner._matches_layout", return_value=False):
             assert _resume(name, Adapted(kind, seed=1), reshard=True) == expected, kind
         for other in {*KINDS, "float"} - {kind}:
             with pytest.raises(ModelMismatch, match=r"base\.(weight|SCB)"):

@@ -13,7 +13,7 @@ from torch import nn
 
 from baft_torch._device.tensors import MemoryLayout, collapse_expanded, is_dense, local_tensor
 from baft_torch._layout.placements import chunks_of, runs_of
-from baft_torch._restore.restore import load
+from baft_torch._restore.resume import load_tensors
 from baft_torch._state.models import ModelTree
 from baft_torch._state.training_state import TrainingState
 from baft_torch._util.dtypes import dtype_of, tag_of
@@ -53,7 +53,7 @@ def through(tensor: torch.Tensor, into: torch.Tensor) -> torch.Tensor:
     """`tensor` saved as a buffer and restored into a module whose buffer is `into`."""
     image = snapshot(TrainingState(ModelTree(holder(tensor)), []))
     module = holder(into)
-    load(image, TrainingState(ModelTree(module), []), image.small)
+    load_tensors(image, TrainingState(ModelTree(module), []), image.small)
     return module.t
 
 

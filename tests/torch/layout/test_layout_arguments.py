@@ -18,7 +18,7 @@ from torch.distributed.tensor import Shard
 from torch.nn.parallel import DistributedDataParallel
 
 from baft_torch._layout.layout import base_name
-from baft_torch._restore.restore import load
+from baft_torch._restore.resume import load_tensors
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import LayoutError, UsageError
@@ -432,7 +432,7 @@ def test_a_shard_with_several_ranges_can_be_declared_own_between_runs() -> None:
     saved, _, before = build(numbered(8, 2))
     loaded, optimizer, after = build(torch.zeros(8, 2), layout={"model.*": "own"})
     image = snapshot(before)
-    load(image, after, image.small)
+    load_tensors(image, after, image.small)
     assert set(ranges(after).values()) == {None}
     assert torch.equal(loaded, saved)
     assert torch.equal(optimizer.state[loaded]["momentum_buffer"], -saved)

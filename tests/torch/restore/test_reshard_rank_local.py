@@ -17,7 +17,7 @@ from torch.distributed.tensor import Shard
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import JobLayout
 from baft_torch._restore.reshard.plan import ReshardPlan, plan_reshard
-from baft_torch._restore.restore import load as load_as_it_is
+from baft_torch._restore.resume import load_tensors
 from baft_torch._state.models import ModelTree
 from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription
@@ -117,7 +117,7 @@ def test_another_order_of_the_axes_is_not_the_same_layout(then: dict[str, Any], 
                 with pytest.raises(
                     ModelMismatch, match=r"model\.weight was saved with ranges .* of \[4, 3\] but now has"
                 ):
-                    load_as_it_is(images[rank], state, images[rank].small)
+                    load_tensors(images[rank], state, images[rank].small)
                 assert not live.weight.to_local().any()
             load(images, state, rank=rank)
             assert dict(take(state).data) == expected

@@ -13,7 +13,7 @@ from torch import nn
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import JobLayout
 from baft_torch._restore.reshard.plan import ReshardPlan, plan_reshard
-from baft_torch._restore.restore import load as load_as_it_is
+from baft_torch._restore.resume import load_tensors
 from baft_torch._state.models import ModelTree
 from baft_torch._state.training_state import TrainingState
 from baftd.errors import ModelMismatch
@@ -255,7 +255,7 @@ def test_without_resharding_another_layout_is_refused_with_what_to_do() -> None:
     images = pipeline([[[0]], [[1]]])
     live = [stage(0, 1, salt=2)]
     with pytest.raises(ModelMismatch, match=r"1\.weight is in the model but was not saved.*resume\(reshard=True\)"):
-        load_as_it_is(images[0], state_of(live, trained(live, steps=0)), images[0].small)
+        load_tensors(images[0], state_of(live, trained(live, steps=0)), images[0].small)
 
 
 def test_what_no_rank_of_the_new_layout_takes_is_named() -> None:

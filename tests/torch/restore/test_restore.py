@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from baft_torch._layout.layout import JobLayout
-from baft_torch._restore.restore import load
+from baft_torch._restore.resume import load_tensors
 from baft_torch._state import rng as _rng
 from baft_torch._state.models import ModelTree
 from baft_torch._state.training_state import TrainingState
@@ -29,7 +29,7 @@ def take(trainer: Trainer) -> MemoryImage:
 
 
 def put(image: MemoryImage, trainer: Trainer) -> None:
-    load(image, state_of(trainer.model, trainer.optimizer), image.small)
+    load_tensors(image, state_of(trainer.model, trainer.optimizer), image.small)
     _rng.restore(image.small["rng"], {})
 
 
@@ -79,7 +79,7 @@ def test_restore_is_in_place_and_shares_no_memory_with_the_image() -> None:
     state = state_of(first.model, first.optimizer)
     objects = {name: (item.live, item.live.data_ptr()) for name, item in state.by_name().items()}
     versions = [p._version for p in first.model.parameters()]
-    load(image, state, image.small)
+    load_tensors(image, state, image.small)
     for name, (live, pointer) in objects.items():
         item = state.by_name()[name]
         assert item.live is live, name
@@ -109,7 +109,7 @@ def test_fp32_state_of_a_bf16_parameter_keeps_its_bits() -> None:
         optimizer.state[p]["momentum_buffer"] = torch.randn(p.shape, dtype=torch.float32)
     image = snapshot(state_of(model, optimizer))
     again, other = make()
-    load(image, state_of(again, other), image.small)
+    load_tensors(image, state_of(again, other), image.small)
     for p, q in zip(model.parameters(), again.parameters(), strict=True):
         assert torch.equal(optimizer.state[p]["momentum_buffer"], other.state[q]["momentum_buffer"])
         assert other.state[q]["momentum_buffer"].dtype is torch.float32
@@ -124,7 +124,7 @@ def test_a_learning_rate_that_is_a_tensor_stays_the_same_object() -> None:
     model, optimizer, rate = make(0.5)
     image = snapshot(state_of(model, optimizer))
     again, other, lent = make(0.25)
-    load(image, state_of(again, other), image.small)
+    load_tensors(image, state_of(again, other), image.small)
     assert other.param_groups[0]["lr"] is lent
     assert lent.item() == rate.item() == 0.5
 
@@ -140,7 +140,7 @@ def test_options_of_every_group_come_back() -> None:
     optimizer.param_groups[1]["initial_lr"] = 0.75
     image = snapshot(state_of(model, optimizer))
     again, other = make()
-    load(image, state_of(again, other), image.small)
+    load_tensors(image, state_of(again, other), image.small)
     strip = lambda o: [{k: v for k, v in g.items() if k != "params"} for g in o.param_groups]  # noqa: E731
     assert strip(other) == strip(optimizer)
 
@@ -178,7 +178,7 @@ def test_containers_scalars_and_free_keys_of_a_foreign_optimizer() -> None:
     assert "optim.0.weight.blocks.1.inner" in image.entries
     again = nn.Linear(4, 3)
     other = Nested(again.parameters())
-    load(image, state_of(again, other), image.small)
+    load_tensors(image, state_of(again, other), image.small)
     assert describe(other.state[again.weight]) == describe(optimizer.state[model.weight])
     assert describe(other.state["global"]) == describe(optimizer.state["global"])
 
@@ -200,7 +200,7 @@ def test_every_difference_of_a_changed_model_is_named() -> None:
     model = Other()
     before = [p.detach().clone() for p in model.parameters()]
     with pytest.raises(ModelMismatch) as caught:
-        load(image, state_of(model, torch.optim.Adadelta(model.parameters())), image.small)
+        load_tensors(image, state_of(model, torch.optim.Adadelta(model.parameters())), image.small)
     for sentence in (
         "model.a.bias was saved but is not in the model",
         "model.added.weight is in the model but was not saved",
@@ -219,10 +219,10 @@ def test_another_optimizer_or_number_of_optimizers_is_named() -> None:
     image = take(trainer)
     again = Trainer.make(variants()[0])
     with pytest.raises(ModelMismatch, match="optimizer 0 was Adadelta but is now SGD"):
-        load(image, state_of(again.model, torch.optim.SGD(again.model.parameters(), lr=1.0)), image.small)
+        load_tensors(image, state_of(again.model, torch.optim.SGD(again.model.parameters(), lr=1.0)), image.small)
     two = state_of(again.model, [again.optimizer, torch.optim.SGD([nn.Parameter(torch.ones(1))])])
     with pytest.raises(ModelMismatch, match="1 optimizers were saved but 2 are attached"):
-        load(image, two, image.small)
+        load_tensors(image, two, image.small)
 
 
 def test_a_parameter_that_is_in_another_group_is_named() -> None:
@@ -238,7 +238,7 @@ def test_a_parameter_that_is_in_another_group_is_named() -> None:
     with pytest.raises(
         ModelMismatch, match="optimizer 0 has the parameter bias in group 0, but it was saved in group 1; "
     ):
-        load(image, state_of(model, other), image.small)
+        load_tensors(image, state_of(model, other), image.small)
     assert [group["weight_decay"] for group in other.param_groups] == [0.0, 0.5]
 
 
@@ -248,7 +248,7 @@ def test_a_parameter_in_another_memory_order_gets_the_same_elements() -> None:
     image = snapshot(state_of(model, optimizer))
     assert image.entries["model.weight"].strides == tuple(model.weight.stride())
     again = nn.Conv2d(3, 4, 2)
-    load(image, state_of(again, torch.optim.SGD(again.parameters(), lr=0.1)), image.small)
+    load_tensors(image, state_of(again, torch.optim.SGD(again.parameters(), lr=0.1)), image.small)
     assert torch.equal(again.weight, model.weight)
     assert again.weight.is_contiguous()
 
@@ -266,7 +266,7 @@ def test_tensors_that_start_tied_and_were_saved_apart_are_separated() -> None:
     first.teacher.weight.data = first.teacher.weight.data + 1
     first.variance = first.variance + 2
     image, again = snapshot(state_of(first, [])), build()
-    load(image, state_of(again, []), image.small)
+    load_tensors(image, state_of(again, []), image.small)
     assert describe(again.state_dict()) == describe(first.state_dict())
     assert again.twin.weight.data_ptr() == again.student.weight.data_ptr()
 
@@ -277,7 +277,7 @@ def test_a_load_registers_unchanged_tensors_once(monkeypatch: pytest.MonkeyPatch
     rebuilds = []
     rebuild = state.rebuild
     monkeypatch.setattr(state, "rebuild", lambda: rebuilds.append(rebuild()))
-    load(image, state, image.small)
+    load_tensors(image, state, image.small)
     assert len(rebuilds) == 1
 
 
@@ -296,7 +296,7 @@ def test_a_change_between_attach_and_resume_is_compared(change: str) -> None:
     else:
         rows[0] = (4, 8)
     with pytest.raises(ModelMismatch, match=r"model\.bias was saved"):
-        load(image, state, image.small)
+        load_tensors(image, state, image.small)
 
 
 def test_tensors_that_were_tied_after_attach_are_loaded_apart() -> None:
@@ -304,7 +304,7 @@ def test_tensors_that_were_tied_after_attach_are_loaded_apart() -> None:
     image = snapshot(state_of(saved, []))
     state = state_of(model, [])
     model[1].weight.data = model[0].weight.data
-    load(image, state, image.small)
+    load_tensors(image, state, image.small)
     torch.testing.assert_close(model.state_dict(), saved.state_dict(), rtol=0, atol=0)
 
 
@@ -315,7 +315,7 @@ def test_a_failed_load_leaves_the_garbage_collector_as_it_was(was_enabled: bool)
         if not was_enabled:
             gc.disable()
         with pytest.raises(ModelMismatch):
-            load(image, state_of(nn.Linear(4, 5), []), image.small)
+            load_tensors(image, state_of(nn.Linear(4, 5), []), image.small)
         assert gc.isenabled() is was_enabled
     finally:
         gc.enable()

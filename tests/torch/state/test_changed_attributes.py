@@ -15,8 +15,8 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._restore.changed_attributes import select_attributes
-from baft_torch._restore.loader import CheckpointLoader
+from baft_torch._restore.reshard.shared_state import select_attributes
+from baft_torch._restore.resume import ResumeRunner
 from baft_torch._state import changed_attributes
 from baft_torch._state.changed_attributes import MAX_BUILT_BYTES, saved_objects
 from baft_torch._state.custom_state import CustomState
@@ -283,7 +283,7 @@ CACHES = [Rotary, Unnamed, SetUpOnce, Outputs]
     [*((kind, None, False) for kind in STATE + CACHES), (Layer, Guarded, False), (Queue, Guarded, True)],
 )
 def test_resumes_are_exact(daemon, monkeypatch, caplog, kind, optimizer, reshard):
-    monkeypatch.setattr(CheckpointLoader, "_matches_layout", lambda *_: False)
+    monkeypatch.setattr(ResumeRunner, "_matches_layout", lambda *_: False)
     job = uuid4().hex
     for stop in (1, 4, 7):
         model, stepper = build(kind, optimizer)

@@ -227,7 +227,7 @@ def test_resume_is_exact(
         return model, SETUPS[kind][1](list(model.parameters()))
 
     monkeypatch.setattr(
-        "baft_torch._restore.loader.CheckpointLoader._matches_layout", lambda *_: False
+        "baft_torch._restore.resume.ResumeRunner._matches_layout", lambda *_: False
     )  # reshard even though the layout is equal
     reference, optimizer = build(0)
     for _ in range(9):

@@ -58,7 +58,7 @@ def _one_step(daemon: Daemon, job: str, extra: dict[str, Any], optional: Any = N
 def test_averaged_and_trained_modules_resume_exactly(
     daemon: Daemon, job: str, reshard: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("baft_torch._restore.loader.CheckpointLoader._matches_layout", lambda *_: False)
+    monkeypatch.setattr("baft_torch._restore.resume.ResumeRunner._matches_layout", lambda *_: False)
 
     def run(name: str, seed: int, steps: int) -> Any:
         model, head = make_model(seed), make_model(seed + 10)
@@ -138,7 +138,7 @@ def test_module_loads_what_a_wrapper_saved_as_auxiliary_state(
     daemon: Daemon, job: str, reshard: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Releases 0.1.0 and 0.2.0 accepted a module in `extra` only inside such a wrapper."""
-    monkeypatch.setattr("baft_torch._restore.loader.CheckpointLoader._matches_layout", lambda *_: False)
+    monkeypatch.setattr("baft_torch._restore.resume.ResumeRunner._matches_layout", lambda *_: False)
     saved, loaded = make_model(1), make_model(2)
     _one_step(daemon, job, {"ema": SimpleNamespace(state_dict=saved.state_dict, load_state_dict=saved.load_state_dict)})
     _one_step(daemon, job, {"ema": loaded}, reshard=reshard)

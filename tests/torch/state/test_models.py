@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from baft_torch._restore.restore import load
+from baft_torch._restore.resume import load_tensors
 from baft_torch._state.models import ModelTree
 from baft_torch._state.optimizers import MAX_STRUCTURE_CHANGES
 from baft_torch._state.training_state import TrainingState
@@ -82,11 +82,11 @@ def test_extra_states_of_modules_come_back() -> None:
     model[1].seen = 7
     image = snapshot(TrainingState(ModelTree(model), []))
     again = nn.Sequential(nn.Linear(2, 2), Counting())
-    load(image, TrainingState(ModelTree(again), []), image.small)
+    load_tensors(image, TrainingState(ModelTree(again), []), image.small)
     assert again[1].seen == 7
     other = TrainingState(ModelTree(nn.Sequential(nn.Linear(2, 2), nn.Identity())), [])
     with pytest.raises(ModelMismatch, match=r"model\.1"):
-        load(image, other, image.small)
+        load_tensors(image, other, image.small)
 
 
 class Moving(torch.optim.Optimizer):
@@ -118,7 +118,7 @@ def test_an_optimizer_whose_tree_changes_at_every_step_becomes_small_state() -> 
     image = snapshot(state)
     again, other = nn.Parameter(torch.zeros(2)), None
     other = Moving([again])
-    load(image, TrainingState(ModelTree(nn.ParameterList([again])), [other]), image.small)
+    load_tensors(image, TrainingState(ModelTree(nn.ParameterList([again])), [other]), image.small)
     assert other.state[again]["n"] == MAX_STRUCTURE_CHANGES + 3
     assert torch.equal(
         other.state[again][f"t{MAX_STRUCTURE_CHANGES + 3}"], torch.full((2,), float(MAX_STRUCTURE_CHANGES + 3))

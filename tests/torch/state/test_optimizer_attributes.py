@@ -256,7 +256,7 @@ CASES = [(kind, is_large, reshard) for kind in KINDS for is_large in (False, Tru
 def test_resume_is_exact(daemon, request, monkeypatch, caplog, kind, is_large, reshard):
     if is_large:
         request.getfixturevalue("large")
-    monkeypatch.setattr("baft_torch._restore.loader.CheckpointLoader._matches_layout", lambda *_: False)
+    monkeypatch.setattr("baft_torch._restore.resume.ResumeRunner._matches_layout", lambda *_: False)
     job = uuid4().hex
     for attempt in range(3):
         model = run(daemon, job, kind, 3 * (attempt + 1), seed=attempt, reshard=reshard)
@@ -267,7 +267,7 @@ def test_resume_is_exact(daemon, request, monkeypatch, caplog, kind, is_large, r
 
 @pytest.mark.slow
 def test_flat_buffer_is_not_resharded(daemon, large, monkeypatch):
-    monkeypatch.setattr("baft_torch._restore.loader.CheckpointLoader._matches_layout", lambda *_: False)
+    monkeypatch.setattr("baft_torch._restore.resume.ResumeRunner._matches_layout", lambda *_: False)
     run(daemon, job := uuid4().hex, FlatMaster, 1)
     with pytest.raises(ModelMismatch, match=r"@master.* has no single parameter"):
         run(daemon, job, FlatMaster, 2, reshard=True)

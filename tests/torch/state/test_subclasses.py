@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Shard
 
-from baft_torch._restore.restore import load
+from baft_torch._restore.resume import load_tensors
 from baft_torch._restore.subclasses import inner_tensors_as_saved
 from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -104,7 +104,7 @@ def everything(model: Any, optimizer: Any) -> Any:
 def restore(image: MemoryImage, model: Any, *optimizers: Any) -> None:
     state = state_of(model, optimizers)
     with inner_tensors_as_saved(state, [image.small], 0):
-        load(image, state, image.small)
+        load_tensors(image, state, image.small)
 
 
 def save(model: Any, *optimizers: Any) -> MemoryImage:
@@ -175,9 +175,9 @@ def test_a_shard_from_another_position_is_refused() -> None:
 
     with fake_ranks() as become:
         image = snapshot(sharded(0))
-        load(image, sharded(0), image.small)
+        load_tensors(image, sharded(0), image.small)
         with pytest.raises(ModelMismatch, match=r"model\.weight was saved with shape and ranges"):
-            load(image, sharded(1), image.small)
+            load_tensors(image, sharded(1), image.small)
 
 
 def test_state_that_a_restart_could_not_create_is_refused_when_it_appears() -> None:

@@ -20,9 +20,9 @@ from baft_torch._device.paged import allocate_paged
 from baft_torch._device.tensors import is_dtensor, is_wrapper_subclass, unwrap_dtensor, wrap_as_dtensor
 from baft_torch._layout.layout import tensor_name, unsharded
 from baft_torch._layout.placements import Chunk
+from baft_torch._restore.optimizers import decode_placement, install, state_device
 from baft_torch._restore.reshard.saved_state import SavedGroup, SavedParam, SavedState, format_ranks, param_base
 from baft_torch._restore.reshard.targets import Target
-from baft_torch._restore.restore import decode_placement, install, state_device
 from baft_torch._restore.subclasses import rebuild, rebuild_problems
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.optimizers import OptimizerTree, map_references, referenced_names

@@ -19,11 +19,11 @@ from baft_torch._device.tensors import is_dtensor
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import base_name
 from baft_torch._layout.layout import unsharded as unsharded_spec
+from baft_torch._restore.model_tensors import model_items, model_subclasses
 from baft_torch._restore.reshard.optimizers import OptimizerPlan, plan_optimizer
 from baft_torch._restore.reshard.saved_state import SavedState, format_ranks
 from baft_torch._restore.reshard.shared_state import SharedState, select_shared_state
 from baft_torch._restore.reshard.targets import Target
-from baft_torch._restore.restore import model_items, model_subclasses
 from baft_torch._restore.subclasses import load_context, wrapper_differences
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.extra import OWN_VALUES

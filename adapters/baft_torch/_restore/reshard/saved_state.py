@@ -14,7 +14,7 @@ from typing import Any
 
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_torch._layout.layout import base_name, tensor_name, unregistered_chunks
-from baft_torch._restore.restore import owner_of
+from baft_torch._restore.optimizers import owner_of
 from baft_torch._state.aux_state import KIND
 from baft_torch._state.optimizers import map_references
 from baftd.checkpoint.planning.reshard import Problem, SavedSet, SavedTensor

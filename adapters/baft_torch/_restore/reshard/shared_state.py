@@ -3,24 +3,35 @@
 Ranks of the new layout do not correspond to saved ranks, so an RNG state, data position or counter that differs between
 the saved ranks has no owner. Values that are byte-identical on all saved ranks are restored. All others keep their
 initial values and are reported by name.
+
+The attributes of one object may depend on each other, as a queue and its length do, so an object gets none of them if
+the saved ranks disagree on one. The exceptions are values such as timers and the last loss.
 """
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from baft_client.restore.checkpoint_reader import split_aux_state
+from baft_client.adapter._requires_grad import decode_changes
+from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_torch._data.data import saved_positions
 from baft_torch._data.libraries import is_elastic
+from baft_torch._layout.layout import base_name
+from baft_torch._state.changed_attributes import saved_objects
 from baft_torch._state.extra import ATTRIBUTE_TENSORS
+from baft_torch._state.training_state import TrainingState
 from baftd.checkpoint.serialization.state_tree import all_equal
+from baftd.telemetry import Logger
 
-__all__ = ["SharedState", "select_shared_state"]
+__all__ = ["SharedState", "select_attributes", "select_requires_grad", "select_shared_state"]
 
 _DIFFERS = "the value differs between the ranks that saved it"
+_LAYOUT = re.compile(r"(?<![a-z])(ranks?|world|replicas?|shards?|partitions?|[cdept]p_(size|degree))(?![a-z])")
+"""Names of values that an object may look up when it first runs, and that another layout changes."""
 
 
 @dataclass
@@ -45,6 +56,21 @@ class SharedState:
     def not_carried(self) -> tuple[str, ...]:
         """Sorted names of what is not restored: "extra.<name>", "modules.<name>", "rng.<generator>", "dataloader"."""
         return tuple(sorted(self.reasons))
+
+    def log_not_carried(self, log: Logger, shards: SavedShards, *, rank: int, world: int) -> None:
+        """Log what is not restored, in one event for each reason. `rank` and `world` are those of this run."""
+        reasons = defaultdict(list)
+        for name in self.not_carried:
+            reasons[self.reasons[name]].append(name)
+        for why, names in reasons.items():
+            # Every rank finds the same items, so only rank 0 warns. Module states are the exception: they vary by rank.
+            shared = rank != 0 and not any(name.startswith(("modules.", "attributes.")) for name in names)
+            (log.info if shared else log.warning)(
+                "not_carried",
+                step=shards.step,
+                names=",".join(names),
+                note=f"not restored when resharding from {shards.world} to {world} ranks: {why}",
+            )
 
 
 def select_shared_state(
@@ -100,3 +126,39 @@ def select_shared_state(
     if own_states:
         shared.keeps_batches_state = not data_mismatch and all(map(all_equal, own_states.values()))
     return shared
+
+
+def select_requires_grad(aux_states: Sequence[Mapping[str, Any]], state: TrainingState) -> dict[str, bool]:
+    """Return the saved flags of this rank's parameters, whichever ranks and stages have saved them."""
+    records = dict.fromkeys((each.get("requires_grad"), tuple(each.get("stages", ()))) for each in aux_states)
+    saved = {
+        base_name(name, stages): flag for record, stages in records for name, flag in decode_changes(record).items()
+    }
+    names = {name: base_name(name, state.stages) for name in state.named_parameters()}
+    return {name: saved[base] for name, base in names.items() if base in saved}
+
+
+def select_attributes(
+    aux_states: Mapping[int, Mapping[str, Any]],
+    names: Collection[str],
+    stages: Collection[int],
+    is_separable: Callable[[str, str], bool],
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the saved attributes for the objects that have these `names` now, and a reason for each omission."""
+    by_name: dict[str, dict[int, Any]] = defaultdict(dict)
+    for rank, aux_state in aux_states.items():
+        for name, patches in saved_objects(aux_state).items():
+            by_name[base_name(f"{name}.", aux_state.get("stages", ()))][rank] = patches
+    carried, reasons = {}, {}
+    for name in names:
+        if not (saved := by_name.get(base_name(f"{name}.", stages))):
+            continue
+        equal, differing = split_aux_state(saved)
+        if any(map(_LAYOUT.search, equal)):
+            reasons[name] = "one of the object's attributes may describe the old layout"
+        elif all(is_separable(name, key) for key in differing):
+            carried[name] = equal
+            reasons |= {f"{name}.{key}": _DIFFERS for key in differing}
+        else:
+            reasons[name] = "the object's attributes differ between the ranks that saved them"
+    return carried, reasons

@@ -26,7 +26,7 @@ from torch import nn
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._layout.layout import JobLayout, ShardSpec, TensorOrigin, unsharded
 from baft_torch._layout.placements import Chunk
-from baft_torch._restore.restore import owner_of
+from baft_torch._restore.optimizers import owner_of
 from baft_torch._state.aux_state import walk_values
 from baft_torch._state.items import TensorItem
 from baft_torch._state.models import EXTRA_PREFIX, ModelTree, NamedTensor
