@@ -18,7 +18,6 @@ import numpy as np
 
 from baft_client.adapter._unsaved.assignments import RATE, Assignment, Assignments, Function, Variable, lines_of
 from baft_client.adapter._unsaved.graph import user_frames, visible_variables
-from baft_client.adapter._unsaved.log_counters import is_log_counter
 from baft_client.adapter._unsaved.source import UNSET, loops_after_resume, parse, resolve, text_of
 
 __all__ = ["LoopNumber", "assignments_in", "current_lines", "find_loop_numbers"]
@@ -26,6 +25,8 @@ __all__ = ["LoopNumber", "assignments_in", "current_lines", "find_loop_numbers"]
 _CLOCK = re.compile(r"(^|\.)((time|perf_counter|monotonic|process_time)(_ns)?|now|default_timer|elapsed_time)$")
 _POSITIONS = ("resume", "steps", "updates", "batch_index")
 """The checkpointer's attributes that tell how far the job has come."""
+_PRINTS = ("print", "debug", "info")
+_FORMATS = ("asnumpy", "float", "format", "int", "item", "len", "round", "str")
 
 
 class LoopNumber(NamedTuple):
@@ -92,7 +93,7 @@ class _Loop:
             will_be_number = value is None and variable in self._source.ordered
             if is_plain or was_number or will_be_number:
                 always_moves = any(self._is_inside(each) and self._is_unconditional(each) for each in assignments)
-                if always_moves and not variable.keys and is_log_counter(variable.name, variable.scope or module):
+                if always_moves and not variable.keys and _is_log_counter(variable.name, variable.scope or module):
                     continue
                 sets_rate = self._sets_rate(variable)
                 yield LoopNumber(str(variable), value if is_plain else None, owner, sets_rate, always_moves, is_index)
@@ -166,3 +167,55 @@ class _Loop:
 def assignments_in(text: str) -> Assignments:
     """Return the assignments of a module, given its source."""
     return Assignments(parse(text))
+
+
+def _is_log_counter(name: str, scope: ast.AST) -> bool:
+    """Return whether `scope` only advances a variable by 1, and reads it only for its log.
+
+    Such a counter decides when the loop prints, and numbers those lines. Training does not depend on it, and neither
+    does any value that is printed. Any other use makes it an ordinary number.
+    """
+    harmless: set[ast.AST] = set()
+    is_printed = False
+    for node in ast.walk(scope):
+        match node:
+            case ast.AugAssign(_, ast.Add(), ast.Constant(1)):
+                continue
+            case ast.AugAssign(ast.Name(target)) if target == name:
+                return False
+            case ast.Expr() | ast.If() if _only_prints(node):
+                labels = set(_reads(name, node)).difference(_scaling_reads(name, node))
+                is_printed |= bool(labels)
+                harmless |= labels
+    return is_printed and harmless.issuperset(_reads(name, scope))
+
+
+def _only_prints(statement: ast.stmt) -> bool:
+    match statement:
+        case ast.If(test, body, orelse):
+            return _has_no_effect(test) and all(map(_only_prints, [*body, *orelse]))
+        case ast.Expr(ast.Call(ast.Name(function) | ast.Attribute(attr=function), arguments, keywords)):
+            return function in _PRINTS and all(map(_has_no_effect, [*arguments, *keywords]))
+    return False
+
+
+def _has_no_effect(expression: ast.AST) -> bool:
+    for node in ast.walk(expression):
+        match node:
+            case ast.Call(ast.Name(function) | ast.Attribute(attr=function)) if function in _FORMATS:
+                continue
+            case ast.Call() | ast.NamedExpr():
+                return False
+    return True
+
+
+def _reads(name: str, tree: ast.AST) -> Iterator[ast.Name]:
+    names = (node for node in ast.walk(tree) if isinstance(node, ast.Name))
+    return (node for node in names if node.id == name and isinstance(node.ctx, ast.Load))
+
+
+def _scaling_reads(name: str, tree: ast.AST) -> Iterator[ast.Name]:
+    """Yield the reads in a quotient, such as a mean loss or a throughput."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div):
+            yield from _reads(name, node)
