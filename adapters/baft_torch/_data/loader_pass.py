@@ -14,7 +14,7 @@ from typing import Any
 
 from baft_client.policy import Finding
 from baft_client.process._data_restore import ReplayEstimate
-from baft_torch._data.changes.samplers import SamplerWatch
+from baft_torch._data.changes.watch import SamplerWatch
 from baft_torch._data.digest import batch_digest, quick_digest
 from baft_torch._data.holdings import find_slots, is_opaque_iterator
 from baft_torch._data.job import DataJob

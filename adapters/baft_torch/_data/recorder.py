@@ -13,15 +13,18 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from copy import copy
 from itertools import islice
+from pathlib import PurePath
 from typing import Any
 
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from baft_client.introspect import package_of
+from baft_client.introspect import has_type, package_of
 from baft_client.process._pauses import pause_while, working
-from baft_torch._data.changes.copied_state import digest_copied_state
-from baft_torch._data.changes.watch import LoadingWatch
+from baft_torch._data.changes import kinds
+from baft_torch._data.changes.inventory import Inventory
+from baft_torch._data.changes.watch import LoadingWatch, try_digest
 from baft_torch._data.fetcher import Loaded, Record, RecordingFetcher, Restore, patch_fetchers, paths_in
+from baft_torch._data.holdings import NUMBERS, find_slots, is_generator
 from baft_torch._data.loader import (
     generators_of,
     has_running_workers,
@@ -47,6 +50,9 @@ _lasting_findings: dict[int, dict[str, Finding]] = {}
 """What passes have left behind in each dataset, by its ID. A script may create a new loader for each epoch."""
 _listeners: list[Callable[[Any], None] | None] = []
 _patches = ExitStack()
+_MAX_COPIED_VARIABLES = 64
+_MAX_COPIED_VALUES = 1024
+_MAX_COPIED_BYTES = 8 << 20
 
 
 class Recorder:
@@ -72,7 +78,7 @@ class Recorder:
         self._pass_length: int | None = None
         self.seed: int | None = None
         self.copied: dict[str, int] = {}
-        """What the persistent workers have copied from the training process. See `digest_copied_state`."""
+        """What the persistent workers have copied from the training process. See `_digest_copied_state`."""
         self.passes = self.count = 0
         self.seconds = 0.0
         """The time that loading has taken, divided by the number of workers."""
@@ -279,7 +285,7 @@ class Recorder:
             fetcher.keeps_state = is_map_style(loader) or is_persistent(loader) or has_state(loader)
             fetcher.reports_end = is_persistent(loader) and not has_state(loader)
             if self.is_claimed and is_persistent(loader):
-                self.copied = digest_copied_state(loading_roots(loader))
+                self.copied = _digest_copied_state(loading_roots(loader))
             self.latest, self.local = dict(self._restore.states), None
         else:
             fetcher = self.local = copy(self.local) if self.local else RecordingFetcher(self._saved_generators)
@@ -371,6 +377,28 @@ def local_paths(saved: Mapping[str, Any] | None) -> list[str]:
 def _local_state(saved: Mapping[str, Any] | None) -> bytes:
     """Return the state in a result of `saved_workers()` if the loader had no workers, or else empty bytes."""
     return saved["states"].get(0, b"") if saved and not saved["count"] else b""
+
+
+def _digest_copied_state(roots: Mapping[str, object]) -> dict[str, int]:
+    """Hash a dataset's nearest numbers, arrays and containers as its persistent workers copy them, by path.
+
+    Those workers miss whatever the script changes for later epochs, but the new ones of a resume see it.
+    """
+    generators = [slot.value for slot in find_slots(roots).values() if is_generator(slot.value)]  # they are saved
+    variables = Inventory(roots, generators, lists_data=False).own_variables
+    settings = (variable for variable in variables if not variable.is_shared and _is_setting(variable.read()))
+    digests = {
+        variable.path: try_digest(variable, _MAX_COPIED_VALUES, _MAX_COPIED_BYTES, generators)
+        for variable in islice(settings, _MAX_COPIED_VARIABLES)
+    }
+    return {path: digest for path, digest in digests.items() if digest is not None}
+
+
+def _is_setting(value: Any) -> bool:
+    """Leave out text, which is often the path of a temporary directory."""
+    if type(value) in (list, tuple):
+        return not (value and has_type(value[0], (str, PurePath)))
+    return type(value) in (*NUMBERS, dict) or has_type(value, kinds.ARRAYS)
 
 
 def _lasting_findings_of(dataset: object) -> dict[str, Finding]:

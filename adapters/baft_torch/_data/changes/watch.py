@@ -10,6 +10,7 @@ import math
 import os
 from collections.abc import Collection, Iterable, Mapping
 from time import monotonic, thread_time
+from typing import Any
 
 from torch.utils.data import get_worker_info
 
@@ -18,10 +19,11 @@ from baft_torch._data.changes.inventory import MAX_BYTES, MAX_REFERENCES, Invent
 from baft_torch._data.changes.parts import COST_PER_FETCH, Assignment, Change, Part, Variable
 from baft_torch._data.changes.values import MISSING, value_digest
 from baft_torch._data.holdings import SlotKey, is_generator
+from baft_torch._data.loader import components, has_state
 from baft_torch._data.verdict import Cause, Finding
 from baftd.telemetry import get_logger
 
-__all__ = ["LoadingWatch", "try_digest"]
+__all__ = ["LoadingWatch", "SamplerWatch", "try_digest"]
 
 TIME_SHARE = 0.01
 """The share of the loading time that comparing large state may take."""
@@ -305,3 +307,37 @@ def try_digest(variable: Variable, max_values: int, max_bytes: int, saved_object
     except Exception as error:  # noqa: BLE001  as in `_compare`; a resume reports what it cannot verify
         get_logger("torch").debug("loader_part_not_searched", path=variable.path, error=repr(error))
         return None
+
+
+class SamplerWatch:
+    """Compares a loader's samplers before and after each pass, to notice the state that they carry into the next.
+
+    Within a pass, a resume runs the sampler again and compares batches. Between two passes, it has no batch to compare.
+    """
+
+    def __init__(self) -> None:
+        self._watch = LoadingWatch(allows_set_up=False)
+        self._skipped: list[object] = []
+        self._is_in_pass = False
+
+    def begin_pass(self, loader: Any, saved_generators: Iterable[object]) -> None:
+        """Note the state of the samplers of a DataLoader."""
+        parts = components(loader).items()
+        samplers = {path: part for path, part in parts if path.endswith("sampler") and _may_carry_state(part)}
+        self._is_in_pass = bool(samplers)
+        if samplers:
+            self._skipped = [loader, loader.dataset, *saved_generators]
+            self._watch.begin_pass(samplers)
+            self._watch.before_fetch(self._skipped)
+
+    def end_pass(self) -> dict[str, Finding]:
+        """Return what this pass or an earlier one has changed, by path."""
+        if self._is_in_pass:
+            self._is_in_pass = False
+            self._watch.after_fetch(self._skipped, (), is_last=True)
+            self._watch.end_pass()
+        return {path: finding._replace(outlives_pass=True) for path, finding in self._watch.findings.items()}
+
+
+def _may_carry_state(sampler: object) -> bool:
+    return kinds.is_custom(sampler) and not (has_state(sampler) or hasattr(sampler, "set_epoch"))
