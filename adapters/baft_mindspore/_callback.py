@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -10,9 +10,10 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import mindspore as ms
-from mindspore.train import Callback, RunContext
+from mindspore.train import Callback, EarlyStopping, ModelCheckpoint, RunContext
 
-from baft_client.adapter.overrides import NOT_SAVED
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
+from baft_client.adapter.overrides import NOT_SAVED, describe_overrides, saved_names
 from baft_client.policy import Finding
 from baft_client.process import sigterm
 from baft_client.session import Session
@@ -21,7 +22,6 @@ from baft_mindspore._attach import attach_to_session, open_session, scalers_of
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._launch.native import install_if_enabled
-from baft_mindspore._model_checkpoints import find_additions
 from baft_mindspore._model_patch import (
     find_training_model,
     launches_whole_sinks,
@@ -46,6 +46,9 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
 
 __all__ = ["BaftCallback", "find_optimizers"]
+
+_RESTORED_INFO = ("epoch_num", "step_num", "global_step", "global_batch_size", "loss_scale")
+"""The entries of `append_info` that MindSpore and MindFormers fill in from state that is saved."""
 
 
 class BaftCallback(Callback):  # type: ignore[misc]
@@ -343,7 +346,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             return
         try:
             saved = [one.parameter for one in ckpt._registry.found]
-            for note in find_additions(params.list_callback, saved, self._extra):
+            for note in _find_additions(params.list_callback, saved, self._extra):
                 self._log.warning(NOT_SAVED, note=note)
             weights = [one.parameter for one in ckpt._parameters.named if one.updated and one.weight]
             script = ScriptState.read(ckpt.updates, weights)
@@ -515,3 +518,35 @@ def find_optimizers(given: Any, network: Any) -> list[Any]:
             hint="Pass one to Model(optimizer=...), or use baft_mindspore.attach() in a custom training loop.",
         )
     return found
+
+
+def _find_additions(callbacks: Sequence[Any], tensors: Collection[Any], extra: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a message for the state that snapshots lack, and that `ModelCheckpoint` writes or `EarlyStopping` keeps.
+
+    `tensors` are the tensors that snapshots hold.
+    """
+    saved = set(map(id, tensors))
+    known = {*_RESTORED_INFO, *saved_names(extra)}
+    for callback in callbacks:
+        if isinstance(callback, EarlyStopping) and callback.restore_best_weights:
+            yield (
+                f"baftd does not save the best weights that {type(callback).__name__} keeps for restore_best_weights, "
+                "so after a restart it can return only to weights that it has seen since. Write them to a file instead"
+            )
+        if not isinstance(callback, ModelCheckpoint):
+            continue
+        owner, config = type(callback).__name__, callback._config
+        if problem := describe_overrides(callback, r"save|append_dict", ("mindspore", "mindformers")):
+            yield f"{problem}. Pass such state in extra={NEW_JOB_NAME}"
+        network = config.saved_network
+        if network is not None and any(id(parameter) not in saved for parameter in network.get_parameters()):
+            yield (
+                f"the saved_network of {owner} ({type(network).__name__}) has parameters that baftd does not save. "
+                "Pass it as extra={'name': network}"
+            )
+        info = config.append_dict or {}
+        if names := [name for name in info if name not in known and id(info[name]) not in saved]:
+            yield (
+                f"baftd does not save {', '.join(names)} from the append_info of {owner}. Pass the values that change "
+                "during training in extra= with the same keys" + NEW_JOB_NAME
+            )

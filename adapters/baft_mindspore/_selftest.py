@@ -10,6 +10,7 @@ import platform
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from statistics import median
 from typing import Any
 
 import mindspore as ms
@@ -18,10 +19,11 @@ from mindspore import dataset, nn, ops
 from mindspore.train import Callback
 
 from baft_mindspore import BaftCallback, attach
-from baft_mindspore._selftest_trial import run_trial
+from baft_mindspore._launch.native import refusal
 from baft_mindspore._util.framework import wait_for_device
 from baftd.errors import UsageError
 from baftd.settings import load_settings
+from baftd.text.advice import LAUNCH_CALLBACK_ADVICE
 from baftd.tools.selftest.decision import MIN_CORES_FOR_CALLBACKS
 from baftd.tools.selftest.protocol import JOB, Platform, Task, Trial
 from baftd.tools.selftest.reference import COUNTER, WIDTH, Array, Reference, momentum_name, weight_name
@@ -35,6 +37,9 @@ _DEVICE_HINTS = {
 _EPOCH_STEPS = 2000
 """More than all rounds together, so that training stays in the first epoch."""
 _SMALL_KERNELS = 256
+_TRIAL_WARMUP_SNAPSHOTS = 3
+"""These allocate the slots, and block until the gate has been seen to fire."""
+_POLL_SECONDS = 0.001
 
 
 class Network(nn.Cell):  # type: ignore[misc]
@@ -191,7 +196,7 @@ class MindSporeBackend:
 
     def run_trial(self, task: Task, workload: Workload) -> Trial:
         """Time steps with and without a snapshot."""
-        return run_trial(TrialStep(self._reference, workload), task)
+        return _run_trial(TrialStep(self._reference, workload), task)
 
     def read(self, name: str) -> Array:
         """See `Backend`."""
@@ -201,6 +206,69 @@ class MindSporeBackend:
     def is_busy(self) -> bool | None:
         """See `Backend`."""
         return None
+
+
+class _Timer(Callback):  # type: ignore[misc]
+    """Times each step boundary together with the launch that follows it. `BaftCallback` runs after this."""
+
+    def __init__(self, task: Task, callback: BaftCallback) -> None:
+        super().__init__()
+        self.seconds: dict[bool, list[float]] = {False: [], True: []}
+        """The durations of steps without and with a snapshot."""
+        self.gate = self.problem = ""
+        self._task = task
+        self._callback = callback
+        self._snapshots = 0
+        self._began = 0.0
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        """Record the step, and let its snapshot be committed, so that the daemon's work does not slow the next."""
+        wait_for_device()
+        seconds = time.perf_counter() - self._began
+        ckpt = self._callback.ckpt
+        assert ckpt is not None
+        copied, self._snapshots = ckpt.counters.began > self._snapshots, ckpt.counters.began
+        if self._snapshots > _TRIAL_WARMUP_SNAPSHOTS:
+            self.seconds[copied].append(seconds)
+            self.gate = ckpt._session.gate
+        deadline = time.monotonic() + self._task.commit_timeout
+        while copied and not self.problem and ckpt.counters.committed_memory < ckpt.steps:
+            if ckpt.counters.torn or time.monotonic() > deadline:
+                self.problem = f"The snapshot of step {ckpt.steps} was not committed."
+            time.sleep(_POLL_SECONDS)
+        ckpt._session.settle(self._task.commit_timeout)
+        if self.problem or min(map(len, self.seconds.values())) >= self._task.steps:
+            run_context.request_stop()
+        self._began = time.perf_counter()
+
+
+def _run_trial(step: Any, task: Task) -> Trial:
+    """Time the cell `step` in GRAPH mode with and without a snapshot, for `baftd.tools.selftest.comparison`.
+
+    The daemon must take a snapshot at every other step.
+    """
+    trial = Trial(launch_callback=bool(load_settings().launch_callback))
+    if trial.launch_callback and (error := refusal()) is not None:
+        trial.problem = f"It cannot be used: {error.message} {error.hint}".rstrip()
+        return trial
+    model = ms.Model(step)
+    callback = BaftCallback(JOB, model, fresh=True, audit=0)
+    timer = _Timer(task, callback)
+    batches = np.zeros((8 * (_TRIAL_WARMUP_SNAPSHOTS + task.steps), 1), np.float32)
+    model.train(
+        1, dataset.NumpySlicesDataset(batches, shuffle=False), callbacks=[timer, callback], dataset_sink_mode=False
+    )
+    trial.gate, trial.problem = timer.gate, timer.problem
+    if trial.problem:
+        return trial
+    if min(map(len, timer.seconds.values())) < task.steps:
+        trial.problem = "Too few snapshots were taken. Repeat the test while the machine is idle."
+    elif trial.launch_callback and trial.gate != "launch_callback":
+        trial.problem = f"It did not see the optimizer update. {LAUNCH_CALLBACK_ADVICE}"
+    else:
+        trial.step_seconds = median(timer.seconds[False])
+        trial.snapshot_seconds = median(timer.seconds[True]) - trial.step_seconds
+    return trial
 
 
 def _select_device(requested: str) -> str:

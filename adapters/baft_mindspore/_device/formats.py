@@ -8,7 +8,7 @@ A difference proves a special format. A match proves nothing by itself, because 
 and a symmetric matrix equals its transpose. It counts only if each special format would have put another value at one
 of the compared positions. A small sample of trained weights does that. Otherwise all of the memory is compared, and
 if even that does not tell the formats apart, the answer holds only until the values change, or for as long
-as they keep their pattern (`baft_mindspore._device.patterns`).
+as they keep their pattern (`_Pattern` in `baft_mindspore._device.placement`).
 """
 
 from __future__ import annotations

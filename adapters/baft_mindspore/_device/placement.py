@@ -28,9 +28,8 @@ from mindspore import Tensor, ops
 from baft_client.adapter.loading import Put
 from baft_client.device.runtime import Device
 from baft_client.source import Source
-from baft_mindspore._device.formats import Verdict, check_format, read_elements
+from baft_mindspore._device.formats import Verdict, check_format, read_elements, read_sample
 from baft_mindspore._device.memory import DeviceMemory
-from baft_mindspore._device.patterns import Pattern
 from baft_mindspore._state.parameters import NamedParameter, Parameters
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import UnsupportedTensor
@@ -40,6 +39,47 @@ from baftd.text.display import format_bytes
 __all__ = ["DeviceParameters", "LayoutChecker"]
 
 
+class _Pattern:
+    """The pattern of a tensor that has just been judged `CONSTANT` or `SYMMETRIC`. The device must be idle.
+
+    Some tensors never show their format: a gradient accumulator is zero at every step boundary. One full comparison has
+    found that their memory is in row-major order anyway, and it stays so for as long as the pattern lasts. The device
+    can check that at the speed of its own memory, and returns one boolean.
+
+    The check comes before the snapshot, and not on its host copy, because that copy can miss a change: a rank may save
+    only a part of a replicated tensor, and a padded format stores some elements beyond the bytes that are copied.
+
+    The comparison briefly takes one byte of device memory per element of the tensor.
+    """
+
+    def __init__(self, verdict: Verdict, source: Source, memory: DeviceMemory) -> None:
+        self._sample = read_sample(source, memory).tobytes() if verdict is Verdict.CONSTANT else None
+        self.is_checkable = True
+        """False once the device has failed to compare this tensor."""
+
+    def holds(self, source: Source, tensor: Any, memory: DeviceMemory) -> bool:
+        """Return True if the tensor is known to still have the pattern."""
+        # The sample also tells -0.0 from 0.0. An accumulator that is cleared by a multiplication has both.
+        if self._sample is not None and read_sample(source, memory).tobytes() != self._sample:
+            return False
+        try:
+            return bool(ops.equal(*self._operands(source, tensor)).all().asnumpy())
+        except (RuntimeError, TypeError) as error:  # no memory for the result, or no kernel for the dtype
+            self.is_checkable = False
+            get_logger("mindspore").info(
+                "format_compared_on_host", tensor=source.entry.name, why=str(error).strip().partition("\n")[0],
+                note="each snapshot waits for a full comparison until the values show the tensor's format",
+            )  # fmt: skip
+            return False
+
+    def _operands(self, source: Source, tensor: Any) -> tuple[Any, Any]:
+        if self._sample is not None:
+            return tensor, Tensor(Tensor.convert_bytes_to_tensor(self._sample[: source.itemsize], (1,), tensor.dtype))
+        # A view ignores the format, so both operands must be views.
+        transposed = tensor.swapaxes(-1, -2)
+        return transposed, transposed.swapaxes(-1, -2)
+
+
 class LayoutChecker:
     """Checks the format of each device tensor, and remembers it for as long as the tensor keeps its address."""
 
@@ -47,7 +87,7 @@ class LayoutChecker:
         self.device = device
         self._proven: dict[str, tuple[object, Verdict]] = {}
         """The address and entry at which each tensor's format was proven, and the result."""
-        self._patterns: dict[str, tuple[object, Pattern]] = {}
+        self._patterns: dict[str, tuple[object, _Pattern]] = {}
         """The same for each tensor whose format is hidden by a pattern."""
         self._has_warned = False
 
@@ -81,7 +121,7 @@ class LayoutChecker:
         self._patterns.pop(name, None)
         verdict = check_format(source, tensor, memory)
         if verdict in (Verdict.CONSTANT, Verdict.SYMMETRIC):
-            self._patterns[name] = _key(source), Pattern(verdict, source, memory)
+            self._patterns[name] = _key(source), _Pattern(verdict, source, memory)
         return verdict
 
     def _lookup(self, source: Source) -> Verdict:

@@ -18,20 +18,23 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from enum import Enum
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from mindspore import dataset as ds
 from mindspore.dataset import transforms, vision
 from mindspore.dataset.engine import datasets as nodes
+from mindspore.dataset.engine.datasets import to_list
 from mindspore.train import dataset_helper
 
 from baft_client.adapter import rng
 from baft_client.adapter._patching import patch_attribute
 from baft_client.adapter.release_checks import check_objects
-from baft_mindspore._state._known_loaders import is_known_stateless
-from baft_mindspore._state._user_code import UserCode
+from baft_mindspore._state._user_code import UserCode, is_known_stateless
+from baft_mindspore._state.data_seed import DATA_SEED
 
 __all__ = ["Pipeline", "is_split", "list_samplers", "walk"]
 
@@ -48,6 +51,8 @@ _SENDERS = ((dataset_helper, "_send_data"), (dataset_helper, "_send_data_no_flag
 _THREAD_START_SECONDS = 0.05
 _WRAPPERS = {"FuncWrapper": "transform", "IterSampler": "sampler", "_NumpySlicesDataset": "data"}
 _PASS_SKIPS_ON = (nodes.BatchDataset, nodes.MapDataset, nodes.ProjectDataset, nodes.RenameDataset)
+_NOT_ARGUMENTS = ("_", "parent", "saved_", "estimated_", "dataset_size", "implementation", "runtime_context", "ir_tree")
+"""Prefixes of the attributes that MindSpore fills in by itself."""
 
 
 class Pipeline:
@@ -390,3 +395,49 @@ def _estimate_evenness(source: Any) -> float:
 
 def _thread_ids() -> set[str]:
     return {task.name for task in Path("/proc/self/task").glob("*")}
+
+
+class _Identity:
+    """Stands for an object of the script, which an iterator calls and does not copy."""
+
+    def __init__(self, value: object) -> None:
+        self.value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and self.value is other.value
+
+    def __hash__(self) -> int:
+        return id(self.value)
+
+
+def read_inputs(dataset: Any) -> object:
+    """Return a value that stays equal for as long as a new iterator would be built from the same inputs.
+
+    MindSpore reads these once, when it creates an iterator: the seed, the operations' arguments and the files.
+    """
+    paths = [path for node, _ in walk(dataset) for path in to_list(getattr(node, "dataset_files", None))]
+    return DATA_SEED.capture(), list(map(_file_version, paths)), _copy_arguments(dataset)
+
+
+def _file_version(path: str) -> object:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return object()  # equals nothing, so a new iterator opens the file and reports the error
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+def _copy_arguments(value: Any) -> object:
+    if value is None or isinstance(value, int | float | str | bytes | Enum):
+        return value
+    if isinstance(value, list | tuple):
+        return [_copy_arguments(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _copy_arguments(item) for key, item in value.items()}
+    if isinstance(value, np.ndarray):
+        return value.shape, value.tobytes()
+    if not type(value).__module__.startswith("mindspore.dataset.") and not isinstance(value, ds.Dataset):
+        return _Identity(value)
+    arguments = {name: item for name, item in vars(value).items() if not name.startswith(_NOT_ARGUMENTS)}
+    source = arguments.pop("source", None)
+    return _Identity(value), _Identity(source), _copy_arguments(arguments)

@@ -20,8 +20,7 @@ from baft_client.process._pauses import pause_while, working
 from baft_mindspore._state import seeds
 from baft_mindspore._state._data_warnings import report_mismatch, report_reread, report_unverified
 from baft_mindspore._state._epoch_gate import EpochGate
-from baft_mindspore._state._iterator_inputs import read_inputs
-from baft_mindspore._state._pipeline import Pipeline
+from baft_mindspore._state._pipeline import Pipeline, read_inputs
 from baft_mindspore._state._unpositioned import POSITIONED
 from baft_mindspore._state.iterator_seeds import IteratorSeeds
 from baftd.telemetry import Logger

@@ -48,6 +48,12 @@ _WRITING_NAMES = {
     "setattr", "setdefault", "setitem", "sort", "update", "vars", "write",
 }  # fmt: skip
 """Functions, methods and keyword arguments that change an object, or that hide which code runs."""
+_STATELESS_SOURCES = {"GPTDataset", "MockGPTDataset", "MockBlendedMegatron", "MockHFDataLoader"}
+_STATELESS_FUNCTIONS = {
+    "asl_batch_wrapper",
+    "dyn_batch_wrapper",
+    "CausalLanguageModelDataset.__new__.<locals>.map_func",
+}
 
 
 class UserCode:
@@ -200,6 +206,32 @@ class UserCode:
         if writing := names & _WRITING_NAMES:
             self._writes_in_place = True
             self._note(f"{where} uses `{min(writing)}`")
+
+
+def is_known_stateless(part: Any) -> bool:
+    """Return True for a source or a batch function of MindFormers whose result depends only on its arguments.
+
+    `UserCode` would not show this: Megatron's loader and `HFDataLoader` cache masks, fill arrays in place and read
+    Arrow tables. The names are those of MindFormers 2.0 and 2.1. A subclass, or a streaming source, is inspected like
+    any other code.
+    """
+    if isinstance(part, partial):
+        part = part.func
+    definition = part if isinstance(part, FunctionType) else type(part)
+    if not str(definition.__module__).startswith("mindformers.dataset."):
+        return False
+    name = definition.__qualname__
+    if name == "BlendedDataset":
+        return all(map(is_known_stateless, part.datasets))
+    if name == "HFDataset":
+        return _is_plain_table(part.dataset)
+    return name in _STATELESS_SOURCES or name in _STATELESS_FUNCTIONS
+
+
+def _is_plain_table(rows: Any) -> bool:
+    """Return True for a Hugging Face dataset that runs no transform when it is read."""
+    is_table = (type(rows).__module__, type(rows).__name__) == ("datasets.arrow_dataset", "Dataset")
+    return is_table and rows.format["type"] != "custom"
 
 
 def _may_write_in_place(instruction: dis.Instruction) -> bool:

@@ -22,23 +22,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import cache, wraps
 from itertools import count
 from typing import Any
+from weakref import WeakSet
 
 from mindspore import dataset as ds
+from mindspore.dataset.engine import iterators
+from mindspore.dataset.engine.datasets import _ToDevice
+from mindspore.dataset.transforms.transforms import Implementation, TensorOperation, is_pil
 
 from baft_mindspore._state._pipeline import Pipeline, is_split
-from baft_mindspore._state._seed_patches import patch_seed_readers
 from baft_mindspore._state.data_seed import DATA_SEED, UNSET, derive_seed, is_derived
 
 __all__ = ["IteratorSeeds", "choose_data_seed"]
+
+_RANDOM_TRANSFORMS = (
+    "Rand", "AutoAugment", "BoundingBoxAugment", "CutMixBatch", "CutOut", "Dither", "FrequencyMasking", "GriffinLim",
+    "MixUpBatch", "TimeMasking", "TrivialAugmentWide", "UniformAugment",
+)  # fmt: skip
+"""Prefixes of the names of the built-in transforms that draw random numbers."""
 
 
 def choose_data_seed(attempt_id: str) -> None:
     """Give the job a seed unless the script or the checkpoint has one. Call it before the data is first read."""
     DATA_SEED.choose(attempt_id)
     if DATA_SEED.chosen is not None:
-        patch_seed_readers()
+        _patch_seed_readers()
 
 
 class IteratorSeeds:
@@ -136,3 +146,67 @@ class IteratorSeeds:
         if self._held is not None and (first_epoch == 0 or len(epochs) > 1):
             return self._held
         return derive_seed(self._seed, f"{self._key}/{first_epoch}")
+
+
+@cache
+def _patch_seed_readers() -> None:
+    """Adjust baftd's seed for the operations that read it outside the job's own iterators.
+
+    The patches stay for the rest of the process. They do nothing while the script has its own seed.
+    """
+    _watch_transforms()
+    _watch_random_access()
+    _watch_splits(iterators.Iterator)
+    _watch_splits(_ToDevice)
+
+
+def _watch_transforms() -> None:
+    """Unset the seed for a random transform, which would otherwise treat all samples alike."""
+    call = TensorOperation.__call__
+
+    @wraps(call)
+    def release_and_call(transform: Any, *inputs: Any) -> Any:
+        if _draws_from_seed(transform, inputs):
+            DATA_SEED.release()
+        return call(transform, *inputs)
+
+    TensorOperation.__call__ = release_and_call
+
+
+def _draws_from_seed(transform: Any, inputs: tuple[Any, ...]) -> bool:
+    """Return True if an eager call is random, and does not draw from Python's RNG."""
+    is_random = any(kind.__name__.startswith(_RANDOM_TRANSFORMS) for kind in type(transform).__mro__)
+    if not is_random or transform.implementation == Implementation.PY:
+        return False
+    return not (hasattr(transform, "_execute_py") and all(map(is_pil, inputs)))
+
+
+def _watch_splits(reader_class: Any) -> None:
+    """Give all iterators over a `Dataset.split()` one seed, such as those for validation or inside a source."""
+    create = reader_class.__init__
+
+    @wraps(create)
+    def seed_and_create(reader: Any, dataset: Any, *args: Any, **kwargs: Any) -> None:
+        with DATA_SEED.fixed() if is_split(dataset) else ExitStack():
+            create(reader, dataset, *args, **kwargs)
+
+    reader_class.__init__ = seed_and_create
+
+
+def _watch_random_access() -> None:
+    """Seed the permutation that a `GeneratorDataset` draws once, when it is first indexed, as by another dataset."""
+    get_item = ds.GeneratorDataset.__getitem__
+    seeded: WeakSet[Any] = WeakSet()
+
+    @wraps(get_item)
+    def seed_and_get(dataset: Any, index: Any) -> Any:
+        if dataset in seeded or DATA_SEED.chosen is None:
+            return get_item(dataset, index)
+        with DATA_SEED.fixed():
+            if dataset not in seeded:  # another thread may have come first
+                vars(dataset).pop("generator_op", None)  # from a look at the data before the job had its seed
+            item = get_item(dataset, index)
+            seeded.add(dataset)
+        return item
+
+    ds.GeneratorDataset.__getitem__ = seed_and_get

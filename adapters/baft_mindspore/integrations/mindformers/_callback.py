@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import mindformers
 import mindspore
-from mindformers.core.callback.callback import CheckpointMonitor, EvalCallBack, TrainCallBack
+from mindformers.core.callback.callback import CheckpointMonitor, EvalCallBack, ExpertMigrateCallback, TrainCallBack
 from mindformers.tools.register import MindFormerModuleType, MindFormerRegister
 from mindspore import Model
 
@@ -31,7 +31,6 @@ from baft_mindspore.integrations.mindformers._health import (
 from baft_mindspore.integrations.mindformers._origin import Origin, resolve_origin
 from baft_mindspore.integrations.mindformers._own_files import OwnFiles, agree_before_load, guard_search
 from baft_mindspore.integrations.mindformers._own_load import intercept_loads, restores_all_parameters
-from baft_mindspore.integrations.mindformers._validation import check_training
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -126,7 +125,7 @@ class BaftCheckpoint(BaftCallback):
     def _read_config(self, callbacks: Sequence[Any]) -> None:
         self._config = _internals.trainer_config()
         _internals.check_monitors(callbacks)
-        check_training(self._config, callbacks)
+        _check_training(self._config, callbacks)
         self._health_monitor = find_health_monitor(callbacks)
 
     # ------------------------------------------------------------ MindFormers' own checkpoint
@@ -304,6 +303,23 @@ class BaftCheckpoint(BaftCallback):
 
 MindFormerRegister.register_cls(BaftCheckpoint, MindFormerModuleType.CALLBACK)
 guard_search(BaftCheckpoint)
+
+
+def _check_training(config: Any, callbacks: Sequence[Any]) -> None:
+    """Raise UsageError if the run has state that BaftCheckpoint cannot save or restore."""
+    loader = (config.train_dataset or {}).get("data_loader")
+    if isinstance(loader, dict) and loader.get("streaming"):
+        raise UsageError(
+            f"{loader.get('type')} with streaming: True can resume only at the steps for which it wrote a state file.",
+            hint="Set train_dataset.data_loader.streaming to False.",
+        )
+    migrations = [callback for callback in callbacks if isinstance(callback, ExpertMigrateCallback)]
+    # In MindFormers 1.8, that callback only logs the load.
+    if any(getattr(migration, "enable_expert_relocation", False) for migration in migrations):
+        raise UsageError(
+            "expert relocation keeps the placement of experts outside the parameters, where it is not saved.",
+            hint="Set enable_expert_relocation to False.",
+        )
 
 
 def _on_own_load(load: Callable[[], None]) -> None:
