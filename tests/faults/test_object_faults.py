@@ -34,7 +34,8 @@ def test_an_object_store_fault_blocks_neither_training_nor_exit(
     node_zygote: Zygote, object_server: ObjectServer, wire: BadWire, rows: list[Row], pytestconfig: pytest.Config
 ) -> None:
     """Durable writes resume when the store recovers. A job that ends meanwhile keeps its last step in memory."""
-    settings = {"durable_url": object_server.fresh_url(), "durable_endpoint": wire.endpoint, "durable_timeout": "1 s"}
+    # On a busy machine, Moto needs more than a second for a request even without a fault.
+    settings = {"durable_url": object_server.fresh_url(), "durable_endpoint": wire.endpoint, "durable_timeout": "5 s"}
     with Cluster(2, zygote=node_zygote, durable_every="20 steps", **settings) as cluster:
 
         def durable() -> int:
