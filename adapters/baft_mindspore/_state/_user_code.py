@@ -19,7 +19,16 @@ from contextlib import ExitStack
 from functools import cached_property, partial
 from itertools import filterfalse, islice
 from pathlib import PurePath
-from types import CellType, CodeType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
+from types import (
+    BuiltinMethodType,
+    CellType,
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodWrapperType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 import numpy as np
@@ -36,6 +45,7 @@ _MAX_COPIED_BYTES = 32 << 20
 _MISSING = object()
 _CONSTANTS = (int, float, str, bytes, range, slice, type(None), np.generic, np.dtype, np.ufunc, PurePath, re.Pattern)
 _MUTABLE = (dict, list, set, deque, np.ndarray)
+_NATIVE_METHODS = (BuiltinMethodType, MethodWrapperType)
 _HARMLESS_PACKAGES = {*sys.stdlib_module_names, "numpy", "cv2", "PIL"}
 _IMPLICIT_NAMES = {"__getitem__", "__iter__", "__next__", "__call__", "__len__", "__getattr__", "__contains__"}
 _ASSIGNMENTS = {"STORE_ATTR", "DELETE_ATTR", "STORE_GLOBAL", "DELETE_GLOBAL"}
@@ -136,7 +146,7 @@ class UserCode:
         elif _belongs_to_script(value) or (isinstance(value, ModuleType) and _is_harmless(value)):
             return self._attributes(value)
         elif (wrapped := _unwrap(value)) is not None:
-            if inspect.isbuiltin(value):
+            if isinstance(value, _NATIVE_METHODS):
                 self._read_names("the dataset's code", {value.__name__})
             return wrapped
         elif not _is_harmless(value):
@@ -283,7 +293,7 @@ def _unwrap(value: Any) -> list[Any] | None:
         return [read_cell(value)]
     if inspect.ismethod(value):
         return [value.__self__, value.__func__]
-    if inspect.isbuiltin(value):
+    if isinstance(value, _NATIVE_METHODS):
         return [value.__self__]
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]

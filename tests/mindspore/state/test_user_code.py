@@ -33,6 +33,7 @@ class Source:
         lambda index: np.stack([np.arange(9)[index]]).astype(np.float32),
         lambda index: json.loads("[1]")[index],
         functools.cache(lambda index: index),
+        (1, 2).__getitem__,
     ],
 )
 def test_stateless_code(load: Callable[..., Any]) -> None:
@@ -47,6 +48,8 @@ def test_stateless_code(load: Callable[..., Any]) -> None:
         ([1, 2].pop, "`pop`"),
         (lambda index: np.negative(index, out=index), "`out`"),
         (functools.partial(zip, itertools.count()), "count may be random or keep state"),
+        (itertools.count().__next__, "count may be random or keep state"),
+        ({}.__setitem__, "`__setitem__`"),
         (pytest.approx, "approx may be random or keep state"),
         (functools.partial(max, weakref.proxy(Source(int))), "ReferenceError"),
     ],
