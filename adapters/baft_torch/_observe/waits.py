@@ -9,10 +9,10 @@ which is also wrapped; compiled code calls the original.
 With NCCL and HCCL, `Work.wait` blocks only the current stream, and a window is the resulting gap in that stream. Waits
 on any other stream than the compute stream open no window, and neither do waits for data, which block only the host.
 Two kinds of waits are not seen at all: blocking collectives may return no `Work`, and FSDP2 waits for events.
-`_hidden_waits.py` detects such jobs.
+`_HiddenWaits` detects such jobs.
 
 The *tail* is the window from the end of the last backward pass, or of `schedule.step()`, to the update. It covers
-gradient norms, DDP's reductions and inf checks, however they wait. `_tail.py` detects its start.
+gradient norms, DDP's reductions and inf checks, however they wait. `tail.py` detects its start.
 
 Every wait opens a window, even if the data has already arrived. The copy plan identifies windows by their index within
 the step, so the indices must not depend on timing.
@@ -20,6 +20,7 @@ the step, so the indices must not depend on timing.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from threading import get_ident
@@ -31,7 +32,6 @@ from torch import nn
 
 from baft_client.windows.tracker import is_native_thread
 from baft_torch._device.devices import open_device
-from baft_torch._observe._hidden_waits import HiddenWaits
 from baft_torch._observe.synchronize import wrap_synchronize
 from baft_torch._observe.tail import BackwardEndHook, ForwardBeginHook
 from baft_torch._util.patching import patch_attribute
@@ -53,6 +53,9 @@ _work_waits = 0
 _attached: tuple[WaitTracker, ...] = ()
 """The trackers of all jobs attached in this process."""
 _undo: list[Callable[[], None]] = []
+
+_MAX_UNSEEN_IN_FORWARD = 4
+"""DDP broadcasts its buffers before a forward pass, which hides little. A sharded model communicates in every layer."""
 
 
 class WaitTracker:
@@ -92,7 +95,7 @@ class WaitTracker:
         self._unwrap_synchronize: ExitStack | None = None
         self._modules = list(modules)
         self._is_pipeline = pipeline
-        self._hidden: HiddenWaits | None = None
+        self._hidden: _HiddenWaits | None = None
         self._follow(device)
         self._past_barrier = self._closed = False
         self._tail_start = 0
@@ -107,7 +110,7 @@ class WaitTracker:
         self._compute_stream = None if device is None or open_device(device) is None else _current_stream(device)
         if self._unwrap_synchronize is None and device is not None and self._compute_stream is not None:
             self._unwrap_synchronize = wrap_synchronize(self._synchronizing)
-            self._hidden = HiddenWaits(self._modules, device, pipeline=self._is_pipeline)
+            self._hidden = _HiddenWaits(self._modules, device, pipeline=self._is_pipeline)
             self._windows.hides_waits = self._hidden.exist
 
     def _synchronizing(self, device: str, describe: Callable[[], str]) -> AbstractContextManager[None]:
@@ -365,3 +368,60 @@ def _end(trackers: tuple[WaitTracker, ...], kind: EventKind, began: int) -> None
     for each in trackers:
         each.end(kind, began)
         each.covered = False
+
+
+# ---------------------------------------------------------------- hidden waits
+
+
+class _HiddenWaits:
+    """Tells whether a device waits for other nodes where `WaitTracker` cannot see it.
+
+    Such a wait counts as computation. It would hide a slow node, or make the nodes that wait for it look slow as well.
+
+    This compares the collectives that a forward pass or a pipeline schedule launches with the waits that are seen in
+    it. A backward pass is left out, because DDP awaits its reductions in the tail.
+    """
+
+    def __init__(self, modules: Iterable[nn.Module], device: torch.device, *, pipeline: bool) -> None:
+        self.seen = 0
+        """The caller adds each wait for a collective."""
+        self._has_fsdp = any(hasattr(module, "_get_fsdp_state") for root in modules for module in root.modules())
+        self.exist = self._has_fsdp
+        """Whether the last pass had any."""
+        self._allowed = 0 if pipeline else _MAX_UNSEEN_IN_FORWARD
+        self._ranks_per_node = _ranks_per_node(device)
+        self._unseen_before: int | None = None
+
+    def begin(self) -> None:
+        """Start counting, unless that has begun."""
+        if self._unseen_before is None and not self._has_fsdp:
+            self._unseen_before = self._count_unseen()
+
+    def end(self) -> None:
+        """Update `exist`, unless that has been done since `begin`."""
+        if self._unseen_before is not None:
+            self.exist = self._count_unseen() - self._unseen_before > self._allowed
+            self._unseen_before = None
+
+    def abandon(self) -> None:
+        """Forget a pass that has not ended, such as an evaluation."""
+        self._unseen_before = None
+
+    def _count_unseen(self) -> int:
+        launched = 0
+        if torch.distributed.is_available():
+            for group, ranks in tuple(torch.distributed.distributed_c10d._world.pg_group_ranks.items()):
+                if _spans_nodes(ranks, self._ranks_per_node):
+                    with suppress(AttributeError, RuntimeError):  # the backend has no sequence numbers
+                        launched += group._get_sequence_number_for_group()  # type: ignore[attr-defined]
+        return launched - self.seen
+
+
+def _ranks_per_node(device: torch.device) -> int:
+    local_world = os.environ.get("LOCAL_WORLD_SIZE", "")
+    return max(1, int(local_world) if local_world.isdecimal() else torch.get_device_module(device).device_count())
+
+
+def _spans_nodes(ranks: dict[int, int], ranks_per_node: int) -> bool:
+    """Return whether a group's first and last rank are on different nodes. Waits within a node do no harm."""
+    return bool(ranks) and next(iter(ranks)) // ranks_per_node != next(reversed(ranks)) // ranks_per_node

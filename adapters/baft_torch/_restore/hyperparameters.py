@@ -11,18 +11,21 @@ have had is an edit.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from typing import Any
 
+import numpy as np
 import torch
+from torch.utils.data import ConcatDataset, IterableDataset, Subset, TensorDataset
 
+from baft_client.adapter.auto_attach.signature import digest_contents
 from baft_client.adapter.configuration import NO_FILE, UNKNOWN_FILE, Change, Configuration, format_changes, same
 from baft_client.adapter.script_rates import read_script_rates
 from baft_client.policy import ResumePolicy
 from baft_client.restore._own_checkpoint import OwnCheckpoint
 from baft_client.session import Session
-from baft_torch._restore.data_description import describe_data, rng_position
+from baft_torch._data.length import length_of
 from baft_torch._restore.rates import recomputing_rates
 from baft_torch._restore.settings import Setting, assign, find_settings, parameter_groups, plain
 from baft_torch._state.rng import chosen_seed
@@ -39,6 +42,7 @@ _NEEDED_STATE = {
 }
 """For options of Adam and RMSprop: state that identifies the optimizer, and state that it creates only at first."""
 _MAX_LISTED = 8
+_MAX_DATASET_PARTS = 64
 
 
 class Hyperparameters:
@@ -109,7 +113,7 @@ class Hyperparameters:
 
     def resumed(self, record: bytes | None, session: Session) -> list[tuple[str, str]]:
         """Call `reconcile` for a session that has resumed."""
-        self._world, self._rng_at_resume = session.world, rng_position()
+        self._world, self._rng_at_resume = session.world, _rng_position()
         stage = session._state.launch.stage
         return self.reconcile(record, session._own_checkpoint, is_restart=session._is_restart, stage=stage)
 
@@ -199,9 +203,9 @@ class Hyperparameters:
         if known == "":
             return
         if not self._data:  # data that is generated without a seed, or from a restored one, differs at every launch
-            self._compares_contents = self._rng_at_resume is not None and self._rng_at_resume == rng_position()
+            self._compares_contents = self._rng_at_resume is not None and self._rng_at_resume == _rng_position()
         dataset = getattr(loader, "dataset", None)
-        description = describe_data(dataset, self._world, with_contents=self._compares_contents)
+        description = _describe_data(dataset, self._world, with_contents=self._compares_contents)
         self._data[name] = self._saved.next_data(name, description, known, is_restart=self._is_restart)
         if self._data[name] != known:
             self._current.data[name], self._encoded = self._data[name], None
@@ -361,3 +365,47 @@ def _add_needed_state(optimizers: Sequence[Any], options: Collection[str]) -> No
             for state in (optimizer.state.get(param, {}) for param in group["params"]):
                 if group.get(option) and present in state and needed not in state:
                     state[needed] = torch.zeros_like(state[present])
+
+
+# ---------------------------------------------------------------- describing the data
+
+
+def _rng_position() -> object:
+    """Return a value that changes with a draw from the global generator of PyTorch or NumPy, or None without a seed."""
+    if chosen_seed() is None:
+        return None
+    numpy_state: Any = np.random.get_state()
+    return torch.get_rng_state().numpy().tobytes(), numpy_state[1].tobytes(), numpy_state[2]
+
+
+def _describe_data(dataset: Any, world: int, *, with_contents: bool) -> str:
+    """Return the world size, the number of samples and a digest of some, or "" for a stream or a dataset with state.
+
+    A finished job can tell from this that it was launched with other data, so it must not change unless the data does.
+    It therefore reads no sample through the dataset's own code, and leaves out whatever may be an order, a cache or a
+    counter.
+    """
+    is_indexed = hasattr(type(dataset), "__getitem__") and not isinstance(dataset, IterableDataset)
+    if not is_indexed or hasattr(type(dataset), "state_dict") or (length := length_of(dataset)) is None:
+        return ""
+    return f"{world} {length} {digest_contents(list(_contents(dataset))) if with_contents else ''}"
+
+
+def _contents(dataset: Any) -> Iterator[object]:
+    if isinstance(dataset, TensorDataset):
+        yield from dataset.tensors
+    elif isinstance(dataset, Subset):
+        yield from _contents(dataset.dataset)
+    elif isinstance(dataset, ConcatDataset):
+        for part in dataset.datasets[:_MAX_DATASET_PARTS]:
+            yield from _contents(part)
+    elif type(dataset) is range or isinstance(dataset, torch.Tensor | np.ndarray):
+        yield dataset
+    elif type(dataset).__module__ == "datasets.arrow_dataset":
+        yield dataset.data
+    elif not hasattr(dataset, "baft_state"):
+        length = length_of(dataset)
+        for name, value in getattr(dataset, "__dict__", {}).items():
+            is_table = isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 1 and len(value) == length
+            if is_table and not name.startswith("_") and "cache" not in name:
+                yield value

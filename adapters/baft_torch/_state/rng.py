@@ -1,13 +1,23 @@
-"""Capture and restore, as plain data, every RNG that a training step may use."""
+"""Capture and restore, as plain data, every RNG that a training step may use.
+
+That includes the tracker that gives random operations on DTensors their seed and offset. Older releases of torch, such
+as 2.6, keep these in the tracker's `rng_states`. Later ones use the device's default generator. In both, the first
+random operation creates the tracker and broadcasts rank 0's generator state. A resumed run must not repeat that, so the
+tracker's existence is saved too.
+"""
 
 from __future__ import annotations
 
 import ctypes
+import importlib
+import inspect
 import random
+import sys
 from array import array
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -15,7 +25,6 @@ import torch
 
 from baft_client.adapter import rng
 from baft_torch._device.devices import current_device, is_available
-from baft_torch._state import dtensor_rng
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import FormatError, ModelMismatch
 
@@ -39,6 +48,7 @@ _MAX_CHOSEN_SEED = 2**32
 """PyTorch draws a larger seed if the script sets none."""
 _encoded_states: rng.StateCache[bytes] = rng.StateCache()
 """A dataset's generators are read around every fetch, including those that it never uses."""
+_TRACKER_MODULE = "torch.distributed.tensor._random"
 
 
 class HostGenerator:
@@ -106,7 +116,7 @@ def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
         module: Any = vars(torch).get(kind)
         if hasattr(module, "get_rng_state") and getattr(module, "is_initialized", module.is_available)():
             current, *others = [module.get_rng_state(each).numpy().tobytes() for each in _devices(kind)]
-            state[kind] = {"current": current, "others": others, "dtensor": dtensor_rng.capture(kind)}
+            state[kind] = {"current": current, "others": others, "dtensor": _capture_tracker(kind)}
     return state
 
 
@@ -154,7 +164,7 @@ def restore(state: Mapping[str, Any], generators: dict[str, torch.Generator]) ->
         elif isinstance(saved, dict) and kind != "generators" and saved.keys() >= {"current", "others"}:
             devices = _devices(kind)
             missed += _restore_devices(kind, [saved["current"], *saved["others"]], devices)
-            missed += dtensor_rng.restore(saved, devices[0]) if devices else []
+            missed += _restore_tracker(saved, devices[0]) if devices else []
     for name, saved in state.get("generators", {}).items():
         if name in generators:
             if generators[name].get_state().numpy().tobytes() != saved:  # it may be a device's default generator
@@ -209,3 +219,46 @@ def preserved(generators: dict[str, torch.Generator]) -> Iterator[dict[str, Any]
 
 def _tensor(data: bytes) -> torch.Tensor:
     return torch.from_numpy(np.frombuffer(data, dtype=np.uint8).copy())
+
+
+# ---------------------------------------------------------------- DTensor's tracker
+
+
+def _find_tracker(kind: str) -> Any:
+    tracker: Any = getattr(sys.modules.get(_TRACKER_MODULE), "_rng_tracker", None)
+    if tracker is None:
+        return None
+    return tracker if (getattr(tracker, "_device_type", None) or tracker._device.type) == kind else None
+
+
+def _capture_tracker(kind: str) -> dict[str, bytes] | None:
+    """Return the tracker's own states, or None if there is no tracker for the device type."""
+    if (tracker := _find_tracker(kind)) is None:
+        return None
+    return {name: state.cpu().numpy().tobytes() for name, state in getattr(tracker, "rng_states", {}).items()}
+
+
+def _restore_tracker(saved: dict[str, Any], device: torch.device) -> list[str]:
+    """Restore the result of `_capture_tracker` from `saved["dtensor"]`. Return a message if that is not possible."""
+    tracker, states = _find_tracker(device.type), saved.get("dtensor", {})  # release 0.2.0 did not save it
+    if states is None or (tracker is None and "dtensor" not in saved):
+        return []
+    tracker = tracker or _create_tracker(device)
+    if bool(states) != hasattr(tracker, "rng_states"):
+        return [
+            "the checkpoint was saved by a release of torch or baftd that keeps DTensor's RNG state differently, so "
+            "dropout and other random operations on DTensors will differ from an uninterrupted run"
+        ]
+    for name, state in states.items():
+        tracker.rng_states[name] = torch.frombuffer(bytearray(state), dtype=torch.uint8)
+    return []
+
+
+def _create_tracker(device: torch.device) -> Any:
+    module: Any = importlib.import_module(_TRACKER_MODULE)
+    tracker_class = module.OffsetBasedRNGTracker
+    # Since torch 2.7 it takes a mesh, which it uses only to choose the device.
+    mesh = SimpleNamespace(device_type=device.type, get_rank=lambda: device.index)
+    takes_mesh = "device_mesh" in inspect.signature(tracker_class).parameters
+    module._rng_tracker = tracker_class(mesh if takes_mesh else device.type, run_state_sync=False)
+    return module._rng_tracker

@@ -20,7 +20,7 @@ from baft_client.policy import ResumePolicy
 from baft_client.restore._own_checkpoint import OwnCheckpoint
 from baft_torch._data.batches import BatchCursor
 from baft_torch._data.data import DataState
-from baft_torch._loop.epoch_parts import read_options
+from baft_torch._loop.epoch_state import read_options
 from baft_torch._restore.hyperparameters import Hyperparameters
 from baft_torch._state import rng
 from baft_torch._state.aux_state import from_tree
