@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -11,7 +11,7 @@ import torch
 
 from baft_client.adapter._large_tensors import LiveState
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
-from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
+from baft_client.adapter.overrides import NOT_SAVED, describe_overrides, saved_names
 from baft_client.session import Session
 from baft_client.source import Resumed
 from baft_torch._checkpointer import Checkpointer
@@ -23,7 +23,6 @@ from baft_torch._state.extra import ExtraState
 from baft_torch._state.training_state import TrainingState
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import MethodHooks
-from baft_torch.integrations.deepspeed._client_state import unsaved_keys
 from baft_torch.integrations.deepspeed._engine import (
     engine_state,
     is_instance,
@@ -250,7 +249,7 @@ class DeepSpeedCheckpointer(Checkpointer):
         counters = (
             engine.global_steps, engine.global_samples, engine.micro_steps, self._loop_steps, self._data.cursor.epoch,
         )  # fmt: skip
-        if isinstance(client_state, Mapping) and (keys := unsaved_keys(client_state, self._given_extra, counters)):
+        if isinstance(client_state, Mapping) and (keys := _unsaved_keys(client_state, self._given_extra, counters)):
             self._warn_once(
                 NOT_SAVED,
                 f"baftd does not save {', '.join(keys)} from the client_state of engine.save_checkpoint(). Pass the "
@@ -395,6 +394,21 @@ class DeepSpeedCheckpointer(Checkpointer):
                 "engine_state_replaced",
                 f"the engine was at step {loaded}, and continues from baftd's checkpoint of step {saved} instead",
             )
+
+
+def _unsaved_keys(client_state: Mapping[Any, Any], extra: Mapping[str, Any], counters: Collection[int]) -> list[str]:
+    """Return the keys of `client_state` whose values a resume would not restore.
+
+    A value is restored if `extra` or one of its dicts has the same key, or if it equals one of the restored `counters`,
+    counted from 0 or from 1.
+    """
+    known = saved_names(extra)
+    positions = {counter + offset for counter in counters for offset in (-1, 0, 1)}
+    return [
+        str(key)
+        for key, value in client_state.items()
+        if key not in known and not (type(value) is int and value in positions)
+    ]
 
 
 def _shapes(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Size]:

@@ -8,16 +8,16 @@ own restart logic stays off: a resumed loop starts the saved epoch normally, and
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
 from baft_torch import Checkpointer, attach
+from baft_torch._device.tensors import has_nonzero_gradients
 from baft_torch._state import rng as _rng
 from baft_torch._util.patching import MethodHooks
-from baft_torch.integrations.lightning._accumulation import ManualAccumulation
 from baft_torch.integrations.lightning._data import TrainingData
 from baft_torch.integrations.lightning._state import RUN_SPECIFIC, TrainerState, limit_reached
 from baft_torch.integrations.lightning._support import lightning_of, overrides
@@ -126,7 +126,7 @@ class FitHooks:
         trainer, hooks = self._trainer, self._run_hooks
         optimizers = [each for each in trainer.optimizers if type(each).__name__ != "_MockOptimizer"]
         self._state = TrainerState(trainer, self._data, hooks, self._warn, self._options.checkpoint_hooks)
-        self._accumulation = ManualAccumulation(optimizers, hooks)
+        self._accumulation = _ManualAccumulation(optimizers, hooks)
         extra = self._state.extra()
         if reserved := sorted(extra.keys() & self._options.extra.keys()):
             raise UsageError(f"extra uses names that BaftCallback reserves: {reserved}.", hint="Rename them.")
@@ -285,3 +285,30 @@ class FitHooks:
         if message not in self._warned:
             self._warned.add(message)
             self._log.warning(event, reason=message)
+
+
+class _ManualAccumulation:
+    """Tracks whether one of several manually stepped optimizers holds gradients that a checkpoint would lose.
+
+    Gradients count only for an optimizer that clears them after its step. Other optimizers clear them before the
+    backward pass, so what is left between batches is never used.
+
+    With `zero_grad(set_to_none=False)`, the gradients have to be read. On an accelerator, that makes the host wait
+    after every batch.
+    """
+
+    def __init__(self, optimizers: Sequence[Any], cleanup: ExitStack) -> None:
+        self._optimizers = optimizers if len(optimizers) > 1 else ()
+        self._stepped: set[Any] = set()
+        self._clears_after_step = dict.fromkeys(self._optimizers, True)
+        for optimizer in self._optimizers:
+            handle = optimizer.register_step_post_hook(lambda each, args, kwargs: self._stepped.add(each))
+            cleanup.callback(handle.remove)
+
+    def in_progress(self) -> bool:
+        """Return True if an optimizer is accumulating. Call it once after every batch."""
+        idle = [each for each in self._optimizers if each not in self._stepped]
+        while self._stepped:
+            optimizer = self._stepped.pop()
+            self._clears_after_step[optimizer] = not has_nonzero_gradients(optimizer)
+        return any(self._clears_after_step[each] and has_nonzero_gradients(each) for each in idle)

@@ -6,10 +6,13 @@ import gc
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
+from weakref import WeakSet
 
+import torch
 from megatron.core import dist_checkpointing, parallel_state
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED
@@ -24,7 +27,6 @@ from baft_torch._state.extra import ExtraState
 from baft_torch._state.megatron_rng import TrackedGenerator
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import patch_attribute, patch_with_imports
-from baft_torch.integrations.megatron._iterators import OpenIterators
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._pipeline import ScheduleObserver, pause_evaluations
 from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState
@@ -94,7 +96,7 @@ class MegatronCheckpointer(Checkpointer):
         try:
             self._patches.callback(patch_with_imports(dist_checkpointing, "save", pause()(dist_checkpointing.save)))
             pause_evaluations(self._patches)
-            self._iterators = OpenIterators(self._patches)
+            self._iterators = _OpenIterators(self._patches)
             session.run_specific += [_ITERATORS]  # the count can depend on the garbage collector
             if parallel_state.get_pipeline_model_parallel_world_size() > 1:
                 self._schedule_observer = ScheduleObserver(session, self.waits, state.models.stages)
@@ -321,3 +323,32 @@ class _LossScalers:
             # Expert parallelism adds an optimizer to the chain. The first one determines the scale of the loss.
             if saved and (each := saved[index if index < len(saved) else 0]):
                 scaler.load_state_dict(each)
+
+
+class _OpenIterators:
+    """Counts the DataLoader iterators in use. Each has drawn a seed, which a restored RNG state already includes.
+
+    This keeps the CPU's RNG exact when a script rebuilds its iterators from a sample counter after `resume()`.
+    `OtherLoaders` cannot: it follows only persistent workers, and recognizes a loader by the size of its dataset.
+    """
+
+    def __init__(self, undo: ExitStack) -> None:
+        """Watch new iterators until `undo` is closed."""
+        self.to_rebuild = 0
+        """How many of the next iterators replace those of the saved run, so that their draws are undone."""
+        self._open: WeakSet[object] = WeakSet()
+        original = _BaseDataLoaderIter.__init__
+
+        def initialize(iterator: Any, *args: Any, **kwargs: Any) -> None:
+            before = torch.get_rng_state()
+            original(iterator, *args, **kwargs)
+            self._open.add(iterator)
+            if self.to_rebuild:
+                self.to_rebuild -= 1
+                torch.set_rng_state(before)
+
+        undo.callback(patch_attribute(_BaseDataLoaderIter, "__init__", initialize))
+
+    def count(self) -> int:
+        """Return `to_rebuild` for a run that resumes from this point."""
+        return len(self._open) + self.to_rebuild

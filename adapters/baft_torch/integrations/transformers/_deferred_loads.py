@@ -6,17 +6,23 @@ Trainer loads before the job can be attached. It still reads its small files the
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 import transformers.trainer
 
+from baft_torch._dist.group import new_session
+from baft_torch._layout.layout import LayoutSource
 from baft_torch._util.patching import MethodHooks
+from baft_torch.integrations.deepspeed._checkpointer import DeepSpeedCheckpointer
+from baft_torch.integrations.deepspeed._engine import check_supported
+from baft_torch.integrations.deepspeed._partitions import partitions_of
 from baft_torch.integrations.transformers._coverage import covers_engine, covers_optimizer, covers_weights
 
-__all__ = ["DeferredLoads"]
+__all__ = ["DeferredLoads", "attach_engine"]
 
 Method = Callable[..., Any]
 Covers = Callable[[Any], bool]
@@ -86,3 +92,34 @@ class DeferredLoads:
             return is_covered
         objections = torch.tensor([not is_covered], dtype=torch.int32, device=accelerator.device)
         return not accelerator.reduce(objections, "sum").item()
+
+
+class _EngineCheckpointer(DeepSpeedCheckpointer):
+    """Saves a DeepSpeed engine whose own checkpoint is loaded, if at all, after `resume()`."""
+
+    def _check_progress(self, saved: int) -> None:
+        """Accept any step, because the engine has loaded nothing that could be lost."""
+
+    @contextmanager
+    def _loading_own_checkpoint(self) -> Iterator[None]:
+        self._restored = False
+        with super()._loading_own_checkpoint():
+            yield
+        self._loop_steps = self.steps
+
+
+def attach_engine(
+    engine: Any,
+    *,
+    job: str,
+    extra: Mapping[str, Any],
+    stable: Sequence[str] = (),
+    layout: LayoutSource | None = None,
+    **session_options: Any,
+) -> DeepSpeedCheckpointer:
+    """Attach an engine whose load is postponed. See `baft_torch.integrations.deepspeed.attach` for the arguments."""
+    check_supported(engine)
+    partitions = partitions_of(engine)
+    partitions.user_layout = layout
+    with new_session(job, **session_options) as session:
+        return _EngineCheckpointer(session, engine, partitions, None, extra, stable)

@@ -22,8 +22,7 @@ from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations import deepspeed
 from baft_torch.integrations.transformers._additions import Additions
 from baft_torch.integrations.transformers._data import DataPosition
-from baft_torch.integrations.transformers._deepspeed import attach_engine
-from baft_torch.integrations.transformers._deferred_loads import DeferredLoads
+from baft_torch.integrations.transformers._deferred_loads import DeferredLoads, attach_engine
 from baft_torch.integrations.transformers._loop import loop_class
 from baft_torch.integrations.transformers._models import OtherModels, unwrap_engine
 from baft_torch.integrations.transformers._state import LoopState
