@@ -11,15 +11,14 @@ from jax.experimental import multihost_utils
 
 from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
 from baft_client.adapter import rng
-from baft_client.adapter.extra import ExtraState
+from baft_client.adapter.extra import ExtraState, Walker
 from baft_client.adapter.loading import load_aux_state
 from baft_client.adapter.release_checks import report_if_untested
 from baft_client.adapter.unsaved import ArrayLoopSearch, SavedArrays, SavedObjects
 from baft_client.loop import CaptureReason, StepUpdates
 from baft_client.process.group import GroupIdentity, agree_on_identity
-from baft_jax._extra import extra_state
 from baft_jax._hyperparameters import Hyperparameters
-from baft_jax._leaves import ArraySpec
+from baft_jax._leaves import ArraySpec, is_key
 from baft_jax._overflows import OverflowWatch
 from baft_jax._placement import can_describe
 from baft_jax._restore import Template, is_promoted, tree_record
@@ -66,7 +65,7 @@ def attach(
         UsageError, StateTreeError: A value of `extra` cannot be saved.
         RankError, JobNameError, SettingsError: See `baft_client.Session.attach`.
     """
-    values = extra_state(extra or {})
+    values = ExtraState(extra or {}, walker=_JaxWalker)
     identity = GroupIdentity(rank, world, None)
     if jax.process_count() > 1:
         identity = agree_on_identity(jax.process_index(), jax.process_count(), _broadcast, rank=rank, world=world)
@@ -75,6 +74,21 @@ def attach(
         strict=strict, audit=audit, framework="jax",
     )  # fmt: skip
     return Checkpointer(session, values)
+
+
+class _JaxWalker(Walker):
+    """Saves the JAX arrays in `extra`, such as a best loss, as NumPy arrays."""
+
+    def pack_leaf(self, value: Any, path: str) -> Any:
+        if isinstance(value, jax.Array):
+            if is_key(value) or not (value.is_fully_addressable or value.is_fully_replicated):
+                raise UsageError(
+                    f"{path} holds a PRNG key or a sharded array, which extra cannot restore.",
+                    hint="Put it in the tree that you pass to resume() and step().",
+                )
+            # float32 holds the values of bfloat16 and the like exactly.
+            value = np.asarray(value, np.float32 if value.dtype.isbuiltin == 2 else None)
+        return super().pack_leaf(value, path)
 
 
 def _broadcast(data: bytes) -> bytes:
