@@ -148,7 +148,10 @@ def _connection_advice(link: RedisLink, error: BaftError) -> str:
             "Set `redis_ca` to the CA certificate that signed the server's certificate. The host name in `redis` must "
             "match the server's certificate."
         )
-    return "Check that the server is running and that no firewall blocks this node. Training continues without it."
+    return (
+        "Check that the server is running and that no firewall blocks this node. Running jobs continue without it, but "
+        "no job can start."
+    )
 
 
 async def take_readings(link: RedisLink) -> Readings:
