@@ -17,12 +17,12 @@ from baft_client import introspect
     [
         ("__main__", "/env/site-packages/trainer/__main__.py", True),
         ("__mp_main__", "/env/site-packages/trainer/__main__.py", True),
-        ("project.data", "/home/user/project/data.py", True),
+        ("project.data", "/srv/project/data.py", True),
         ("generated", None, True),
         ("library.data", "/env/site-packages/library/data.py", False),
         ("library", "/usr/lib/python3/dist-packages/library.py", False),
         ("json.decoder", "/usr/lib/python3/json/decoder.py", False),
-        ("baft_torch._data", "/home/user/baftd/adapters/baft_torch/_data/__init__.py", False),
+        ("baft_torch._data", "/srv/baftd/adapters/baft_torch/_data/__init__.py", False),
     ],
 )
 def test_user_code(name, file, expected):
