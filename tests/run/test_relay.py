@@ -67,7 +67,7 @@ def test_the_ring_keeps_the_newest_output(tmp_path: Path) -> None:
 def test_the_output_stays_complete_and_in_order(launch, run_dirs, target: str, number: int) -> None:
     run = launch([sys.executable, "-c", NUMBERS])
     run.wait_for_text("waiting")
-    [relay] = [one for one in run.processes() if b"_relay_process" in Path(f"/proc/{one.pid}/cmdline").read_bytes()]
+    [relay] = [one for one in run.processes() if b"relay_process" in Path(f"/proc/{one.pid}/cmdline").read_bytes()]
     os.kill(relay.pid if target == "relay" else run.process.pid, number)
     (run_dirs.base / "go").touch()
     run.wait_for_text("done")
