@@ -6,7 +6,7 @@
 #   scripts/test.sh --full            both groups, plus benchmarks, larger matrices, other Pythons and emulated machines
 #   scripts/test.sh --latest          the adapters on Python 3.12, with the newest release of each framework
 #   scripts/test.sh tests/wire -n 0   any pytest arguments; a path selects from both groups
-#   scripts/test.sh --prepare         only install what both groups need
+#   scripts/test.sh --prepare         only install what both groups need, or with --full what that needs
 #
 # As root on Debian, it installs a missing compiler, headers and Redis server, and starts no service. Other users need
 # them installed. A second run skips whatever is already set up.
@@ -57,7 +57,7 @@ if [[ " $* " == *" --full "* ]]; then
     prepare_machines
 fi
 
-if [ "${1:-}" = "--prepare" ]; then
+if [[ " $* " == *" --prepare "* ]]; then
     exit 0
 fi
 # Tests often wait for a lease or a timeout, which leaves time for one more worker. Many more would starve the
