@@ -76,7 +76,7 @@ def test_resume_after_an_exception_and_after_the_end(zygote: Zygote, run_dirs: R
         for step in (3, 6):
             run = jobs.run(baftd={}, **options)
             assert (resumed(run), state(run)) == (step, expected)
-        assert ["only in memory" in line for line in warnings(run)] == [True]
+        assert not warnings(run), "a durable tier is missing only by choice"
         assert [path.name for path in (run_dirs.base / "checkpoint").rglob("step-*")] == ["step-6"]
 
 

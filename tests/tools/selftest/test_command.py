@@ -42,6 +42,7 @@ LATE_CPU_BARRIER = """
 from baft_client.snapshot.controller import SnapshotController
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.windows.tracker import Windows
+from baft_torch._observe.early_writes import EarlyWrites
 from baft_torch._observe.hooks import UpdateHooks
 
 # The barrier follows the update instead of preceding it, and the client's own checks miss that.
@@ -52,6 +53,7 @@ def without_barrier(self, optimizers, fence, *rest):
 UpdateHooks.__init__ = without_barrier
 UpdateHooks._after = lambda self, *args: (after(self, *args), self.late_fence())[0]
 ShardWriter.find_mutation = ShardWriter._check_copy = lambda *args: None
+EarlyWrites.begin_gap = lambda *args, **options: None
 # The copy loses the race, because it does not start before the barrier.
 SnapshotController._outside_rate = lambda self: 0
 Windows.arm = lambda *args: None
