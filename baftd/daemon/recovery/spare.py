@@ -49,6 +49,8 @@ class Spare:
         self._slots: SpareSlots | None = None
         self._restores = 0
         self._allocate_at = 0.0
+        self._kept_rank: int | None = None
+        """The node rank that this node has had ever since it last took part in an attempt, if any."""
 
     def update(self) -> None:
         """Start following the roster unless ranks run here. Call this at every report of `baftd run`."""
@@ -81,6 +83,11 @@ class Spare:
             role, node_rank = roster.role_of(context.node) or ("spare", None)
             node_rank, view = roster.successors.get(context.node, node_rank), job.view if job else None
             took_part = job is not None and job.token is not None and job.machine.participates_in(job.token)
+            # A restore opens its epoch before it asks the members to load. They must not all plan a prefetch meanwhile.
+            if took_part:
+                self._kept_rank = node_rank
+            elif node_rank != self._kept_rank:
+                self._kept_rank = None
             # While the attempt runs, the alarm may be false, and its new commits must not cause further fetches.
             is_unconfirmed = role == "spare" and roster.phase == "running"
             commits = (view.committed, view.peer, view.durable) if view and not is_unconfirmed else None
@@ -92,9 +99,9 @@ class Spare:
                     handled = None
                 if state != handled:
                     handled = state
-                    shards = (
-                        {} if node_rank is None or took_part else await self._select(roster, node_rank, is_unconfirmed)
-                    )
+                    shards = {}
+                    if node_rank is not None and node_rank != self._kept_rank:
+                        shards = await self._select(roster, node_rank, is_unconfirmed)
                     await self._prefetcher.replace(self._name, self._open_job, shards)
                 elif node_rank is None and not took_part and context.clock() >= self._allocate_at:
                     await self._prepare(roster, is_spare=is_usable and role == "spare")
