@@ -29,16 +29,17 @@ MIN_POLLING_SPACING = 0.25
 T = TypeVar("T")
 
 
-def rank_candidates(leases: Iterable[NodeLease], job: str, leader: str, members: Container[str]) -> list[str]:
-    """Return the first running nodes of an order that is the same on every node of a job.
+def rank_candidates(leases: Iterable[NodeLease], seed: str, leader: str, members: Container[str]) -> list[str]:
+    """Return the first running nodes of an order that is the same wherever the arguments are.
 
     Args:
+        seed: Shuffles the nodes that are equal in the other respects.
         leader: The node that has led the job's rendezvous, or "". It goes first, because it knows the job's nodes.
         members: The job's nodes, as far as they are known. They go before those of other jobs.
     """
 
     def order(node: str) -> tuple[bool, bool, int]:
-        scattered = zlib.crc32(f"{node} {job}".encode())  # Neighbors by name tend to fail together.
+        scattered = zlib.crc32(f"{node} {seed}".encode())  # Neighbors by name tend to fail together.
         return node != leader, node not in members, scattered
 
     return heapq.nsmallest(MAX_CANDIDATES, (node.name for node in running_nodes(leases)), key=order)

@@ -159,14 +159,18 @@ async def ask_nodes(
 
 async def find_delegates(context: DaemonContext, job: str) -> list[str]:
     """Return the delegates to try in turn, ending with this node."""
-    candidates = _candidates(context, await _recent_nodes(context), job)
+    candidates = await _candidates(context, job, seed=job)
     others = takewhile(lambda node: node != context.node, candidates)
     return [*others, context.node]
 
 
 async def sample_peers(context: DaemonContext, job: str, count: int) -> list[str]:
-    """Return a few other running nodes, preferably the job's. They are its delegates, so this adds few connections."""
-    return [node for node in _candidates(context, await _recent_nodes(context), job) if node != context.node][:count]
+    """Return a few other running nodes, preferably the job's.
+
+    Apart from the leader, each node has a sample of its own, because all of them may ask at the same time.
+    """
+    candidates = await _candidates(context, job, seed=context.node)
+    return [node for node in candidates if node != context.node][:count]
 
 
 async def delegate_spacing(context: DaemonContext) -> float:
@@ -178,10 +182,11 @@ async def _recent_nodes(context: DaemonContext) -> NodeView:
     return await context.coordinator.nodes(max_age=context.settings.node_lease / 2)
 
 
-def _candidates(context: DaemonContext, view: NodeView, job: str) -> list[str]:
+async def _candidates(context: DaemonContext, job: str, *, seed: str) -> list[str]:
+    view = await _recent_nodes(context)
     roster = context.roster(job)
     members = frozenset(roster.members if roster is not None else ())
-    return view.derive(rank_candidates, job, context.leaders.get(job, ""), members)
+    return view.derive(rank_candidates, seed, context.leaders.get(job, ""), members)
 
 
 async def ask_delegates(

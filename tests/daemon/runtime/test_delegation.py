@@ -1,6 +1,7 @@
 """Who asks all nodes on behalf of the others, and how equal questions are combined."""
 
 import asyncio
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +10,7 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.node_view import NodeView
 from baftd.daemon.runtime.context import BackgroundTasks
 from baftd.daemon.runtime.delegation import SharedRounds, rank_candidates, round_spacing
-from baftd.daemon.runtime.fanout import ask_delegates, find_delegates
+from baftd.daemon.runtime.fanout import ask_delegates, find_delegates, sample_peers
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes.delegates import SpreadEnd
@@ -22,22 +23,37 @@ def lease(name: str, *, stopped: bool = False) -> NodeLease:
 CLUSTER = [lease(f"n{index}") for index in range(64)]
 
 
-@pytest.mark.parametrize("size", [1, 2, 4, 64])
-def test_a_node_is_its_own_last_delegate_in_a_cluster_of_any_size(size) -> None:
+def context_of(node, cluster, leader):
     async def nodes(*, max_age):
-        return NodeView(CLUSTER[:size])
+        return NodeView(cluster)
 
-    leader = f"n{size - 1}"
-    context = SimpleNamespace(
-        node="n0",
+    return SimpleNamespace(
+        node=node,
         leaders={"job": leader},
         roster=lambda job: None,
         settings=SimpleNamespace(node_lease=10),
         coordinator=SimpleNamespace(nodes=nodes),
     )
-    delegates = asyncio.run(find_delegates(context, "job"))
+
+
+@pytest.mark.parametrize("size", [1, 2, 4, 64])
+def test_a_node_is_its_own_last_delegate_in_a_cluster_of_any_size(size) -> None:
+    leader = f"n{size - 1}"
+    delegates = asyncio.run(find_delegates(context_of("n0", CLUSTER[:size], leader), "job"))
     assert (delegates[0], delegates[-1]) == (leader, "n0")
     assert len(set(delegates)) == len(delegates)
+
+
+@pytest.mark.parametrize("size", [64, 512])
+def test_only_the_leader_is_in_the_sample_of_many_nodes(size) -> None:
+    cluster = [lease(f"n{index}") for index in range(size)]
+    askers = Counter()
+    for node in (member.info.name for member in cluster):
+        sample = asyncio.run(sample_peers(context_of(node, cluster, "n9"), "job", 3))
+        assert len(set(sample) - {node}) == 3
+        askers.update(sample)
+    assert askers.pop("n9") == size - 1
+    assert max(askers.values()) <= 12
 
 
 def test_a_single_node_does_not_wait_between_rounds() -> None:
