@@ -66,7 +66,7 @@ class HolderSearch:
         outside: Collection[str],
         is_resume: bool,
         now: float,
-        max_failed_links: int = MAX_FAILED_LINKS,
+        is_retry: bool = False,
     ) -> None:
         """Order the candidates.
 
@@ -75,12 +75,15 @@ class HolderSearch:
             present: The nodes that can be asked.
             outside: The nodes in other domains. Empty if there is no domain to leave.
             is_resume: Whether an earlier attempt saved the step. Its refusals say little about the next step.
+            is_retry: Whether this node is left out of replication. Each timeout then delays the round of all others.
         """
         self.holders: list[str] = []
         self.problems: list[str] = []
         self.shortages: dict[str, NoRoom] = {}
         """The refusals for lack of memory."""
-        self._max_failed_links = max_failed_links
+        self._is_retry = is_retry
+        self._has_failed_inside = False
+        """Whether a link has failed that was not a way out of the domain."""
         self.failed_links = 0
         self.slow_links = 0
         """The holders that were unreachable or slow, and those of them that were slow."""
@@ -99,9 +102,12 @@ class HolderSearch:
 
     def next_requests(self) -> list[HolderRequest]:
         """Return the nodes to ask concurrently, or none if the search is over."""
+        if self._is_retry and self._has_failed_inside and not self.holders:
+            return []
         first = self._exits[:1] if self._outside.isdisjoint(self.holders) else []
         nodes = list(dict.fromkeys([*first, *self._untried]))
-        suspects_own_link = self.failed_links >= self._max_failed_links or self.slow_links >= MAX_SLOW_LINKS
+        max_failed_links = 1 if self._is_retry else MAX_FAILED_LINKS
+        suspects_own_link = self.failed_links >= max_failed_links or self.slow_links >= MAX_SLOW_LINKS
         if suspects_own_link or len(self.shortages) >= MAX_FULL_NODES:
             nodes = [node for node in nodes if node in self._choice.balanced]
         return [self._request(node) for node in nodes[: self._copies - len(self.holders)]]
@@ -132,6 +138,7 @@ class HolderSearch:
                 self._exposure.full_holders.add(node)
         self.failed_links += isinstance(error, Unreachable)
         self.slow_links += isinstance(error, SlowHolder)
+        self._has_failed_inside |= isinstance(error, Unreachable) and not is_exit
         self.problems.append(_describe_failure(node, error))
         if is_exit:
             exposure, kind = self._exposure, NoRoom if isinstance(error, NoRoom) else Degraded

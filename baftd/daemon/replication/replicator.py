@@ -17,13 +17,7 @@ from baftd.checkpoint.health.node_loss import MEMORY_FAILURE
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
-from baftd.checkpoint.redundancy.holder_search import (
-    MAX_FAILED_LINKS,
-    Exposure,
-    HolderRequest,
-    HolderSearch,
-    SlowHolder,
-)
+from baftd.checkpoint.redundancy.holder_search import Exposure, HolderRequest, HolderSearch, SlowHolder
 from baftd.checkpoint.redundancy.job_placement import is_outside, sketch_stride
 from baftd.checkpoint.redundancy.placement import HolderChoice, PlacementCandidate
 from baftd.checkpoint.redundancy.transfer_pace import Transfer, TransferPace
@@ -265,8 +259,7 @@ class Replicator:
         choice = HolderChoice(tuple(assignment.distant), tuple(assignment.balanced), tuple(assignment.stand_ins))
         # One node's second replica must not take the memory of another's first.
         copies = 1 if self._job.copy_watch.lacks_memory else wanted
-        # A retry delays the round, so it asks few holders. Every second one includes a stand-in for a faulty holder.
-        is_retry = bool(self._bypass.reason)
+        # Every second retry asks a stand-in, because the fault may be the planned holder's.
         first = choice.stand_ins[:1] if self._bypass.failed_retries % 2 else self.holders
         search = HolderSearch(
             choice,
@@ -277,7 +270,7 @@ class Replicator:
             outside=set(filter(self._is_outside, self._peers if context.settings.domain else ())),
             is_resume=command.shards[0].token != command.token,
             now=context.clock(),
-            max_failed_links=1 if is_retry else MAX_FAILED_LINKS,
+            is_retry=bool(self._bypass.reason),
         )
         while requests := search.next_requests():
             sends = (self._replicate_to(request, command) for request in requests)

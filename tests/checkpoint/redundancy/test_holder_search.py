@@ -57,3 +57,27 @@ def test_a_holder_outside_the_failure_domain_is_retried_after_a_delay_or_a_resum
 
 def test_full_substitutes_are_asked_once_more_as_a_last_resort():
     assert [one.node for one in run_search(Exposure(), ["twin", *OUTSIDE])] == ["far", "x", "y", "twin", "z", "x", "y"]
+
+
+@pytest.mark.parametrize(
+    ("previous", "outside", "failing", "copies", "asked"),
+    [
+        ([], [], ["twin"], 1, ["twin"]),
+        (["x"], [], ["x"], 1, ["x"]),
+        ([], ["far"], ["far"], 1, ["far", "twin"]),
+        (["x"], [], ["x"], 2, ["x", "twin", "other"]),
+    ],
+    ids=["planned", "stand-in", "other domain", "one of two"],
+)
+def test_a_retry_ends_when_it_has_found_its_own_link_still_faulty(previous, outside, failing, copies, asked):
+    choice = HolderChoice(tuple(outside), ("twin", "other")[:copies], ("x", "y"))
+    search = HolderSearch(
+        choice, Exposure(), copies=copies, previous=previous, present=["twin", "other", *OUTSIDE], outside=outside,
+        is_resume=False, now=0, is_retry=True,
+    )  # fmt: skip
+    nodes = []
+    while requests := search.next_requests():
+        for request in requests:
+            nodes.append(request.node)
+            search.on_result(request.node, Unreachable("no") if request.node in failing else None, 0)
+    assert nodes == asked
