@@ -51,7 +51,7 @@ def test_digests_equal_the_hosts(arm: Platform) -> None:
 def test_the_digest_extension_and_mapped_slots(arm: Platform) -> None:
     files = ("memory/test_memory_file.py", "memory/test_slot_file.py", "daemon/slots/test_nonfinite.py")
     omitted = (
-        "torch", "numpy",  # they need torch, or test the fallback
+        "torch", "the_screen", "numpy",  # they need torch, or test the fallback
         "keeps_its_data[4]", "page_faults_on_a_full_tmpfs",  # QEMU ignores MADV_POPULATE_WRITE, and reports success
         "a_truncated_slot_is_an_error",  # with large pages, QEMU refuses to map an empty file
     )  # fmt: skip
