@@ -208,4 +208,4 @@ def test_restart_resumes_an_edited_script_under_auto_attach(launch: Launch, dirs
     assert run.wait() == 0, run.output
     (step,) = resumed_steps(run.output)
     assert json.loads((dirs.base / "stage-0.json").read_text())["steps"] == list(range(step + 1, 301))
-    assert "follows the script and is now 0.5" in run.output
+    assert "(script 0.5, checkpoint 0.01). The learning rate is now 0.5." in run.output
