@@ -6,6 +6,9 @@ its saved state only if it has the seed of the job's first pass, and the latest 
 
 After the first pass, there is no such history. The generators that the script already has are then restored before it
 enters its epoch loop, where it seeds them or not, as it did in the saved run.
+
+A script without a fixed seed creates its generators with other seeds at every start. One that it had before its epoch
+loop and has not touched since is restored too.
 """
 
 from __future__ import annotations
@@ -79,6 +82,8 @@ class OrderGenerators:
         self._repeats: dict[str, bool] = {}
         self._early: dict[str, tuple[Any, bytes]] = {}
         """The generators that `restore_early` has restored, each with the state that it had."""
+        self._unseeded: dict[int, tuple[Any, bytes]] = {}
+        """The generators that `note_unseeded` has found, by `id()`, each with the state that it had."""
         self._guessed: set[str] = set()
         """The paths for which the pass after the resumed one will show whether the script seeds them."""
         self._is_resumed_pass = False
@@ -135,6 +140,16 @@ class OrderGenerators:
                 self._early[path] = alike[0], get_generator_state(alike[0])
                 set_generator_state(alike[0], saved["states"][path])
 
+    def note_unseeded(self, saved: Record | None) -> None:
+        """Note the generators of a script whose global seed has changed, unless one has the seed of the first pass."""
+        if saved is None or saved["has_begun"]:
+            return
+        _check_version(saved)
+        held = list(_find_held_generators(saved["holders"]))
+        first_seeds = {seed for seed, _ in saved["first"].values()}
+        if first_seeds.isdisjoint(map(_identify_seed, held)):
+            self._unseeded = {id(each): (each, get_generator_state(each)) for each in held} | self._unseeded
+
     def continue_after(self, saved: Record | None, found: Generators, caller: Caller) -> set[str]:
         """Give the generators the state that a saved pass has left. Return the paths of those that the script sets."""
         if saved is None:
@@ -142,10 +157,11 @@ class OrderGenerators:
         _check_version(saved)
         generators = found.own | found.others
         settled = self._confirm_early(saved, generators)
+        untouched = self._confirm_unseeded(saved, generators)
         kept: set[str] = set()
         if caller != "finished epoch" and not saved["has_begun"]:
-            kept = settled | {path for path, each in generators.items() if _is_seeded(saved, path, each)}
-            self._guessed = (_without_history(saved) & generators.keys()) - kept
+            kept = settled | ({path for path, each in generators.items() if _is_seeded(saved, path, each)} - untouched)
+            self._guessed = (_without_history(saved) & generators.keys()) - kept - untouched
             self._is_resumed_pass = True
             if caller == "epoch loop":  # as if baftd did not save it, which suits a new loader for each epoch
                 kept |= self._guessed & found.own.keys()
@@ -162,6 +178,13 @@ class OrderGenerators:
             if not paths and get_generator_state(generator) == saved["states"][saved_path]:
                 set_generator_state(generator, state)
         return confirmed
+
+    def _confirm_unseeded(self, saved: Record, generators: Mapping[str, Any]) -> set[str]:
+        """Return the paths of the generators that `note_unseeded` has found, and that the script has not seeded."""
+        noted, self._unseeded = self._unseeded, {}
+        found = {path: each for path, each in generators.items() if id(each) in noted}
+        unchanged = {path for path, each in found.items() if get_generator_state(each) == noted[id(each)][1]}
+        return {path for path in unchanged if not saved["repeats"].get(path)}
 
     def _load(self, saved: Record, generators: Mapping[str, Any]) -> None:
         self._first, self._repeats = dict(saved["first"]), dict(saved["repeats"])

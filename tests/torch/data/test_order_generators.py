@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 from baft_torch._data.data import DataState
 from baftd.checkpoint.serialization.state_tree import decode
@@ -175,6 +176,50 @@ def test_another_order_after_the_first_epoch_is_reported(daemon, caplog, holder,
     resumed, expected = train_with_one_seed(daemon, holder, "torch", form, [0])
     assert resumed != expected
     assert "Create the loader once, before resume()" in caplog.text
+
+
+def random_seed():
+    return int(torch.randint(1 << 30, ()))
+
+
+UNSEEDED = {
+    "torchdata": lambda: [StatefulDataLoader(DATA, 2, shuffle=True)] * EPOCHS,
+    "argument": lambda: [LOADERS["argument"]("torch", random_seed())] * EPOCHS,
+    "sampler": lambda: [LOADERS["sampler"]("numpy", random_seed())] * EPOCHS,
+    "loader": lambda: [LOADERS["loader"]("python", random_seed())] * EPOCHS,
+    "one for each epoch": lambda: [LOADERS["sampler"]("torch", epoch) for epoch in range(EPOCHS)],
+    "new for each epoch": lambda: [None] * EPOCHS,
+}
+"""Each epoch's loader in a script whose global seed differs at every start. None is one that the loop creates."""
+
+
+@pytest.mark.parametrize("form", UNSEEDED)
+def test_a_script_without_a_fixed_seed_keeps_its_order_between_epochs(daemon, caplog, form):
+    def build(seed):
+        model = make_model(seed)
+        return model, torch.optim.Adam(model.parameters()), UNSEEDED[form]()
+
+    def launch(last_epoch):
+        model, optimizer, loaders = build(seed=last_epoch)
+        with attach(daemon, job, model, optimizer) as ckpt:
+            ckpt.resume()
+            for epoch in range(ckpt.epoch, last_epoch + 1):
+                for batch in ckpt.batches(loaders[epoch] or StatefulDataLoader(DATA, 2, shuffle=True), epoch + 1):
+                    update(model, optimizer, batch)
+                    ckpt.step()
+            ckpt.save(durable=False)
+        return weights(model)
+
+    def run_without_baftd():
+        model, optimizer, loaders = build(seed=0)
+        for loader in loaders:
+            for batch in loader or StatefulDataLoader(DATA, 2, shuffle=True):
+                update(model, optimizer, batch)
+        return weights(model)
+
+    job = uuid4().hex
+    assert [launch(epoch) for epoch in range(EPOCHS)][-1] == run_without_baftd()
+    assert "dataloader_" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", GENERATORS)
