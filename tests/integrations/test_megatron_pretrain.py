@@ -44,6 +44,7 @@ EXPERTS = (
     "--moe-token-dispatcher-type allgather"
 )
 OWN = "--save own --load own --save-interval 4"
+UNPROTECTED = {"BAFTD_ACCEPT": "not_attached"}
 
 
 def checkout(directory: Path) -> Path:
@@ -275,17 +276,19 @@ def test_a_rollback_holds_against_the_last_checkpoint_of_megatron(
 @pytest.mark.full
 def test_auto_attach_that_fails_leaves_the_load_to_megatron(pretrain: Pretrain) -> None:
     pretrain(f"{PLAIN} {OWN} --exit-interval 4").check()
-    run = pretrain(f"{PLAIN} --load own", auto=True, remove="save_checkpoint_and_time")
+    run = pretrain(f"{PLAIN} --load own", auto=True, remove="save_checkpoint_and_time", env=UNPROTECTED)
     assert run.check().reports == pretrain(f"{PLAIN} --load own").check().reports
 
 
 @pytest.mark.full
 def test_incompatible_release_names_the_supported_ones(pretrain: Pretrain) -> None:
     message = "has no save_checkpoint_and_time. Install a version from 0.12"
-    refused = pretrain(PLAIN, job="gpt", remove="save_checkpoint_and_time")
-    assert message in " ".join(refused.output.split())
-    assert not refused.reports[0]["iterations"]
-    assert len(pretrain(PLAIN, auto=True, remove="save_checkpoint_and_time").check().reports[0]["iterations"]) == 8
+    for form in ({"job": "gpt"}, {"auto": True}):
+        refused = pretrain(PLAIN, remove="save_checkpoint_and_time", **form)
+        assert message in " ".join(refused.output.split())
+        assert not refused.reports[0]["iterations"]
+    accepted = pretrain(PLAIN, auto=True, remove="save_checkpoint_and_time", env=UNPROTECTED)
+    assert len(accepted.check().reports[0]["iterations"]) == 8
     assert message in " ".join(pretrain.auto.report().summary().split())
 
 
