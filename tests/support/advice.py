@@ -11,7 +11,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 from unittest import mock
@@ -19,6 +19,7 @@ from uuid import uuid4
 
 from baft_client.loop import LoopCheckpointer
 from baft_client.policy import ResumePolicy
+from baft_client.process import exit_status
 
 Script = Callable[[str, str], object]
 
@@ -60,7 +61,9 @@ class Case:
 
     def check(self) -> None:
         job, new_job, reference = (uuid4().hex for _ in range(3))
-        warned = self._run(job, "", self.stop)
+        # A job that trains and saves nothing would set the exit status of the process that checks all cases.
+        with nullcontext() if self.saves else mock.patch.object(exit_status, "record_unsaved"):
+            warned = self._run(job, "", self.stop)
         if self.at_resume:
             warned = self._run(job, "", self.stop + 1)
         found = self._matching(warned)
