@@ -55,7 +55,7 @@ def direct_loop(job: str, edit: str) -> object:
     return train(engine, attach(engine, job=job), direct=not edit)
 
 
-@CASES.add("epoch_start_repeated", "if not ckpt.epoch_started:", at_resume=True)
+@CASES.add("put_back", "if not ckpt.epoch_started:", at_resume=True)
 def unguarded(job: str, edit: str) -> object:
     engine = build(3)
     return train(engine, attach(engine, job=job), guarded=bool(edit))
