@@ -9,6 +9,9 @@ from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
+STEP_SECONDS = 6
+"""A snapshot and its parity on every node keep two cores busy for about two seconds, and other tests need them too."""
+
 
 def wait_for_replicas(cluster, step):
     wait_until(lambda: cluster.committed("node-b", tier="peer") >= step, f"replicas of step {step}", timeout=TIMEOUT)
@@ -23,7 +26,7 @@ def test_the_job_resumes_exactly_after_a_lost_node(redundancy, lost):
     ):
 
         def launch():
-            return LockstepJob(zygote, [node.dirs for node in cluster.nodes.values()], step_seconds=2)
+            return LockstepJob(zygote, [node.dirs for node in cluster.nodes.values()], step_seconds=STEP_SECONDS)
 
         with launch() as job:
             assert job.resumed() == 0
