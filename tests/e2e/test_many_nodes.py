@@ -10,7 +10,7 @@ from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 STEP_SECONDS = 6
-"""A snapshot and its parity on every node keep two cores busy for about two seconds, and other tests need them too."""
+"""With steps of two seconds, the snapshots and their parity nearly saturate two cores, which other tests need too."""
 
 
 def wait_for_replicas(cluster, step):

@@ -15,6 +15,10 @@ def run_search(exposure, failing=(), error=NoRoom, *, previous=(), is_resume=Fal
         HolderChoice(("far",), ("twin",), ("x", "y", "z")), exposure,
         copies=1, previous=previous, present=["twin", *OUTSIDE], outside=OUTSIDE, is_resume=is_resume, now=now,
     )  # fmt: skip
+    return answer_all(search, failing, error, now)
+
+
+def answer_all(search, failing, error, now):
     requests = []
     while batch := search.next_requests():
         requests += batch
@@ -75,9 +79,4 @@ def test_a_retry_ends_when_it_has_found_its_own_link_still_faulty(previous, outs
         choice, Exposure(), copies=copies, previous=previous, present=["twin", "other", *OUTSIDE], outside=outside,
         is_resume=False, now=0, is_retry=True,
     )  # fmt: skip
-    nodes = []
-    while requests := search.next_requests():
-        for request in requests:
-            nodes.append(request.node)
-            search.on_result(request.node, Unreachable("no") if request.node in failing else None, 0)
-    assert nodes == asked
+    assert [request.node for request in answer_all(search, failing, Unreachable, 0)] == asked
