@@ -237,10 +237,7 @@ class BatchCursor:
     def restore_order_early(self) -> None:
         """Look at the script's generators, if the position that is yet to be restored is between two epochs."""
         if self._restoring and self.at_epoch_start:
-            order, saved = self._job.orders[id(self)], self._position.current.seek.get("next_order")
-            if torch.initial_seed() != self._job.launch.seed:
-                order.note_unseeded(saved)
-            order.restore_early(saved)
+            self._job.orders[id(self)].restore_early(self._position.current.seek.get("next_order"))
 
     def discard_loader_state(self, layout_change: str) -> None:
         """Continue by the number of batches alone. `layout_change` says why the batches differ now, if they do."""

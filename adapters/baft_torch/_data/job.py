@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 
 from baft_client.policy import ResumePolicy
 from baft_client.session import Session
-from baft_torch._data.order import OrderGenerators
+from baft_torch._data.order import OrderGenerators, PreparedGenerators
 from baft_torch._data.split import Launch, SplitWatch
 from baft_torch._data.subsets import live_indices
 from baft_torch._dist.replay_wait import ReplayWait
@@ -27,13 +28,15 @@ class DataJob:
         self.launch = Launch(ResumePolicy("", ()))
         self.splits: dict[Hashable, SplitWatch] = defaultdict(SplitWatch)
         """By a front end's key for a loader, which outlasts the loader if the script creates one for each epoch."""
-        self.orders: dict[Hashable, OrderGenerators] = defaultdict(OrderGenerators)
+        self._generators = PreparedGenerators()
+        self.orders: dict[Hashable, OrderGenerators] = defaultdict(partial(OrderGenerators, self._generators))
         """By the same key."""
 
     def begin(self, session: Session) -> None:
         """Join the job. Call this before a checkpoint replaces the RNG state."""
         self.ranks = ReplayWait(session)
         self.launch = Launch(session._state.policy, session.rank, session.world, torch.initial_seed(), capture_cpu())
+        self._generators.find()
 
     def expect(self, positions: Iterable[Mapping[str, Any]]) -> None:
         """Prepare to restore these results of `BatchCursor.state()`."""

@@ -34,7 +34,7 @@ from baft_torch._data.loader import (
     stream_is_stateless,
     workers_of,
 )
-from baft_torch._data.order import Generators, OrderGenerators, find_generators
+from baft_torch._data.order import Generators, find_generators
 from baft_torch._data.own_state import OwnState
 from baft_torch._data.pass_counts import read_pass_counts
 from baft_torch._data.position import VERSION, Mark, Position, RngState, at_pass_start
@@ -92,7 +92,7 @@ class LoaderPass:
         """If False, an indexed dataset skips its trained batches even where only a replay would be exact."""
         self.job = DataJob()
         self._split = SplitWatch()
-        self.order = OrderGenerators()
+        self.order = self.job.orders[None]
         self._restored_rng = b""
         self.seek_failed = False
         self.warn = warn

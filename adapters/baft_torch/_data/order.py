@@ -7,8 +7,9 @@ its saved state only if it has the seed of the job's first pass, and the latest 
 After the first pass, there is no such history. The generators that the script already has are then restored before it
 enters its epoch loop, where it seeds them or not, as it did in the saved run.
 
-A script without a fixed seed creates its generators with other seeds at every start. One that it had before its epoch
-loop and has not touched since is restored too.
+Before `resume()`, a script does not know its epoch, so a generator's state at that call identifies it in the next
+launch, whatever its seed. If no generator has that state again, the script seeds it at random, and the one that the
+loader brings is restored unless the script has touched it since.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from baft_torch._data.loader import components, has_state, inner_loader, is_torc
 from baft_torch._state.rng import get_generator_state, set_generator_state, unwrap
 from baftd.errors import FormatError
 
-__all__ = ["Caller", "Generators", "OrderGenerators", "find_generators"]
+__all__ = ["Caller", "Generators", "OrderGenerators", "PreparedGenerators", "find_generators"]
 
 VERSION = 1
 
@@ -53,6 +54,8 @@ class Record(TypedDict):
     """Whether the latest pass began with that state too. It has an item from the second pass on."""
     holders: list[str]
     """The names of the classes of the loader's parts."""
+    prepared: dict[str, int]
+    """The digest of the latest state that a generator had both at `resume()` and at the start of a pass."""
 
 
 class Generators(NamedTuple):
@@ -74,16 +77,36 @@ class Generators(NamedTuple):
             set_generator_state(generator, state)
 
 
+class PreparedGenerators:
+    """The generators that the script had when it called `resume()`."""
+
+    def __init__(self) -> None:
+        self._found: dict[int, tuple[Any, int]] = {}
+        """By `id()`, each with the digest of the state that it had."""
+
+    def find(self) -> None:
+        """Note the generators that the caller can reach."""
+        self._found = {id(each): (each, _digest(each)) for each in _reachable() if _is_any_generator(each)}
+
+    def is_untouched(self, generator: Any) -> bool:
+        """Return True if the script had this generator, and it still has the same state."""
+        return id(generator) in self._found and _digest(generator) == self._found[id(generator)][1]
+
+    def had(self, digest: int) -> bool:
+        """Return True if a generator had this state."""
+        return any(each == digest for _, each in self._found.values())
+
+
 class OrderGenerators:
     """Follows the generators of one loader, and of those that replace it."""
 
-    def __init__(self) -> None:
+    def __init__(self, at_resume: PreparedGenerators) -> None:
+        self._at_resume = at_resume
+        self._prepared: dict[str, int] = {}
         self._first: dict[str, list[int]] = {}
         self._repeats: dict[str, bool] = {}
         self._early: dict[str, tuple[Any, bytes]] = {}
         """The generators that `restore_early` has restored, each with the state that it had."""
-        self._unseeded: dict[int, tuple[Any, bytes]] = {}
-        """The generators that `note_unseeded` has found, by `id()`, each with the state that it had."""
         self._guessed: set[str] = set()
         """The paths for which the pass after the resumed one will show whether the script seeds them."""
         self._is_resumed_pass = False
@@ -96,6 +119,8 @@ class OrderGenerators:
                 self._repeats[path] = _digest(generator) == self._first[path][1]
             else:
                 self._first[path] = [_identify_seed(generator), _digest(generator)]
+            if self._at_resume.is_untouched(generator):
+                self._prepared[path] = _digest(generator)
         if not self._is_resumed_pass:
             if any(before.get(path) != self._repeats.get(path) for path in self._guessed):
                 warn("dataloader_inexact", _OTHER_ORDER)
@@ -118,6 +143,7 @@ class OrderGenerators:
             first=dict(self._first),
             repeats=dict(self._repeats),
             holders=found.holders,
+            prepared=dict(self._prepared),
         )
 
     def rewind(self, saved: Record | None, found: Generators) -> None:
@@ -127,28 +153,19 @@ class OrderGenerators:
             self._load(saved, found.own)
 
     def restore_early(self, saved: Record | None) -> None:
-        """After a first pass, restore each generator that the script has in the state with which that pass began."""
-        if saved is None:
-            return
-        _check_version(saved)
-        if not (paths := _without_history(saved) - self._early.keys()):
-            return
-        held = {id(each): each for each in _find_held_generators(saved["holders"])}.values()
-        for path in paths:
-            alike = [each for each in held if _digest(each) == saved["first"][path][1]]
-            if len(alike) == 1:
-                self._early[path] = alike[0], get_generator_state(alike[0])
-                set_generator_state(alike[0], saved["states"][path])
-
-    def note_unseeded(self, saved: Record | None) -> None:
-        """Note the generators of a script whose global seed has changed, unless one has the seed of the first pass."""
+        """Restore each generator of which the record cannot say whether the script seeds it, before the script can."""
         if saved is None or saved["has_begun"]:
             return
         _check_version(saved)
-        held = list(_find_held_generators(saved["holders"]))
-        first_seeds = {seed for seed, _ in saved["first"].values()}
-        if first_seeds.isdisjoint(map(_identify_seed, held)):
-            self._unseeded = {id(each): (each, get_generator_state(each)) for each in held} | self._unseeded
+        digests = _initial_digests(saved)
+        if not (paths := digests.keys() - self._early.keys()):
+            return
+        held = {id(each): each for each in _find_held_generators(saved["holders"])}.values()
+        for path in paths:
+            alike = [each for each in held if _digest(each) == digests[path]]
+            if len(alike) == 1:
+                self._early[path] = alike[0], get_generator_state(alike[0])
+                set_generator_state(alike[0], saved["states"][path])
 
     def continue_after(self, saved: Record | None, found: Generators, caller: Caller) -> set[str]:
         """Give the generators the state that a saved pass has left. Return the paths of those that the script sets."""
@@ -157,11 +174,11 @@ class OrderGenerators:
         _check_version(saved)
         generators = found.own | found.others
         settled = self._confirm_early(saved, generators)
-        untouched = self._confirm_unseeded(saved, generators)
+        unseeded = self._seeded_at_random(saved, generators)
         kept: set[str] = set()
         if caller != "finished epoch" and not saved["has_begun"]:
-            kept = settled | ({path for path, each in generators.items() if _is_seeded(saved, path, each)} - untouched)
-            self._guessed = (_without_history(saved) & generators.keys()) - kept - untouched
+            kept = settled | ({path for path, each in generators.items() if _is_seeded(saved, path, each)} - unseeded)
+            self._guessed = (_without_history(saved) & generators.keys()) - kept - unseeded
             self._is_resumed_pass = True
             if caller == "epoch loop":  # as if baftd did not save it, which suits a new loader for each epoch
                 kept |= self._guessed & found.own.keys()
@@ -179,15 +196,15 @@ class OrderGenerators:
                 set_generator_state(generator, state)
         return confirmed
 
-    def _confirm_unseeded(self, saved: Record, generators: Mapping[str, Any]) -> set[str]:
-        """Return the paths of the generators that `note_unseeded` has found, and that the script has not seeded."""
-        noted, self._unseeded = self._unseeded, {}
-        found = {path: each for path, each in generators.items() if id(each) in noted}
-        unchanged = {path for path, each in found.items() if get_generator_state(each) == noted[id(each)][1]}
-        return {path for path in unchanged if not saved["repeats"].get(path)}
+    def _seeded_at_random(self, saved: Record, generators: Mapping[str, Any]) -> set[str]:
+        """Return the paths of the generators that get another seed in every launch, and none for the next pass."""
+        varying = {path for path, digest in saved["prepared"].items() if not self._at_resume.had(digest)}
+        untouched = {path for path, each in generators.items() if self._at_resume.is_untouched(each)}
+        return {path for path in varying & untouched if not saved["repeats"].get(path)}
 
     def _load(self, saved: Record, generators: Mapping[str, Any]) -> None:
         self._first, self._repeats = dict(saved["first"]), dict(saved["repeats"])
+        self._prepared = dict(saved["prepared"])
         for path in generators.keys() & saved["states"].keys():
             set_generator_state(generators[path], saved["states"][path])
 
@@ -213,15 +230,23 @@ def find_generators(loader: Any, others: Mapping[str, Any], extra: Iterable[obje
 
 def _generators_in(part: object) -> Iterator[tuple[str, Any]]:
     for name, value in static_attributes(part).items():
-        if is_generator(value) or issubclass(type(value), torch._C.Generator):
+        if _is_any_generator(value):
             yield name, value
+
+
+def _is_any_generator(value: object) -> bool:
+    return is_generator(value) or issubclass(type(value), torch._C.Generator)
+
+
+def _reachable() -> Iterator[Any]:
+    return (node.value for node in ObjectGraph(lambda _: None).walk(CallStack.read().variables))
 
 
 def _find_held_generators(holders: list[str]) -> Iterator[Any]:
     """Yield the generators in the attributes of those objects of these classes that the caller can reach."""
-    for node in ObjectGraph(lambda _: None).walk(CallStack.read().variables):
-        if type(node.value).__qualname__ in holders:
-            yield from (generator for _, generator in _generators_in(node.value))
+    for value in _reachable():
+        if type(value).__qualname__ in holders:
+            yield from (generator for _, generator in _generators_in(value))
 
 
 def _check_version(saved: Record) -> None:
@@ -235,6 +260,14 @@ def _check_version(saved: Record) -> None:
 def _without_history(saved: Record) -> set[str]:
     """Return the paths of the generators that have just ended their first pass."""
     return set() if saved["has_begun"] else (saved["first"].keys() & saved["states"].keys()) - saved["repeats"].keys()
+
+
+def _initial_digests(saved: Record) -> dict[str, int]:
+    """Return the states in which a launch creates the generators without a history, and those of a later loader."""
+    first = {path: digest for path, (_, digest) in saved["first"].items()}
+    prepared = saved["prepared"]
+    later = {path: prepared[path] for path in prepared.keys() & saved["states"].keys() if prepared[path] != first[path]}
+    return {path: first[path] for path in _without_history(saved)} | later
 
 
 def _is_seeded(saved: Record, path: str, generator: Any) -> bool:

@@ -178,47 +178,84 @@ def test_another_order_after_the_first_epoch_is_reported(daemon, caplog, holder,
     assert "Create the loader once, before resume()" in caplog.text
 
 
-def random_seed():
-    return int(torch.randint(1 << 30, ()))
+def train_in_launches(daemon, prepare, *, is_seeded):
+    """Return the weights of a job that is restarted after every epoch, and those of a run without baftd.
 
+    `prepare` is the script's set-up. It gets a number that differs at every start, and returns a function that gives
+    each epoch its loader. `is_seeded` is whether the global seed is the same at every start.
+    """
 
-UNSEEDED = {
-    "torchdata": lambda: [StatefulDataLoader(DATA, 2, shuffle=True)] * EPOCHS,
-    "argument": lambda: [LOADERS["argument"]("torch", random_seed())] * EPOCHS,
-    "sampler": lambda: [LOADERS["sampler"]("numpy", random_seed())] * EPOCHS,
-    "loader": lambda: [LOADERS["loader"]("python", random_seed())] * EPOCHS,
-    "one for each epoch": lambda: [LOADERS["sampler"]("torch", epoch) for epoch in range(EPOCHS)],
-    "new for each epoch": lambda: [None] * EPOCHS,
-}
-"""Each epoch's loader in a script whose global seed differs at every start. None is one that the loop creates."""
-
-
-@pytest.mark.parametrize("form", UNSEEDED)
-def test_a_script_without_a_fixed_seed_keeps_its_order_between_epochs(daemon, caplog, form):
-    def build(seed):
-        model = make_model(seed)
-        return model, torch.optim.Adam(model.parameters()), UNSEEDED[form]()
+    def build(start):
+        model = make_model(0 if is_seeded else start)
+        return model, torch.optim.Adam(model.parameters()), prepare(100 + start)
 
     def launch(last_epoch):
-        model, optimizer, loaders = build(seed=last_epoch)
+        model, optimizer, loader_for = build(start=last_epoch)
         with attach(daemon, job, model, optimizer) as ckpt:
             ckpt.resume()
-            for epoch in range(ckpt.epoch, last_epoch + 1):
-                for batch in ckpt.batches(loaders[epoch] or StatefulDataLoader(DATA, 2, shuffle=True), epoch + 1):
+            while ckpt.epoch <= last_epoch:
+                for batch in ckpt.batches(loader_for(ckpt.epoch), ckpt.epoch + 1):
                     update(model, optimizer, batch)
                     ckpt.step()
             ckpt.save(durable=False)
         return weights(model)
 
     def run_without_baftd():
-        model, optimizer, loaders = build(seed=0)
-        for loader in loaders:
-            for batch in loader or StatefulDataLoader(DATA, 2, shuffle=True):
+        model, optimizer, loader_for = build(start=0)
+        for epoch in range(EPOCHS):
+            for batch in loader_for(epoch):
                 update(model, optimizer, batch)
         return weights(model)
 
     job = uuid4().hex
-    assert [launch(epoch) for epoch in range(EPOCHS)][-1] == run_without_baftd()
+    return [launch(epoch) for epoch in range(EPOCHS)][-1], run_without_baftd()
+
+
+def in_turn(*loaders):
+    """Give each epoch the next loader, and all remaining epochs the last."""
+    return lambda epoch: loaders[min(epoch, len(loaders) - 1)]
+
+
+def sampled(seed, kind="torch"):
+    return LOADERS["sampler"](kind, seed)
+
+
+def seeded_by(seed_of, loader_for):
+    def seed_loader(epoch):
+        loader = loader_for(epoch)
+        loader.sampler.rng.manual_seed(seed_of(epoch))
+        return loader
+
+    return seed_loader
+
+
+def after_a_temporary_loader(loader):
+    return lambda epoch: loader if epoch else sampled(0)
+
+
+SCRIPTS = {
+    "torchdata": lambda _: in_turn(StatefulDataLoader(DATA, 2, shuffle=True)),
+    "new torchdata for each epoch": lambda _: lambda _: StatefulDataLoader(DATA, 2, shuffle=True),
+    "random argument": lambda entropy: in_turn(LOADERS["argument"]("torch", entropy)),
+    "random sampler": lambda entropy: in_turn(sampled(entropy, "numpy")),
+    "random loader": lambda entropy: in_turn(LOADERS["loader"]("python", entropy)),
+    "random replacing loader": lambda entropy: in_turn(LOADERS["replacing_loader"]("python", entropy)),
+    "random, but seeded for each epoch": lambda entropy: seeded_by(int, in_turn(sampled(entropy))),
+    "created with the second epoch's seed": lambda _: seeded_by(int, in_turn(sampled(1))),
+    "one for each epoch": lambda _: in_turn(*map(sampled, range(EPOCHS))),
+    "new for each epoch": lambda _: sampled,
+    "second phase": lambda _: in_turn(sampled(0, "numpy"), sampled(1, "numpy")),
+    "second phase as an argument": lambda _: in_turn(*(LOADERS["argument"]("torch", seed) for seed in (0, 1))),
+    "second phase with one order": lambda _: seeded_by(lambda epoch: min(epoch, 1), in_turn(sampled(0), sampled(1))),
+    "first phase created in the loop": lambda _: after_a_temporary_loader(sampled(1)),
+}
+
+
+@pytest.mark.parametrize("is_seeded", [True, False])
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_the_order_continues_between_epochs(daemon, caplog, script, is_seeded):
+    resumed, expected = train_in_launches(daemon, SCRIPTS[script], is_seeded=is_seeded)
+    assert resumed == expected
     assert "dataloader_" not in caplog.text
 
 
