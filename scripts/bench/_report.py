@@ -10,7 +10,6 @@ import argparse
 import json
 import os
 import platform
-import random
 import statistics
 import sys
 import textwrap
@@ -18,6 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from random import Random
 from typing import Literal
 
 from _budget import count_rounds
@@ -60,7 +60,7 @@ def _bootstrap_error(rounds: int, statistic: Callable[[Sequence[int]], float]) -
     """Return the bootstrap standard error of a statistic, from 400 deterministic resamples of the rounds."""
     if rounds < 2:
         return 0.0
-    rng = random.Random(rounds)
+    rng = Random(rounds)
     return statistics.stdev(statistic([rng.randrange(rounds) for _ in range(rounds)]) for _ in range(400))
 
 
@@ -107,10 +107,10 @@ def interleave(
     The `warm_up` rounds are discarded. If given, `seconds` replaces `rounds` as the limit. Element i of every returned
     series belongs to round i.
     """
-    rng = random.Random(1)
     series: dict[str, list[float]] = {name: [] for name in methods}
     for number in count_rounds(rounds, seconds, warm_up=warm_up):
-        for name in rng.sample(sorted(methods), len(methods)):
+        # In a trainer, baftd would take a generator that outlives the round for state that is not saved.
+        for name in Random(number).sample(sorted(methods), len(methods)):
             elapsed = methods[name]()
             if number >= warm_up:
                 series[name].append(elapsed)

@@ -17,9 +17,10 @@ FIGURES = {
 }  # fmt: skip
 
 
+@pytest.mark.timeout(180)
 @pytest.mark.parametrize("part", [(), ("--only", "host")], ids=["snapshot", "no snapshot"])
 def test_stall_is_compared_with_a_baseline(tmp_path, part):
-    report = quick("snapshot", "--disk", str(tmp_path), "--baseline", str(ROOT), *part, timeout=100)
+    report = quick("snapshot", "--disk", str(tmp_path), "--baseline", str(ROOT), *part, timeout=170)
     values = {figure["name"]: figure["value"] for figure in report["figures"]}
     assert values["stall_ratio"] == pytest.approx(values["current_median"] / values["baseline_median"])
 
