@@ -221,8 +221,10 @@ def test_the_newer_of_megatrons_and_baftds_checkpoints_wins(jobs: Jobs, own: int
 @pytest.mark.full
 def test_scheduler_override_applies_a_new_learning_rate(jobs: Jobs) -> None:
     jobs.run(job="gpt", steps=2).check()
+    env = {"BAFTD_ACCEPT": "other_experiment"}  # no step is left, so that the rate is the one at the end of the warm-up
     for override, expected in ((False, 1e-2), (True, 5e-3)):
-        groups = jobs.run(job="gpt", steps=2, lr=5e-3, override=override).check().reports[0]["state"]["groups"]
+        run = jobs.run(job="gpt", steps=2, lr=5e-3, override=override, env=env).check()
+        groups = run.reports[0]["state"]["groups"]
         assert [lr for lr, _ in groups] == pytest.approx([expected] * 2)
 
 
