@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from baftd.system.processes import Process
+from baftd.system.procfs import command_line
 from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import Daemon, wait_until
 from scripts.harness.numpy_trainer import state_digest
@@ -172,21 +173,29 @@ def test_a_death_restarts_the_other_node(fault: str, nodes: Nodes) -> None:
         assert run.events("finished")[0]["digest"] == state_digest(8, rank)
 
 
+def command_lines(run):
+    for process in run.processes():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended since the listing
+            yield command_line(process.pid)
+
+
 @pytest.mark.full
 def test_a_node_restarts_only_after_rank_zero_has_ended(nodes: Nodes) -> None:
     """Its launcher would otherwise join the store of the failed attempt."""
     first, second = nodes.lockstep(pause=0.1)
     first.wait_for("training")
     victim = second.wait_for("training")[0]["pid"]
+    command = command_line(victim)
     first.process.send_signal(signal.SIGSTOP)  # its rank stays blocked
     try:
         next(one for one in second.processes() if one.pid == victim).send(signal.SIGKILL)
         second.wait_for_text("waiting for the attempt to end on node node-a")
         time.sleep(1)
-        assert len(second.processes()) == 2, "only the run and its relay"
+        assert command not in command_lines(second)
     finally:
         first.process.send_signal(signal.SIGCONT)
     wait_until(lambda: len(second.events("resumed")) == 2, "the next attempt", timeout=TIMEOUT)
+    assert command in command_lines(second)
 
 
 @pytest.mark.parametrize(
