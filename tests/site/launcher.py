@@ -36,6 +36,8 @@ class Group:
         self._link_error = ""
         self._link_error_delays = {}
         self._broken = self.fresh = self.has_dead_link = False
+        self.is_new_launch = False
+        """Whether the attempt stands for one that the user has started, although `baftd run` restarts it."""
 
     @cached_property
     def unlucky_rank(self):
@@ -144,6 +146,7 @@ def _meet_at_endpoint(site):
     group.launchers[rank] = kernel.process
     if all(group.launchers):
         group.attempt, group.fresh = site.groups[-1].attempt, site.groups[-1].fresh
+        group.is_new_launch = site.groups[-1].is_new_launch
         site.groups[-1:] = [group, Group(group.attempt + 1, group.world)]
         group.changed.notify()
     return group if wait_for(lambda: group.attempt, [group.changed], RENDEZVOUS_TIMEOUT) else None

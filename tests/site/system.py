@@ -4,6 +4,7 @@ Files are real, so their modification times do not follow the virtual clock.
 """
 
 import _thread
+import collections
 import dataclasses
 import fcntl
 import os
@@ -162,6 +163,7 @@ def _install_processes():
 
 def separate_processes():
     """Give each process its own copy of the state that baftd keeps per process."""
+    from baft_client import session
     from baft_client.process import _work_between_steps, fork_hooks, run_reporter, sigterm
     from baftd.daemon.runtime import priority
     from baftd.memory.processes import ProcessHandle
@@ -175,6 +177,7 @@ def separate_processes():
         (vars(sigterm), "_process", lambda: None),
         (vars(fork_hooks), "_sessions", weakref.WeakSet),
         (vars(_work_between_steps), "_noted", int),
+        (vars(session), "_stages", collections.Counter),
     ]
 
 

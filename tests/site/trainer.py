@@ -1,5 +1,6 @@
 """A training script on the real `Session`. Its state tells which attempt computed which step."""
 
+import os
 import signal
 from contextlib import nullcontext
 from functools import partial
@@ -16,6 +17,7 @@ from baft_client.session import Session
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import BaftError, NothingRestorable
+from baftd.supervision.environment import LAUNCHER_VARIABLE
 from tests.site import output, places
 from tests.site.accelerator import Accelerator
 from tests.site.failures import ABORTS, ERRORS
@@ -91,7 +93,7 @@ def main(site, group, rank):
             raise
         site.log.add("rank_failed", error=type(error).__name__, why=str(error))
         if isinstance(error, NothingRestorable):  # the user starts over, and the oracle checks that nothing was left
-            site.groups[-1].fresh = True
+            site.groups[-1].fresh = site.groups[-1].is_new_launch = True
         if session is not None:
             session.close()
             session.run_reporter._report_crash()  # its exit handler
@@ -179,6 +181,8 @@ def _train(site, group, rank, session):
     step, origin = 0, 0
     site.oracle.on_members(site.members)
     site.oracle.on_resume(group.attempt, len(site.replaced_and_silent))
+    if group.is_new_launch:
+        os.environ.pop(LAUNCHER_VARIABLE, None)
     resumed = session.resume(fresh=group.fresh, reshard=spec.reshards and len({*(spec.nnodes or ())}) > 1)
     if resumed.image is not None:
         resumed.image.copy_all((source.entry.name, source.address, PIECE) for source in sources)
