@@ -116,19 +116,32 @@ def node_is_lost_while_redis_is_emptied(site):
     site.wait_for_resume(within=25)
 
 
+def _crash(site, end_outage):
+    """Kill a rank, end the outage three seconds later, and return the lost steps. The job may resume before that."""
+    resumes = site.oracle.resumes
+    count = len(resumes)
+    site.send(signal.SIGKILL, site.ranks[1])
+    site.sleep(1)
+    assert len(resumes) == count
+    trained = site.step
+    site.sleep(2)
+    end_outage()
+    site.wait_until(lambda: len(resumes) > count, "a restart", 60)
+    return trained - resumes[max(resumes)].step
+
+
 def _steps_lost_in_crash(site, begin_outage=None, after=0.0):
+    def end_outage():
+        if begin_outage:
+            site.impair.end()
+            site.redis.start()
+
     site.wait_for_commit("peer")
     site.sleep(3 + kernel.random.random())
     if begin_outage:
         begin_outage()
         site.sleep(after)
-    site.send(signal.SIGKILL, site.ranks[1])
-    site.sleep(3)
-    trained = site.step
-    if begin_outage:
-        site.impair.end()
-        site.redis.start()
-    return trained - site.wait_for_resume().step
+    return _crash(site, end_outage)
 
 
 def _expect_small_losses(site, begin_outage, delays, allowed=2):
@@ -217,11 +230,7 @@ def crash_in_a_hang_that_begins_before_the_first_step(site):
     site.wait_for_resume()
     site.impair.hang_redis()
     site.sleep(1.9)
-    site.send(signal.SIGKILL, site.ranks[1])
-    site.sleep(3)
-    trained = site.step
-    site.impair.end()
-    lost = trained - site.wait_for_resume().step
+    lost = _crash(site, site.impair.end)
     usual = _steps_lost_in_crash(site)
     assert lost <= usual + 2 + STEPS_OF_A_HANG, f"{lost} steps are lost, and {usual} without an outage"
 
