@@ -32,7 +32,7 @@ def test_only_damaged_chunks_of_a_local_replica_are_transferred(node_zygote: Zyg
         for path in look_for(cluster[B].dirs.shm, "rank-00000.copy-[01]"):
             damage(path, "flipped")
         size, before = max(path.stat().st_size for path in look_for(cluster[A].dirs.shm, "*.copy-[01]")), transferred()
-        attempt = cluster.launch([B, A], steps=3, stuck_at=3, **LARGE)
+        attempt = cluster.launch([B, A], steps=5, stuck_at=3, **LARGE)
         for rank in attempt.ranks:
             resumed = rank.wait_for("resumed", 60)
             assert (resumed["step"], resumed["digest"]) == (3, state_digest(3, rank.rank, **LARGE))
