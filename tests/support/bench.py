@@ -16,9 +16,11 @@ __all__ = ["checked", "plot_labels", "quick"]
 
 def quick(name: str, *more: str, timeout: float) -> dict[str, Any]:
     """Run `scripts/bench/<name>.py --quick --json` and return its validated report."""
+    # SIGINT lets a benchmark that is late stop its daemons and trainers, which SIGKILL would leave running.
+    deadline = ["timeout", "--foreground", "--verbose", "--signal=INT", "--kill-after=8", str(timeout)]
     done = subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "bench" / f"{name}.py"), "--quick", "--json", *more],
-        capture_output=True, text=True, timeout=timeout, check=False,
+        [*deadline, sys.executable, str(ROOT / "scripts" / "bench" / f"{name}.py"), "--quick", "--json", *more],
+        capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-4000:] + done.stdout[-4000:]  # a failed job is in the notes
     return checked(name, done.stdout)
