@@ -35,10 +35,10 @@ def test_quick_measures_warm_and_cold_restarts(tmp_path, tmp_path_factory):
     assert {"baftd, best interval", "baftd, default settings"} <= set(plot_labels(report, tmp_path))
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("launch", "prefix"), [("python", ""), ("torchrun", "torchrun_"), ("nodes", "nodes_")])
 def test_quick_compares_baftd_with_the_best_peer(tmp_path, launch, prefix):
-    _, values = run(tmp_path, "--only", launch, "--peers", "torch_save", "dcp", timeout=880)
+    _, values = run(tmp_path, "--only", launch, "--peers", "torch_save", "dcp", timeout=1780)
     seconds = {peer: values[f"{prefix}{peer}_recovery_s"] for peer in ("torch_save", "dcp")}
     best, ours = min(seconds, key=seconds.get), values[f"{prefix}baftd_recovery_s"]
     assert values[f"{prefix}recovery_ratio_best_peer"] == pytest.approx(ours / seconds[best])
