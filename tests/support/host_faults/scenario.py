@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+from baft_client.policy import FIRST_STEPS
 from scripts.harness.daemon import wait_until
 from tests.support.host_faults.faults import create_fault
 from tests.support.host_faults.job import NAME, Job
@@ -145,7 +146,7 @@ class Scenario:
         self.site.start(self.hosts)
         self._resume()
         self._assert_saves()
-        wait_until(lambda: self.job.step >= 8, "the first steps", timeout=TIMEOUT)
+        wait_until(lambda: self.job.step > FIRST_STEPS + 2, "the job to be no longer new", timeout=TIMEOUT)
         self.kept = set(self.site.durable_steps())
 
     def _end_attempt(self) -> None:
