@@ -88,9 +88,10 @@ class PreparedGenerators:
         """Note the generators that the caller can reach."""
         self._found = {id(each): (each, _digest(each)) for each in _reachable() if _is_any_generator(each)}
 
-    def is_untouched(self, generator: Any) -> bool:
-        """Return True if the script had this generator, and it still has the same state."""
-        return id(generator) in self._found and _digest(generator) == self._found[id(generator)][1]
+    def digest_of(self, generator: Any) -> int | None:
+        """Return the digest of the state that a generator had, or None if the script did not have it."""
+        found = self._found.get(id(generator))
+        return None if found is None else found[1]
 
     def had(self, digest: int) -> bool:
         """Return True if a generator had this state."""
@@ -115,12 +116,13 @@ class OrderGenerators:
         """Note the states with which a pass begins. Return its record, or None if the loader has no generator."""
         before = dict(self._repeats)
         for path, generator in (found.own | found.others).items():
+            digest = _digest(generator)
             if path in self._first:
-                self._repeats[path] = _digest(generator) == self._first[path][1]
+                self._repeats[path] = digest == self._first[path][1]
             else:
-                self._first[path] = [_identify_seed(generator), _digest(generator)]
-            if self._at_resume.is_untouched(generator):
-                self._prepared[path] = _digest(generator)
+                self._first[path] = [_identify_seed(generator), digest]
+            if self._at_resume.digest_of(generator) == digest:
+                self._prepared[path] = digest
         if not self._is_resumed_pass:
             if any(before.get(path) != self._repeats.get(path) for path in self._guessed):
                 warn("dataloader_inexact", _OTHER_ORDER)
@@ -199,7 +201,7 @@ class OrderGenerators:
     def _seeded_at_random(self, saved: Record, generators: Mapping[str, Any]) -> set[str]:
         """Return the paths of the generators that get another seed in every launch, and none for the next pass."""
         varying = {path for path, digest in saved["prepared"].items() if not self._at_resume.had(digest)}
-        untouched = {path for path, each in generators.items() if self._at_resume.is_untouched(each)}
+        untouched = {path for path, each in generators.items() if self._at_resume.digest_of(each) == _digest(each)}
         return {path for path in varying & untouched if not saved["repeats"].get(path)}
 
     def _load(self, saved: Record, generators: Mapping[str, Any]) -> None:
@@ -258,8 +260,8 @@ def _check_version(saved: Record) -> None:
 
 
 def _without_history(saved: Record) -> set[str]:
-    """Return the paths of the generators that have just ended their first pass."""
-    return set() if saved["has_begun"] else (saved["first"].keys() & saved["states"].keys()) - saved["repeats"].keys()
+    """Return the paths of the generators that have just ended their first pass, given a record between two passes."""
+    return (saved["first"].keys() & saved["states"].keys()) - saved["repeats"].keys()
 
 
 def _initial_digests(saved: Record) -> dict[str, int]:
