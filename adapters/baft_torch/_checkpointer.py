@@ -511,7 +511,9 @@ class Checkpointer(BodyCheckpointer):
         holders += [*self._optimizer_set.containers, *self._state.models.table_holders()]
         for other in _RESUMED - {self}:  # further jobs of this process
             holders += [*other._state.models.given, *other._optimizer_set.given, other._data, other._extra]
-        return SavedObjects(holders=holders, data=[v for v in self._extra.objects.values() if isinstance(v, dict)])
+        # These refer to every generator of the script, saved or not.
+        direct: list[object] = [each._data.job.generators for each in _RESUMED | {self}]
+        return SavedObjects(direct, holders, [each for each in self._extra.objects.values() if isinstance(each, dict)])
 
     def _report(self, findings: Iterable[tuple[str, str]]) -> None:
         for event, message in findings:

@@ -28,15 +28,15 @@ class DataJob:
         self.launch = Launch(ResumePolicy("", ()))
         self.splits: dict[Hashable, SplitWatch] = defaultdict(SplitWatch)
         """By a front end's key for a loader, which outlasts the loader if the script creates one for each epoch."""
-        self._generators = PreparedGenerators()
-        self.orders: dict[Hashable, OrderGenerators] = defaultdict(partial(OrderGenerators, self._generators))
+        self.generators = PreparedGenerators()
+        self.orders: dict[Hashable, OrderGenerators] = defaultdict(partial(OrderGenerators, self.generators))
         """By the same key."""
 
     def begin(self, session: Session) -> None:
         """Join the job. Call this before a checkpoint replaces the RNG state."""
         self.ranks = ReplayWait(session)
         self.launch = Launch(session._state.policy, session.rank, session.world, torch.initial_seed(), capture_cpu())
-        self._generators.find()
+        self.generators.find()
 
     def expect(self, positions: Iterable[Mapping[str, Any]]) -> None:
         """Prepare to restore these results of `BatchCursor.state()`."""
