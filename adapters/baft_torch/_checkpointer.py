@@ -528,6 +528,7 @@ class Checkpointer(BodyCheckpointer):
     def _watch_epoch_start(self) -> None:
         """After a resume inside an epoch, record the state. An integration that loads more calls this again."""
         cursor = self._data.cursor
+        self._epoch_calls.begin_set_up()
         if cursor.has_position or not (self._positions_data or self.steps):
             self._epoch_calls.work.begin(self._saved_epoch_work, is_new_job=not self.steps)
         if not cursor.epoch_started:

@@ -31,7 +31,7 @@ from baft_torch._data.loader import (
 from baft_torch._data.loader_pass import LoaderPass
 from baft_torch._data.order import Caller
 from baft_torch._data.parts import DataParts
-from baft_torch._data.position import Position, Probes
+from baft_torch._data.position import Position, Probes, at_pass_start
 from baft_torch._data.read_ahead import ReadAheadWatch
 from baft_torch._data.replay import END
 from baft_torch._data.resume import resume_between_passes, resume_pass
@@ -176,6 +176,7 @@ class BatchCursor:
     def _end_epoch(self) -> None:
         assert self._pass is not None
         self._pass.iterator = None
+        self._pass.order.follow_replacements(self._pass.order_generators())
         self._in_loop_body = False
         cut = self._position.index if self._position.is_cut else None
         stateful = _stateful_loader(self._pass.loader)
@@ -233,6 +234,16 @@ class BatchCursor:
         self._position = _Position(**fields, current=Position(**current, probes=dict(probes or {}), seek=seek or {}))
         self._checkpoint_rng = {key: value for key, value in rng.items() if key != "generators"}
         self.has_position = self._restoring = True
+
+    def restore_prepared_generators(self) -> None:
+        """Restore the generators of the loaders that the script has prepared."""
+        if self._restoring:
+            self._job.orders[id(self)].restore_prepared(at_pass_start(self._position.current.seek, "order"))
+
+    def follow_set_up(self, place: str) -> None:
+        """Treat the generators that the script has at this place of its set-up as prepared."""
+        self._job.generators.extend(place)
+        self.restore_prepared_generators()
 
     def restore_order_early(self) -> None:
         """Look at the script's generators, if the position that is yet to be restored is between two epochs."""

@@ -241,7 +241,7 @@ class DataState:
         if "batches" in aux_state:
             self.cursor.load(aux_state["batches"], aux_state["rng"], *map(aux_state.get, _BESIDE_POSITION))
             self.cursor.entered_epoch = _entered_epoch(aux_state)
-            self.cursor.restore_order_early()
+            self.cursor.restore_prepared_generators()
         for name, saved in aux_state.get(_NAMED, {}).items():
             self._named_cursor(name).load(saved["batches"], {}, *map(saved.get, _BESIDE_POSITION))
 
@@ -263,6 +263,7 @@ class DataState:
             cursor.entered_epoch = _entered_epoch(entries)
             if not keep_state:
                 cursor.discard_loader_state(layout_change)
+        self.cursor.restore_prepared_generators()
 
     def resumed(self, step: int, position: tuple[int, int] | None = None) -> int:
         """Finish `resume()` and return its result, which is a `ResumeStep` at an epoch's last batch.

@@ -11,7 +11,8 @@ import torch
 
 from baft_client.policy import ResumePolicy
 from baft_client.session import Session
-from baft_torch._data.order import OrderGenerators, PreparedGenerators
+from baft_torch._data.order import OrderGenerators
+from baft_torch._data.prepared import PreparedGenerators
 from baft_torch._data.split import Launch, SplitWatch
 from baft_torch._data.subsets import live_indices
 from baft_torch._dist.replay_wait import ReplayWait
@@ -36,7 +37,7 @@ class DataJob:
         """Join the job. Call this before a checkpoint replaces the RNG state."""
         self.ranks = ReplayWait(session)
         self.launch = Launch(session._state.policy, session.rank, session.world, torch.initial_seed(), capture_cpu())
-        self.generators.find()
+        self.generators.begin()
 
     def expect(self, positions: Iterable[Mapping[str, Any]]) -> None:
         """Prepare to restore these results of `BatchCursor.state()`."""

@@ -1,15 +1,15 @@
 """Save the generators with which a custom loader or sampler draws its order, under any attribute name.
 
 A resume inside a pass returns them to their state at its start, and then runs the sampler again. Between two passes,
-the script may seed them for the next one, or create a new loader, before baftd sees that loader. So a generator gets
-its saved state only if it has the seed of the job's first pass, and the latest pass did not begin from that seed too.
+the script may seed them for the next one, or switch to another loader, before baftd sees that loader. So each
+prepared generator that a pass has used is restored during the set-up. The script then seeds it or not, as before.
 
-After the first pass, there is no such history. The generators that the script already has are then restored before it
-enters its epoch loop, where it seeds them or not, as it did in the saved run.
+Any other generator gets its saved state only if it has the seed of the job's first pass, and the latest pass did not
+begin from that seed too. After the first pass, there is no such history. The generators that the script has when it
+enters its epoch loop are then restored at that point. Another seed is taken to be that of a new phase.
 
-Before `resume()`, a script does not know its epoch, so a generator's state at that call identifies it in the next
-launch, whatever its seed. If no generator has that state again, the script seeds it at random, and the one that the
-loader brings is restored unless the script has touched it since.
+A trainer gives baftd no turn before the script's hooks. If no generator at `resume()` has the state that the loader's
+had at the earlier `resume()`, it is seeded at random, and is restored unless the script has touched it since.
 """
 
 from __future__ import annotations
@@ -19,16 +19,15 @@ from contextlib import contextmanager
 from typing import Any, Literal, NamedTuple, TypedDict
 
 import torch
-from xxhash import xxh3_64_intdigest
 
-from baft_client.adapter._unsaved.graph import CallStack, ObjectGraph
-from baft_client.adapter.rng import global_generators, is_generator
+from baft_client.adapter.rng import global_generators
 from baft_client.introspect import static_attributes
 from baft_torch._data.loader import components, has_state, inner_loader, is_torch_loader, wrapped_samplers
+from baft_torch._data.prepared import PreparedGenerators, algorithm_of, is_any_generator, reachable, state_digest
 from baft_torch._state.rng import get_generator_state, set_generator_state, unwrap
 from baftd.errors import FormatError
 
-__all__ = ["Caller", "Generators", "OrderGenerators", "PreparedGenerators", "find_generators"]
+__all__ = ["Caller", "Generators", "OrderGenerators", "find_generators"]
 
 VERSION = 1
 
@@ -54,8 +53,12 @@ class Record(TypedDict):
     """Whether the latest pass began with that state too. It has an item from the second pass on."""
     holders: list[str]
     """The names of the classes of the loader's parts."""
-    prepared: dict[str, int]
+    initial: dict[str, int]
     """The digest of the latest state that a generator had both at `resume()` and at the start of a pass."""
+    names: dict[str, str]
+    """The names of those that are prepared."""
+    used: dict[str, bytes]
+    """By name, the state of each prepared generator that this pass or an earlier one has used."""
 
 
 class Generators(NamedTuple):
@@ -77,33 +80,14 @@ class Generators(NamedTuple):
             set_generator_state(generator, state)
 
 
-class PreparedGenerators:
-    """The generators that the script had when it called `resume()`."""
-
-    def __init__(self) -> None:
-        self._found: dict[int, tuple[Any, int]] = {}
-        """By `id()`, each with the digest of the state that it had."""
-
-    def find(self) -> None:
-        """Note the generators that the caller can reach."""
-        self._found = {id(each): (each, _digest(each)) for each in _reachable() if _is_any_generator(each)}
-
-    def digest_of(self, generator: Any) -> int | None:
-        """Return the digest of the state that a generator had, or None if the script did not have it."""
-        found = self._found.get(id(generator))
-        return None if found is None else found[1]
-
-    def had(self, digest: int) -> bool:
-        """Return True if a generator had this state."""
-        return any(each == digest for _, each in self._found.values())
-
-
 class OrderGenerators:
     """Follows the generators of one loader, and of those that replace it."""
 
-    def __init__(self, at_resume: PreparedGenerators) -> None:
-        self._at_resume = at_resume
-        self._prepared: dict[str, int] = {}
+    def __init__(self, prepared: PreparedGenerators) -> None:
+        self._prepared = prepared
+        self._initial: dict[str, int] = {}
+        self._names: dict[str, str] = {}
+        self._used: set[str] = set()
         self._first: dict[str, list[int]] = {}
         self._repeats: dict[str, bool] = {}
         self._early: dict[str, tuple[Any, bytes]] = {}
@@ -111,18 +95,23 @@ class OrderGenerators:
         self._guessed: set[str] = set()
         """The paths for which the pass after the resumed one will show whether the script seeds them."""
         self._is_resumed_pass = False
+        self._has_restored = False
 
     def begin_pass(self, found: Generators, warn: Callable[[str, str], None]) -> Record | None:
         """Note the states with which a pass begins. Return its record, or None if the loader has no generator."""
         before = dict(self._repeats)
+        self._names = {}
         for path, generator in (found.own | found.others).items():
-            digest = _digest(generator)
+            digest = state_digest(generator)
             if path in self._first:
                 self._repeats[path] = digest == self._first[path][1]
             else:
                 self._first[path] = [_identify_seed(generator), digest]
-            if self._at_resume.digest_of(generator) == digest:
-                self._prepared[path] = digest
+            if self._prepared.digest_of(generator) == digest:
+                self._initial[path] = digest
+            if name := self._prepared.name_of(generator):
+                self._names[path] = name
+                self._used.add(name)
         if not self._is_resumed_pass:
             if any(before.get(path) != self._repeats.get(path) for path in self._guessed):
                 warn("dataloader_inexact", _OTHER_ORDER)
@@ -130,12 +119,18 @@ class OrderGenerators:
         self._is_resumed_pass = False
         return self._record(found, has_begun=True)
 
+    def follow_replacements(self, found: Generators) -> None:
+        """Note which generators the loader has replaced during the pass that has just ended."""
+        for path, generator in (found.own | found.others).items():
+            if path in self._names:
+                self._prepared.replace(self._names[path], generator)
+
     def end_pass(self, found: Generators) -> Record | None:
         """Return the record between two passes, or None if the loader has no generator."""
         return self._record(found, has_begun=False)
 
     def _record(self, found: Generators, *, has_begun: bool) -> Record | None:
-        if not (found.own or found.others):
+        if not (found.own or found.others or self._used):
             return None
         generators = found.own if has_begun else found.own | found.others
         return Record(
@@ -145,7 +140,9 @@ class OrderGenerators:
             first=dict(self._first),
             repeats=dict(self._repeats),
             holders=found.holders,
-            prepared=dict(self._prepared),
+            initial=dict(self._initial),
+            names=dict(self._names),
+            used=self._prepared.states(sorted(self._used)),
         )
 
     def rewind(self, saved: Record | None, found: Generators) -> None:
@@ -154,17 +151,24 @@ class OrderGenerators:
             _check_version(saved)
             self._load(saved, found.own)
 
+    def restore_prepared(self, saved: Record | None) -> None:
+        """Restore the prepared generators that the script has not touched."""
+        if saved is not None:
+            _check_version(saved)
+            self._prepared.restore(saved["used"])
+            self._has_restored = True
+
     def restore_early(self, saved: Record | None) -> None:
         """Restore each generator of which the record cannot say whether the script seeds it, before the script can."""
         if saved is None or saved["has_begun"]:
             return
         _check_version(saved)
-        digests = _initial_digests(saved)
-        if not (paths := digests.keys() - self._early.keys()):
+        if not (paths := _without_history(saved) - self._early.keys()):
             return
         held = {id(each): each for each in _find_held_generators(saved["holders"])}.values()
         for path in paths:
-            alike = [each for each in held if _digest(each) == digests[path]]
+            unknown = (each for each in held if not self._is_as_saved(saved, path, each))
+            alike = [each for each in unknown if state_digest(each) == saved["first"][path][1]]
             if len(alike) == 1:
                 self._early[path] = alike[0], get_generator_state(alike[0])
                 set_generator_state(alike[0], saved["states"][path])
@@ -175,7 +179,7 @@ class OrderGenerators:
             return set()
         _check_version(saved)
         generators = found.own | found.others
-        settled = self._confirm_early(saved, generators)
+        settled = self._confirm_early(saved, generators) | self._settled_in_set_up(saved, generators)
         unseeded = self._seeded_at_random(saved, generators)
         kept: set[str] = set()
         if caller != "finished epoch" and not saved["has_begun"]:
@@ -186,6 +190,17 @@ class OrderGenerators:
                 kept |= self._guessed & found.own.keys()
         self._load(saved, {path: each for path, each in found.own.items() if path not in kept})
         return kept
+
+    def _settled_in_set_up(self, saved: Record, generators: Mapping[str, Any]) -> set[str]:
+        """Return the paths of the generators that have the right state thanks to `restore_prepared`."""
+        restored = {path for path, each in generators.items() if self._prepared.is_restored(each)}
+        as_saved = {path for path, each in generators.items() if self._is_as_saved(saved, path, each)}
+        return as_saved | (restored & _without_history(saved))
+
+    def _is_as_saved(self, saved: Record, path: str, generator: Any) -> bool:
+        """Return True if a prepared generator has been restored, or no pass had used it, and it is unchanged since."""
+        is_recognized = self._has_restored and self._prepared.has_name(saved["names"].get(path))
+        return (is_recognized or self._prepared.is_restored(generator)) and self._prepared.is_untouched(generator)
 
     def _confirm_early(self, saved: Record, generators: Mapping[str, Any]) -> set[str]:
         """Return the paths of the generators that were restored early, and undo that for any of another loader."""
@@ -200,13 +215,13 @@ class OrderGenerators:
 
     def _seeded_at_random(self, saved: Record, generators: Mapping[str, Any]) -> set[str]:
         """Return the paths of the generators that get another seed in every launch, and none for the next pass."""
-        varying = {path for path, digest in saved["prepared"].items() if not self._at_resume.had(digest)}
-        untouched = {path for path, each in generators.items() if self._at_resume.digest_of(each) == _digest(each)}
+        varying = {path for path, digest in saved["initial"].items() if not self._prepared.had(digest)}
+        untouched = {path for path, each in generators.items() if self._prepared.digest_of(each) == state_digest(each)}
         return {path for path in varying & untouched if not saved["repeats"].get(path)}
 
     def _load(self, saved: Record, generators: Mapping[str, Any]) -> None:
         self._first, self._repeats = dict(saved["first"]), dict(saved["repeats"])
-        self._prepared = dict(saved["prepared"])
+        self._initial, self._names, self._used = dict(saved["initial"]), dict(saved["names"]), set(saved["used"])
         for path in generators.keys() & saved["states"].keys():
             set_generator_state(generators[path], saved["states"][path])
 
@@ -225,30 +240,21 @@ def find_generators(loader: Any, others: Mapping[str, Any], extra: Iterable[obje
         for name, value in _generators_in(part):
             if id(value) not in known:
                 known.add(id(value))
-                algorithm = type(getattr(value, "bit_generator", value)).__name__  # an edit may change it
-                own[f"{path}.{name}.{algorithm}"] = value
+                own[f"{path}.{name}.{algorithm_of(value)}"] = value
     return Generators(own, dict(others), sorted({type(part).__qualname__ for part in parts.values()}))
 
 
 def _generators_in(part: object) -> Iterator[tuple[str, Any]]:
     for name, value in static_attributes(part).items():
-        if _is_any_generator(value):
+        if is_any_generator(value):
             yield name, value
-
-
-def _is_any_generator(value: object) -> bool:
-    return is_generator(value) or issubclass(type(value), torch._C.Generator)
-
-
-def _reachable() -> Iterator[Any]:
-    return (node.value for node in ObjectGraph(lambda _: None).walk(CallStack.read().variables))
 
 
 def _find_held_generators(holders: list[str]) -> Iterator[Any]:
     """Yield the generators in the attributes of those objects of these classes that the caller can reach."""
-    for value in _reachable():
-        if type(value).__qualname__ in holders:
-            yield from (generator for _, generator in _generators_in(value))
+    for node in reachable():
+        if type(node.value).__qualname__ in holders:
+            yield from (generator for _, generator in _generators_in(node.value))
 
 
 def _check_version(saved: Record) -> None:
@@ -264,14 +270,6 @@ def _without_history(saved: Record) -> set[str]:
     return (saved["first"].keys() & saved["states"].keys()) - saved["repeats"].keys()
 
 
-def _initial_digests(saved: Record) -> dict[str, int]:
-    """Return the states in which a launch creates the generators without a history, and those of a later loader."""
-    first = {path: digest for path, (_, digest) in saved["first"].items()}
-    prepared = saved["prepared"]
-    later = {path: prepared[path] for path in prepared.keys() & saved["states"].keys() if prepared[path] != first[path]}
-    return {path: first[path] for path in _without_history(saved)} | later
-
-
 def _is_seeded(saved: Record, path: str, generator: Any) -> bool:
     """Return whether the script has evidently seeded a generator for the next pass."""
     has_other_seed = path in saved["first"] and _identify_seed(generator) != saved["first"][path][0]
@@ -280,8 +278,4 @@ def _is_seeded(saved: Record, path: str, generator: Any) -> bool:
 
 def _identify_seed(generator: Any) -> int:
     """Return the seed of a `torch.Generator`. Other generators do not keep theirs, so their state stands for it."""
-    return generator.initial_seed() if isinstance(generator, torch._C.Generator) else _digest(generator)
-
-
-def _digest(generator: Any) -> int:
-    return xxh3_64_intdigest(get_generator_state(generator))
+    return generator.initial_seed() if isinstance(generator, torch._C.Generator) else state_digest(generator)

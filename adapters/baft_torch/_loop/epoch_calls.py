@@ -10,6 +10,7 @@ from baft_client.adapter.epoch_work import Call, EpochWork, describe_undone
 from baft_client.policy import Finding
 from baft_torch._data.batches import BatchCursor
 from baft_torch._loop.epoch_state import EpochState
+from baft_torch._loop.set_up import SetUp
 from baft_torch._state.rng import capture_cpu
 from baftd.errors import UsageError
 
@@ -68,6 +69,8 @@ class EpochCalls:
         """Whether the script has read the epoch after leaving the latest call, and so knows that it goes on."""
         self._has_caught_up = False
         """Whether a call has reached the epoch at which the job was resumed."""
+        self._set_up: SetUp | None = None
+        """It exists from `resume()` until the script has entered a loop or asked for batches."""
 
     @property
     def _could_end_epoch(self) -> bool:
@@ -81,6 +84,21 @@ class EpochCalls:
         if not self._has_stepped() and self._cursor.at_epoch_start:
             state["the RNG state"] = capture_cpu()
         return state
+
+    def begin_set_up(self) -> None:
+        """Note that `resume()` is about to return."""
+        self._set_up = SetUp()
+
+    def _follow_set_up(self, *, asks_for_batches: bool) -> None:
+        """Keep a resume between epochs from being affected by the set-up, which an uninterrupted run does only once."""
+        place = None if self._set_up is None else self._set_up.locate()
+        if place is None or asks_for_batches:
+            self._set_up = None
+        if place is None:
+            return
+        self._cursor.follow_set_up(place.lines)
+        if place.begins_loop or asks_for_batches:
+            self.work.end_set_up(place.lines, is_between_epochs=self._cursor.at_epoch_start)
 
     def watch_reentry(self, read_model: Callable[[], dict[str, object]]) -> None:
         """Record the state after a resume inside an epoch. `read_model` returns that of the model and optimizers."""
@@ -106,6 +124,7 @@ class EpochCalls:
         """Implement `ckpt.epoch`. `was_left` is whether the script has left its latest call early."""
         self.checks.epoch_was_read = True
         self.work.begin_loop()
+        self._follow_set_up(asks_for_batches=False)
         self._cursor.restore_order_early()
         self._knows_epoch |= was_left
         return self._cursor.epoch
@@ -152,6 +171,7 @@ class EpochCalls:
     def watch(self, batches: Iterator[Any], epochs: int) -> Iterator[Any]:
         """Undo the work that the script has repeated ahead of a call, and return the batches of that call."""
         cursor = self._cursor
+        self._follow_set_up(asks_for_batches=True)
         if self._open_epochs is not None and cursor.epoch_started:
             self.work.disable()
         goes_past_epoch = cursor.at_last_batch and epochs > cursor.epoch + 1

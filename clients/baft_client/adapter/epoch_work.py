@@ -26,6 +26,8 @@ EPOCH_WORK = "epoch_work"
 VERSION = 1
 _ROUNDING = 2.0**-21
 """The relative error of a few operations in single precision, in which tensors and MindSpore hold a rate."""
+_MAX_SET_UPS = 16
+"""Each edit of the script may add one."""
 
 Mark = int | float | bytes
 """A number, or the digest of any other value."""
@@ -67,6 +69,8 @@ class _Record:
     """For a checkpoint between two epochs, the parts that have changed since the last batch."""
     at_start: dict[str, Mark] = field(default_factory=dict)
     """The options and entries when the current epoch began."""
+    set_ups: list[str] = field(default_factory=list)
+    """The places at which the set-up of a launch has ended."""
 
 
 class EpochWork:
@@ -103,6 +107,19 @@ class EpochWork:
         if self._before is not None and self._place in ("new job", "resume") and not self._has_begun_loop:
             self._before = self._resumed = self._before | self._read_options()
             self._has_begun_loop = True
+
+    def end_set_up(self, place: str, *, is_between_epochs: bool) -> None:
+        """Undo the random draws since `resume()`, if an earlier launch has done the set-up that ends at this `place`.
+
+        A resume inside an epoch restores the generators at its first batch.
+        """
+        if place not in self._record.set_ups:
+            self._record.set_ups = [*self._record.set_ups, place][-_MAX_SET_UPS:]
+            self._encode()
+        elif is_between_epochs:
+            for part in self._resumed.values():
+                if part.kind == "generator":
+                    part.put_back()
 
     def disable(self) -> None:
         """Note that the script makes several calls in one epoch. The code ahead of a call is then no epoch's work."""

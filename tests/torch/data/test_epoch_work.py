@@ -128,6 +128,43 @@ def test_work_between_epochs_happens_once(daemon, work, from_zero, caplog):
     assert not re.search(r"\[epoch_\w+\]", caplog.text)
 
 
+def evaluate(_script):
+    list(DataLoader(DATA))
+
+
+@pytest.mark.parametrize("from_zero", [False, True])
+@pytest.mark.parametrize("top", [nothing, evaluate])
+def test_random_draws_of_the_set_up_count_once(daemon, top, from_zero):
+    job = uuid4().hex
+    for stop in [("end", 4), ("step", 6), ("end", 12)]:
+        Script(top, setup=evaluate, from_zero=from_zero).run(daemon, job, stop)
+    assert Script(top, setup=evaluate, from_zero=from_zero).run(daemon, job) == Script(top, setup=evaluate).run()
+
+
+def test_random_draws_at_the_start_of_a_phase_are_no_set_up(daemon):
+    def launch(daemon, job, phases):
+        def train(epochs):
+            evaluate(script)
+            for epoch in range(ckpt.epoch, epochs):
+                for batch in ckpt.batches(script.loader, epoch + 1):
+                    update(script.model, script.optimizer, batch)
+                    ckpt.step()
+
+        script = Script()
+        with script.attach(daemon, job) as ckpt:
+            ckpt.resume()
+            if 1 in phases:
+                train(1)
+            if 2 in phases:
+                train(3)
+            ckpt.save(durable=False)
+        return weights(script.model)
+
+    job = uuid4().hex
+    launch(daemon, job, [1])
+    assert launch(daemon, job, [2]) == launch(daemon, uuid4().hex, [1, 2])
+
+
 @pytest.mark.parametrize("from_zero", [False, True])
 @pytest.mark.parametrize("rate", [0.0125, 0.007], ids=["the scheduler's factor", "another"])
 def test_a_rate_that_is_set_after_resume_stays(daemon, rate, from_zero):

@@ -178,42 +178,53 @@ def test_another_order_after_the_first_epoch_is_reported(daemon, caplog, holder,
     assert "Create the loader once, before resume()" in caplog.text
 
 
-def train_in_launches(daemon, prepare, *, is_seeded):
-    """Return the weights of a job that is restarted after every epoch, and those of a run without baftd.
+def train_in_launches(daemon, prepare, *, is_seeded, stops_inside=False, is_late=False):
+    """Return the weights of a job that is restarted after or inside every epoch, and those of a run without baftd.
 
     `prepare` is the script's set-up. It gets a number that differs at every start, and returns a function that gives
-    each epoch its loader. `is_seeded` is whether the global seed is the same at every start.
+    each epoch its loader. `is_seeded` is whether the global seed is the same at every start. If `is_late`, the
+    set-up follows `resume()`.
     """
 
     def build(start):
         model = make_model(0 if is_seeded else start)
-        return model, torch.optim.Adam(model.parameters()), prepare(100 + start)
+        return model, torch.optim.Adam(model.parameters())
 
     def launch(last_epoch):
-        model, optimizer, loader_for = build(start=last_epoch)
+        stop = last_epoch * BATCHES + 2 if stops_inside else None
+        model, optimizer = build(start=last_epoch)
+        loader_for = None if is_late else prepare(100 + last_epoch)
         with attach(daemon, job, model, optimizer) as ckpt:
             ckpt.resume()
-            while ckpt.epoch <= last_epoch:
+            loader_for = loader_for or prepare(100 + last_epoch)
+            while ckpt.epoch < min(last_epoch + 1, EPOCHS):
                 for batch in ckpt.batches(loader_for(ckpt.epoch), ckpt.epoch + 1):
                     update(model, optimizer, batch)
                     ckpt.step()
+                    if ckpt.steps == stop:
+                        return ckpt.save(durable=False)
             ckpt.save(durable=False)
         return weights(model)
 
     def run_without_baftd():
-        model, optimizer, loader_for = build(start=0)
+        model, optimizer = build(start=0)
+        loader_for = prepare(100)
         for epoch in range(EPOCHS):
             for batch in loader_for(epoch):
                 update(model, optimizer, batch)
         return weights(model)
 
     job = uuid4().hex
-    return [launch(epoch) for epoch in range(EPOCHS)][-1], run_without_baftd()
+    return [launch(epoch) for epoch in range(EPOCHS + stops_inside)][-1], run_without_baftd()
 
 
 def in_turn(*loaders):
     """Give each epoch the next loader, and all remaining epochs the last."""
     return lambda epoch: loaders[min(epoch, len(loaders) - 1)]
+
+
+def alternating(*loaders):
+    return lambda epoch: loaders[epoch % len(loaders)]
 
 
 def sampled(seed, kind="torch"):
@@ -248,6 +259,13 @@ SCRIPTS = {
     "second phase as an argument": lambda _: in_turn(*(LOADERS["argument"]("torch", seed) for seed in (0, 1))),
     "second phase with one order": lambda _: seeded_by(lambda epoch: min(epoch, 1), in_turn(sampled(0), sampled(1))),
     "first phase created in the loop": lambda _: after_a_temporary_loader(sampled(1)),
+    "two phases with one seed": lambda _: in_turn(sampled(0), sampled(0)),
+    "two phases with one seed as an argument": lambda _: in_turn(*(LOADERS["argument"]("torch", 0) for _ in "ab")),
+    "second phase with the same seed after two epochs": lambda _: in_turn(*[sampled(0)] * 2, sampled(0)),
+    "one for each epoch with one seed": lambda _: in_turn(*(sampled(0) for _ in range(EPOCHS))),
+    "alternating": lambda _: alternating(sampled(0, "numpy"), sampled(1, "numpy")),
+    "alternating as an argument": lambda _: alternating(*(LOADERS["argument"]("torch", seed) for seed in (0, 1))),
+    "alternating and replacing": lambda _: alternating(*(LOADERS["replacing_loader"]("python", 0) for _ in "ab")),
 }
 
 
@@ -255,6 +273,66 @@ SCRIPTS = {
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_the_order_continues_between_epochs(daemon, caplog, script, is_seeded):
     resumed, expected = train_in_launches(daemon, SCRIPTS[script], is_seeded=is_seeded)
+    assert resumed == expected
+    assert "dataloader_" not in caplog.text
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.sample("torchdata", "random sampler", "two phases with one seed", "new for each epoch")
+def test_loaders_may_be_created_after_resume(daemon, caplog, script):
+    resumed, expected = train_in_launches(daemon, SCRIPTS[script], is_seeded=True, is_late=True)
+    assert resumed == expected
+    assert "dataloader_" not in caplog.text
+
+
+def in_a_loop(train, start, stop):
+    for epoch in range(start, stop):
+        train(epoch)
+
+
+def in_a_comprehension(train, start, stop):
+    return [train(epoch) for epoch in range(start, stop)]
+
+
+def in_a_condition(train, start, stop):
+    while train(start) < stop:
+        start += 1
+
+
+def in_sequence(train, start, stop):
+    if start <= 0 < stop:
+        train(0)
+    if start <= 1 < stop:
+        train(1)
+
+
+@pytest.mark.parametrize("run", [in_a_loop, in_a_comprehension, in_a_condition, in_sequence])
+def test_a_loader_for_an_epoch_that_the_script_counts_keeps_its_seed(daemon, run):
+    def launch(stop):
+        def train(epoch):
+            loader = sampled(epoch)
+            for batch in ckpt.batches(loader, ckpt.epoch + 1):
+                seen.append(batch)
+                update(model, optimizer, batch)
+                ckpt.step()
+            return epoch + 1
+
+        model = make_model()
+        optimizer = torch.optim.Adam(model.parameters())
+        with attach(daemon, job, model, optimizer) as ckpt:
+            ckpt.resume()
+            run(train, ckpt.steps // BATCHES, stop)
+            ckpt.save(durable=False)
+
+    job, seen = uuid4().hex, []
+    launch(1)
+    launch(2)
+    assert torch.equal(torch.cat(seen), torch.cat([*sampled(0), *sampled(1)]))
+
+
+@pytest.mark.parametrize("script", [name for name in SCRIPTS if name.startswith("alternating")])
+def test_a_loader_that_waits_for_its_turn_continues_its_order(daemon, caplog, script):
+    resumed, expected = train_in_launches(daemon, SCRIPTS[script], is_seeded=True, stops_inside=True)
     assert resumed == expected
     assert "dataloader_" not in caplog.text
 
@@ -268,3 +346,16 @@ def test_the_stored_record_loads(kind):
     with closing(DataState(None, Mock())) as data:
         data.load(saved, Mock())
         assert torch.equal(next(data.iterate(Loader(kind, 0), None, Mock())), expected)
+
+
+def test_the_stored_names_are_recognized():
+    """The file has the state of a function with these names, after one pass over each of its loaders."""
+    saved = decode((ROOT / "tests/data/torch/loader-order.bin").read_bytes())["prepared"]
+    loaders = [Loader("numpy", seed) for seed in (0, 1)]
+    with closing(DataState(None, Mock())) as data:
+        data.job.generators.begin()
+        data.load(saved, Mock())
+    for seed, restored in enumerate(loaders):
+        trained = Loader("numpy", seed)
+        list(trained)
+        assert draw(restored.rng) == draw(trained.rng)
