@@ -34,6 +34,8 @@ def test_another_tier_is_checked_too(daemon, cli, tmp_path):
 
 
 @pytest.mark.full
-def test_second_start_names_the_tier_to_keep(daemon, cli):
-    code, _, err = cli("start")
-    assert (code, f"Pass --durable-dir {daemon.dirs.durable}" in err) == (5, True)
+def test_second_start_keeps_the_tier_and_refuses_another(daemon, cli, tmp_path):
+    code, out, _ = cli("start")
+    assert (code, "already running" in out) == (0, True)
+    code, _, err = cli("start", "--durable-dir", str(tmp_path))
+    assert (code, str(daemon.dirs.durable) in err) == (5, True)
