@@ -19,6 +19,7 @@ PYTHON = [sys.executable, JOB]
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 BAFTD = [sys.executable, "-m", "baftd.cli.main"]
 SAVE = f"import subprocess; subprocess.run({[*BAFTD, 'save', '--job=demo']}, check=True)"
+TWO_JOBS = "train_arrays(f'job{RANK}', lambda: None, break_tier_after_both_jobs, rank=0, world=1)"
 REPAIR = "repair_tier(); time.sleep(6)"
 
 
@@ -140,9 +141,7 @@ def test_frameworks(daemon, framework):
 
 
 @full
-@pytest.mark.parametrize(
-    "training", ["train_torch()", "train_arrays(f'job{RANK}', rank=0, world=1)"], ids=["one-job", "two-jobs"]
-)
+@pytest.mark.parametrize("training", ["train_torch()", TWO_JOBS], ids=["one-job", "two-jobs"])
 def test_torchrun_does_not_kill_a_rank_that_exports(daemon, training):
     launcher = [*TORCHRUN, "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
     status, output = wait(start(daemon, [*launcher, JOB, f"{training}; export(15 * RANK)"]))

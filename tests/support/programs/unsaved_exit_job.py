@@ -36,7 +36,17 @@ def before_last_step():
         DURABLE.touch()
 
 
-def train_arrays(job="demo", on_last_step=before_last_step, **options):
+def break_tier_after_both_jobs():
+    """A job that is still in its first steps would stop at a broken tier, instead of failing to finish."""
+    from scripts.harness.daemon import wait_until
+
+    DURABLE.with_name(f"trained-{RANK}").touch()
+    wait_until(DURABLE.with_name(f"trained-{1 - RANK}").exists, "the other job's last step", timeout=120)
+    before_last_step()
+    wait_until(DURABLE.is_file, "the broken tier")
+
+
+def train_arrays(job="demo", on_last_step=before_last_step, after_last_step=lambda: None, **options):
     import numpy as np
 
     import baft_client
@@ -49,6 +59,7 @@ def train_arrays(job="demo", on_last_step=before_last_step, **options):
             with ckpt.update():
                 weights += 1
             ckpt.step()
+        after_last_step()
 
 
 def train_torch():
