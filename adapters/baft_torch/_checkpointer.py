@@ -511,9 +511,10 @@ class Checkpointer(BodyCheckpointer):
         holders += [*self._optimizer_set.containers, *self._state.models.table_holders()]
         for other in _RESUMED - {self}:  # further jobs of this process
             holders += [*other._state.models.given, *other._optimizer_set.given, other._data, other._extra]
-        # These refer to every generator of the script, saved or not.
+        # These refer to every generator of the script, so what they hold must not count as saved.
         direct: list[object] = [each._data.job.generators for each in _RESUMED | {self}]
-        return SavedObjects(direct, holders, [each for each in self._extra.objects.values() if isinstance(each, dict)])
+        data: list[object] = [each for each in self._extra.objects.values() if isinstance(each, dict)]
+        return SavedObjects(direct=direct, holders=holders, data=data)
 
     def _report(self, findings: Iterable[tuple[str, str]]) -> None:
         for event, message in findings:

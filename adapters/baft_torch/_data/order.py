@@ -221,7 +221,9 @@ class OrderGenerators:
 
     def _load(self, saved: Record, generators: Mapping[str, Any]) -> None:
         self._first, self._repeats = dict(saved["first"]), dict(saved["repeats"])
-        self._initial, self._names, self._used = dict(saved["initial"]), dict(saved["names"]), set(saved["used"])
+        self._initial = dict(saved["initial"])
+        self._names = dict(saved["names"])
+        self._used = set(saved["used"])
         for path in generators.keys() & saved["states"].keys():
             set_generator_state(generators[path], saved["states"][path])
 

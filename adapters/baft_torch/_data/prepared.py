@@ -34,7 +34,9 @@ class PreparedGenerators:
 
     def begin(self) -> None:
         """Note the generators that the caller of `resume()` can reach."""
-        self._named, self._known, self._restored = {}, {}, set()
+        self._named.clear()
+        self._known.clear()
+        self._restored.clear()
         self.extend("")
         self._at_resume = {key: digest for key, (_, digest) in self._known.items()}
 
