@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import random
 from array import array
+from collections import OrderedDict
 from collections.abc import Callable, Hashable, Mapping
 from functools import cache, lru_cache
 from typing import Any, Generic, TypeVar
@@ -39,17 +40,19 @@ class StateCache(Generic[_State]):
     """Remembers the converted states of a few generators, by the memory of the generator objects."""
 
     def __init__(self) -> None:
-        self._states: dict[Hashable, _State] = {}
+        self._states: OrderedDict[Hashable, _State] = OrderedDict()
+        """The least recently read first."""
 
     def read(self, generator: object, convert: Callable[[], _State]) -> _State:
         """Return the result of `convert`, which must depend only on the generator's state. It must not be modified."""
         fingerprint = _fingerprint(generator)
-        if (state := self._states.get(fingerprint)) is None:
+        if (state := self._states.pop(fingerprint, None)) is None:
             state = convert()
-            if fingerprint is not None and fingerprint == _fingerprint(generator):  # another thread may have drawn
-                if len(self._states) >= _MAX_CACHED_STATES:
-                    self._states.clear()
-                self._states[fingerprint] = state
+            if fingerprint is None or fingerprint != _fingerprint(generator):  # another thread may have drawn
+                return state
+        self._states[fingerprint] = state
+        if len(self._states) > _MAX_CACHED_STATES:
+            self._states.popitem(last=False)
         return state
 
     def is_current(self, generator: object, state: _State) -> bool:

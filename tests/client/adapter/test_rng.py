@@ -47,8 +47,9 @@ def test_every_change_is_captured_and_undone(kind: type[np.random.BitGenerator])
 
 def test_a_draw_from_one_generator_does_not_convert_the_other() -> None:
     before = rng.capture()
-    random.random()
-    assert rng.capture()["numpy"] is before["numpy"]
+    for _ in range(40):  # more states than the cache holds
+        random.random()
+        assert rng.capture()["numpy"] is before["numpy"]
 
 
 @pytest.mark.parametrize("kind", [random.Random, np.random.RandomState, np.random.default_rng])
