@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -118,7 +119,8 @@ def test_a_spare_replaces_the_first_node_without_a_cold_start(framework: str, no
     def output(node: Node) -> str:
         return (node.dirs.base / "job.log").read_text()
 
-    world, ready = 4 if framework == "torch" else 2, "replaced_nodes_job.py will skip"
+    world = 4 if framework == "torch" else 2
+    script = r"replaced_nodes_job\.py( \(\w+=\d\))?"  # Ranks are named if their templates end at different imports.
     with Cluster(3, zygote=node_zygote, network=True, durable_every="1 h") as cluster:
         nodes = list(cluster.nodes.values())
         for node in nodes:
@@ -126,7 +128,7 @@ def test_a_spare_replaces_the_first_node_without_a_cold_start(framework: str, no
         with running(nodes, framework, "job", "--warm-restart") as runs:
             wait_until(lambda: len(events(nodes, "job", "resumed")) == world, "the ranks", timeout=TIMEOUT)
             wait_until(
-                lambda: all(ready in output(node) for node in nodes),
+                lambda: all(re.search(f": ready: .*{script} will skip", output(node)) for node in nodes),
                 lambda: "\n".join(map(output, nodes)), timeout=TIMEOUT,
             )  # fmt: skip
             first = next(event["node"] for event in events(nodes, "job", "resumed") if event["node_rank"] == 0)
@@ -140,5 +142,5 @@ def test_a_spare_replaces_the_first_node_without_a_cold_start(framework: str, no
         assert events(nodes, "job", "resumed")[-1]["resumed"] >= 4
         for node in nodes:
             messages = "\n".join(line for line in output(node).splitlines() if "warm restart" in line)
-            assert "replaced_nodes_job.py starts warm" in messages
+            assert re.search(f"{script} starts warm", messages)
             assert "cold" not in messages
