@@ -334,6 +334,28 @@ def test_parent_that_is_written_in_place_becomes_durable(stage: Stage) -> None:
     run(scenario())
 
 
+@pytest.mark.parametrize(("last_step", "tier"), [(3, "durable"), (4, "memory")])
+def test_a_resharded_job_is_durable_only_if_it_trains_nothing(stage: Stage, last_step: int, tier: str) -> None:
+    stage.policy = CommitPolicy(durable=True, durable_steps=3)
+
+    async def scenario() -> None:
+        coordinator = await stage.open()
+        first = await begin(coordinator, "a" * 32, 1)
+        await send_report(coordinator, report(stage, first, 0, 3, 1))
+        await send_report(coordinator, report(stage, first, 0, 3, 1, "durable"))
+        await coordinator.submit("gpt", ManifestWritten(CheckpointId(1, 3)))
+        found = inventory_of(shard(first, 0, 3, 1), highest=3)
+        second = await begin(coordinator, "b" * 32, 2, found, reshard=True)
+        await coordinator.submit("gpt", Finish(second, 0, 3))
+        await coordinator.submit("gpt", Finish(second, 1, last_step))
+        outcomes = [(event.checkpoint, event.tier) for event in stage.events_of(JobFinished)]
+        await coordinator.close()
+        assert outcomes == [(CheckpointId(1, 3), tier)]
+        assert stage.view.finished == (tier == "durable")
+
+    run(scenario())
+
+
 def test_durable_writes_start_by_step_count_on_request_and_at_finish(stage: Stage) -> None:
     stage.policy = CommitPolicy(durable=True, durable_steps=3)
 

@@ -1033,7 +1033,8 @@ class JobCoordinator:
         if any(state.abort_reason is None for state in self._steps.values()):
             return Effects()  # A rank holds a step that the other ranks may still complete.
         committed = self._committed
-        if committed is not None and committed == self._durable.latest:
+        is_committed_durable = committed is not None and committed == self._durable.latest
+        if is_committed_durable or self._ends_at_durable_parent():
             return self._mark_finished()
         if (
             committed is None
@@ -1044,6 +1045,13 @@ class JobCoordinator:
             return Effects((), (JobFinished(committed or self.view.restored, "memory"),))
         self._durable.requested_step = committed.step
         return Effects((), (PublishView(self.view),)) if self._select_for_persist(now) else Effects()
+
+    def _ends_at_durable_parent(self) -> bool:
+        """Return True if no rank has trained since a durable checkpoint was resharded, which commits nothing."""
+        parent = self.view.restored
+        if self._committed is not None or parent is None or parent != self._durable.latest:
+            return False
+        return max(self._finishing.values()) <= parent.step
 
     def _mark_finished(self) -> Effects[CoordinatorEvent]:
         if self._finished_epoch == self.history.epoch:

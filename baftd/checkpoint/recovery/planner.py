@@ -73,6 +73,11 @@ class RestorePlan:
         return self.checkpoint.step if self.checkpoint else 0
 
     @property
+    def has_only_durable_sources(self) -> bool:
+        """True if every shard is read from the durable tier."""
+        return all(stored.source.tier == "durable" for stored in self.sources.values())
+
+    @property
     def is_deduplicated(self) -> bool:
         """True if replicated ranges were saved only once, so that a rank's state is spread over several shards."""
         return any(stored.shard.plan for stored in self.sources.values())

@@ -102,6 +102,20 @@ local function drop_write_unless(named)
   end
 end
 
+-- Return true if no rank has trained since a durable checkpoint was resharded, which commits nothing.
+local function ends_at_durable_parent()
+  if state.committed or not state.parent or state.parent ~= state.durable then
+    return false
+  end
+  local parent_step = select(2, parse(state.parent))
+  for _, step in ipairs(call('HVALS', key('finishing'))) do
+    if tonumber(step) > parent_step then
+      return false
+    end
+  end
+  return true
+end
+
 -- Finish the job once all ranks have finished and nothing is in progress.
 local function finish_if_done()
   local finishing = call('HLEN', key('finishing'))
@@ -113,7 +127,8 @@ local function finish_if_done()
       return -- A rank holds a step that the others may still complete.
     end
   end
-  if state.committed and state.committed == state.durable then
+  local is_committed_durable = state.committed and state.committed == state.durable
+  if is_committed_durable or ends_at_durable_parent() then
     emit('finished', state.durable, 'durable')
     if state.finished ~= state.epoch then
       put('finished', state.epoch)

@@ -264,6 +264,8 @@ class Restore:
         if spec.fresh or spec.is_manual:
             await self._planner.check_same_store(job.name, self.survey)
         self.plan = await with_rollback(job, spec, self.plan, self.highest_step)
+        if self.plan.has_only_durable_sources:  # The coordinator has not seen an import or another cluster's write.
+            self.plan = replace(self.plan, is_durable=True)
         await self._context.coordinator.add_participants(job.name, sorted(set(spec.rank_nodes.values())))
         view = await self._context.coordinator.open_epoch(
             job.name, spec.attempt_id, self.plan, world=spec.world or self.plan.world, expected=expected

@@ -138,8 +138,7 @@ class Selection(Restore):
 
     async def _read_plan(self, token: FencingToken) -> list[tuple[str, BadShard]]:
         self._phase = f"verifying step {self.plan.step}"
-        is_durable = all(held.source.tier == "durable" for held in self.plan.sources.values())
-        self._operation.slots = "release" if is_durable else "hold"
+        self._operation.slots = "release" if self.plan.has_only_durable_sources else "hold"
         await self._operation.renew()
         return await self._operation.verify(self.plan)
 

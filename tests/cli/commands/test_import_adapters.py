@@ -96,6 +96,14 @@ def test_each_format_with_each_adapter(cli: Cli, adapter: str, module: str, erro
     assert ("optimizer keeps its initial state" in run.stderr) == (adapter == "torch")
 
 
+def test_a_job_that_only_reads_an_import_ends_as_durable(cli: Cli) -> None:
+    save_file({"model.weight": WEIGHT}, "ms.safetensors", {"format": "ms"})
+    with Daemon(cli.dirs, durable_dir=str(cli.dirs.durable)):
+        import_step(cli, "imported", "ms.safetensors", "--step", "500")
+        for _ in range(2):
+            assert "memory tier" not in run_adapter(cli, "numpy", "imported").stderr
+
+
 def test_the_text_names_the_adapter_and_its_call(cli: Cli) -> None:
     save_file({"weight": WEIGHT}, "ms.safetensors", {"format": "ms"})
     options = ("ms.safetensors", "--step", "500", "--durable-dir", str(cli.dirs.durable))
