@@ -32,6 +32,7 @@ RESUME_DIRECTORY = {"resume_from_checkpoint": "output/checkpoint", "resume_train
 """Arguments of `Trainer.train`. From 1.9 on, MindFormers refuses to resume from the file that `True` selects."""
 ITERATIONS = {"use_legacy_format": False, "load_ckpt_format": "safetensors"}
 HEALTH_MONITOR = ITERATIONS | {"monitor_config": {"health_checkpoint": {"embedding_local_norm_threshold": 1.0}}}
+LEGACY_HEALTH_MONITOR = {"use_checkpoint_health_monitor": True}
 RELEASES = {
     "2.0.0": ("2.10.0", ["mindformers-2.0"]),
     "1.8.0": ("2.7.2", ["mindformers-1.8", "mindspore-2.7"]),
@@ -235,9 +236,23 @@ def test_a_newer_mindformers_checkpoint_wins(launcher: Launcher, reference: Any)
     assert second["steps"][0]["loss"] == pytest.approx(reference["steps"][8]["loss"], rel=1e-5)
 
 
+@pytest.fixture
+def health_monitor(release: str) -> dict[str, Any]:
+    """Return the settings of the newest health monitor that the release has."""
+    return LEGACY_HEALTH_MONITOR if release == "1.8.0" else HEALTH_MONITOR
+
+
+def skip_missing_monitor(settings: dict[str, Any], health_monitor: dict[str, Any]) -> None:
+    if settings == HEALTH_MONITOR != health_monitor:
+        pytest.skip("MindFormers 1.8 has only the legacy health monitor")
+
+
 @pytest.mark.full
-@pytest.mark.parametrize("monitor", [HEALTH_MONITOR, {"use_checkpoint_health_monitor": True}], ids=["new", "legacy"])
-def test_a_restart_goes_back_to_the_last_healthy_step(launcher: Launcher, reference: Any, monitor: Any) -> None:
+@pytest.mark.parametrize("monitor", [HEALTH_MONITOR, LEGACY_HEALTH_MONITOR], ids=["new", "legacy"])
+def test_a_restart_goes_back_to_the_last_healthy_step(
+    launcher: Launcher, reference: Any, health_monitor: Any, monitor: Any
+) -> None:
+    skip_missing_monitor(monitor, health_monitor)
     options: dict[str, Any] = {"abnormal": [8], "set": monitor | RESUME_TRAINING}
     launcher.kill(kill=6, abnormal=[8], set=monitor)
     marked = launcher.kill(kill=10, **options)
@@ -250,7 +265,8 @@ def test_a_restart_goes_back_to_the_last_healthy_step(launcher: Launcher, refere
 
 
 @pytest.mark.full
-def test_the_healthy_file_wins_if_all_other_steps_are_marked(launcher: Launcher) -> None:
+def test_the_healthy_file_wins_if_all_other_steps_are_marked(launcher: Launcher, health_monitor: Any) -> None:
+    skip_missing_monitor(HEALTH_MONITOR, health_monitor)  # The legacy monitor loads a marked file too.
     options: dict[str, Any] = {"abnormal": [8]}
     launcher.kill(job="earlier", kill=5, set=HEALTH_MONITOR, **options)
     launcher.kill(kill=10, set=HEALTH_MONITOR | RESUME_TRAINING, **options)
@@ -259,9 +275,9 @@ def test_the_healthy_file_wins_if_all_other_steps_are_marked(launcher: Launcher)
 
 
 @pytest.mark.full
-def test_verdicts_count_from_the_file_that_a_job_began_with(launcher: Launcher) -> None:
+def test_verdicts_count_from_the_file_that_a_job_began_with(launcher: Launcher, health_monitor: Any) -> None:
     # After an overflow in step 9, the spare slot would hold step 7.
-    settings = HEALTH_MONITOR | {"runner_wrapper.scale_sense": 1024}
+    settings = health_monitor | {"runner_wrapper.scale_sense": 1024}
     launcher.kill(job="earlier", kill=5, abnormal=[], set=settings)
     launcher.kill(commit=8, kill=14, abnormal=[12], set=settings | RESUME_TRAINING)
     assert launcher.kill(kill=8, abnormal=[], set=settings)["resumed"] == 8
@@ -302,8 +318,11 @@ DAMAGED_FILES = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", DAMAGED_FILES)
-def test_a_newer_checkpoint_that_cannot_be_loaded_is_left_alone(launcher: Launcher, reference: Any, name: str) -> None:
+def test_a_newer_checkpoint_that_cannot_be_loaded_is_left_alone(
+    launcher: Launcher, reference: Any, health_monitor: Any, name: str
+) -> None:
     settings, spoil = DAMAGED_FILES[name]
+    skip_missing_monitor(settings, health_monitor)
     launcher.kill(kill=7, abnormal=[], set=settings | {"load_checkpoint": ""})
     launcher.kill(job="files", kill=9, abnormal=[], set=settings | {"load_checkpoint": ""})
     directory = launcher.jobs.dirs.base / "output/checkpoint"
