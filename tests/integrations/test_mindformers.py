@@ -378,7 +378,7 @@ def test_the_arguments_of_train_select_an_unusable_checkpoint(launcher: Launcher
 @pytest.mark.full
 def test_a_file_from_the_arguments_wins_only_if_it_is_newer_and_resumed(launcher: Launcher) -> None:
     launcher.refuse("job tiny has no complete checkpoint", **calling(**RESUME_LAST))
-    (launcher.jobs.dirs.base / "output/checkpoint/rank_0").mkdir(parents=True)
+    (launcher.jobs.dirs.base / "output/checkpoint/rank_0").mkdir(parents=True, exist_ok=True)  # 1.8 creates it
     weights_only = calling(resume_from_checkpoint=True)
     assert launcher.kill(commit=3, kill_before_boundary=4, **weights_only)["resumed"] == 0
     runs = [
