@@ -14,7 +14,7 @@ from scripts.harness.daemon import Daemon, wait_until
 pytestmark = pytest.mark.slow
 
 SCRIPT = """
-import os, signal, sys, time, numpy, baft_client
+import os, signal, sys, time, numpy, baft_client, tests.support.slow_imports
 how, attempt = sys.argv[1], int(os.environ["BAFT_RESTART_COUNT"])
 if how == "handler":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))

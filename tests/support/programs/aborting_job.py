@@ -9,6 +9,7 @@ import time
 import numpy as np
 
 import baft_client
+from tests.support import slow_imports  # noqa: F401
 
 if os.environ.get("MS_ROLE") == "MS_SCHED":
     sys.exit()

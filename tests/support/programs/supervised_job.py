@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from scripts.harness import numpy_trainer
+from tests.support import slow_imports  # noqa: F401
 
 OPTIONS: dict[str, Any] = json.loads(sys.argv[1])
 RANK = int(os.environ.get("RANK", "0"))
