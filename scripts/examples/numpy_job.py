@@ -30,5 +30,5 @@ with baft_client.attach_arrays(
         with ckpt.update():  # w and m may change only inside this block
             m[:] = 0.9 * m + x[rows].T @ error / len(rows)
             w -= 0.05 * m
-        ckpt.step()
         print(f"step {step + 1} loss {float(error @ error / len(rows)):.17g}", flush=True)
+        ckpt.step()  # after the log line, so that a kill cannot leave a saved step out of the log
