@@ -342,8 +342,9 @@ class TestDeferredLoads:
     def test_auto_attach_loads_only_if_it_cannot_attach(self, trainers: Trainers, daemon: Daemon, variant: str) -> None:
         auto = AutoAttach("gpt", daemon.dirs.base / "records")
         config = self.CONFIG | {"job": None, "variant": variant}
-        assert "OutOfMemoryError" in trainers.run(**config, env=auto.environment({}), fail_after=7).output
-        run = trainers.run(**config, env=auto.environment({}), train=RESUME).check()
+        accepted = {"BAFTD_ACCEPT": "not_attached"} if variant == "cannot_attach" else {}
+        assert "OutOfMemoryError" in trainers.run(**config, env=auto.environment(accepted), fail_after=7).output
+        run = trainers.run(**config, env=auto.environment(accepted), train=RESUME).check()
         expected = ([7], set()) if variant == "plain" else ([6], self.ALL)
         assert (run.reports[0]["starts"], parts_read(run)) == expected
         assert run.reports[0]["result"]["weights"] == trainers.reference(**self.CONFIG)["weights"]
