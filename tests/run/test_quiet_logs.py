@@ -1,4 +1,7 @@
-"""At INFO, a healthy start and an ordinary restart each print at most three lines per node, and no warning."""
+"""At INFO, a healthy start and an ordinary restart each print at most three lines per node, and no warning.
+
+A warm restart also prints the one line that the manual promises, about what it has skipped.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,8 @@ def assert_quiet(run: SupervisedRun) -> None:
     assert not re.findall(r"baftd: (?:warning|error).*", run.output)
     start, _, restart = run.output.partition("has trained")
     assert "Restart 1" in restart
+    restart, warm_lines = re.subn(r"baftd: warm restart: .*", "", restart)
+    assert warm_lines == 1
     for part in (start, restart):
         lines = re.findall(r"\bbaftd: .*", part)
         assert len([line for line in lines if not re.search("the last step|is durable|has finished", line)]) <= 3, lines
