@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import json
+import shlex
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -29,7 +29,7 @@ from baftd.limits import CREDENTIALS_FILE
 from baftd.settings.addresses import join_address
 from baftd.settings.redis_url import parse_sentinel_url, redact_redis_url, redis_endpoints
 from baftd.system.input_files import read_limited
-from baftd.text.parsing import decode_text
+from baftd.text.parsing import decode_lossy, decode_text
 
 __all__ = ["MAX_BACKOFF", "Address", "RedisLink", "Script", "info_fields", "parsing_reply"]
 
@@ -55,23 +55,20 @@ class Address:
     password: str = ""
     """Overrides the password in the URL."""
     ca: str = ""
-    """The CA certificate file for verifying the server. Empty means the system's CAs."""
+    """The CA certificates for verifying the server, in PEM. Empty means the system's CAs.
+
+    This is not a path, because redis-py would open it on the event loop for each connection, and it may be on NFS.
+    """
     sentinel_password: str = ""
 
     @classmethod
     def read(
         cls, url: str, password_file: Path | None, ca: Path | None, sentinel_password_file: Path | None = None
     ) -> Address:
-        """Build an address, reading the passwords from files. Raise `UsageError` if a file is unreadable."""
+        """Build an address, reading the credentials from files. Raise `UsageError` if a file is unreadable."""
         password = _read_password("redis_password_file", password_file)
         sentinel_password = _read_password("redis_sentinel_password_file", sentinel_password_file)
-        try:  # Read it now, because the connection error would not name the file.
-            encoding = json.detect_encoding(read_limited(ca, CREDENTIALS_FILE)).upper() if ca else "UTF-8"
-        except OSError:
-            raise UsageError(f"redis_ca {ca} cannot be read.") from None
-        if not encoding.startswith("UTF-8"):  # OpenSSL reads the file itself
-            raise UsageError(f"redis_ca {ca} is {encoding} text.", hint="Save the file with UTF-8 encoding.")
-        return cls(url, password, str(ca or ""), sentinel_password)
+        return cls(url, password, _read_certificates(ca), sentinel_password)
 
     def __str__(self) -> str:
         return redact_redis_url(self.url)
@@ -115,7 +112,7 @@ class Address:
         if self.password:
             options["password"] = self.password
         if self.ca and options.get("connection_class") is SSLConnection:
-            options["ssl_ca_certs"] = self.ca
+            options |= {"ssl_ca_certs": None, "ssl_ca_data": self.ca}
         return options
 
     @contextlib.contextmanager
@@ -131,6 +128,19 @@ def _read_password(setting: str, path: Path | None) -> str:
         return decode_text(read_limited(path, CREDENTIALS_FILE), str(path)).strip() if path else ""
     except OSError as error:
         raise UsageError(f"{setting} {path} cannot be read: {error}.") from None
+
+
+def _read_certificates(path: Path | None) -> str:
+    if path is None:
+        return ""
+    try:
+        text = decode_lossy(read_limited(path, CREDENTIALS_FILE))
+    except OSError:
+        raise UsageError(f"redis_ca {path} cannot be read.") from None
+    if "-----BEGIN CERTIFICATE-----" not in text:
+        hint = f"Convert it with `openssl x509 -in {shlex.quote(str(path))}`."
+        raise UsageError(f"redis_ca {path} has no certificate in plain PEM format.", hint=hint)
+    return text.encode("ascii", "replace").decode()  # `ssl` takes only ASCII, even in the comments of a bundle
 
 
 @dataclass(frozen=True)

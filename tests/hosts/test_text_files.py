@@ -107,15 +107,17 @@ def test_key_list_concatenated_from_several_files(tmp_path: Path) -> None:
     )
 
 
-def test_utf16_certificate_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "ca.pem").write_text("-----BEGIN CERTIFICATE-----\n", "utf-16")
-    with pytest.raises(UsageError, match="UTF-16"):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
+def test_certificate_with_a_comment(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "ca.pem").write_text("# Autorité\r\n-----BEGIN CERTIFICATE-----\r\n", encoding)
+    assert Address.read(REDIS, None, tmp_path / "ca.pem").ca == "# Autorit?\n-----BEGIN CERTIFICATE-----\n"
+
+
+@pytest.mark.parametrize("text", ["", "-----BEGIN TRUSTED CERTIFICATE-----\n"])
+def test_a_file_without_a_plain_certificate_is_refused(tmp_path: Path, text: str) -> None:
+    (tmp_path / "ca.pem").write_text(text)
+    with pytest.raises(UsageError, match="no certificate in plain PEM format"):
         Address.read(REDIS, None, tmp_path / "ca.pem")
-
-
-def test_utf8_certificate_with_a_mark_is_accepted(tmp_path: Path) -> None:
-    (tmp_path / "ca.pem").write_text("-----BEGIN CERTIFICATE-----\n", "utf-8-sig")
-    assert Address.read(REDIS, None, tmp_path / "ca.pem").ca == str(tmp_path / "ca.pem")
 
 
 @pytest.mark.parametrize("name", ["baftd.toml", "layout.toml", "layout.json"])

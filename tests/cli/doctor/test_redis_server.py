@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import shutil
 import subprocess
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from importlib.resources import files
+from pathlib import Path
 
 import pytest
 
@@ -138,6 +141,22 @@ def test_a_tls_connection_closes_without_the_servers_answer(run_dirs, tls_server
     check_redis(run_dirs.settings(redis=url, redis_ca=certificate))
     server.thaw()
     assert [socket.fileno() for socket in sockets] == [-1]
+
+
+def test_a_connection_does_not_open_the_certificate_file(tls_server):
+    """The daemon connects on its event loop, which an outage of NFS would block."""
+    _, url, certificate = tls_server
+    address = Address.read(url, None, Path(certificate))
+    Path(certificate).unlink()
+
+    async def ping():
+        link = RedisLink(address, clock=time.monotonic)
+        try:
+            return await link.request("PING")
+        finally:
+            await link.close()
+
+    assert asyncio.run(ping()) == b"PONG"
 
 
 def test_tls(run_dirs, tls_server, tmp_path):
