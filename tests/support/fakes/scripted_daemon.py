@@ -22,9 +22,11 @@ from baftd.wire.messages import (
     Ack,
     Begin,
     Cadence,
+    CheckDurable,
     Committed,
     Declare,
     Declared,
+    DurableChecked,
     ErrorReply,
     Finish,
     Grant,
@@ -189,6 +191,8 @@ class ScriptedDaemon:
             return [Ack(id=message.id)]
         if isinstance(message, Declare):
             return self._declare(message)
+        if isinstance(message, CheckDurable):
+            return [DurableChecked(id=message.id)]
         if isinstance(message, Save | Finish):
             return [Saved(id=message.id, step=message.step, tier="memory", note="no durable tier")]
         if isinstance(message, Begin):
