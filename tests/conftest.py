@@ -28,6 +28,7 @@ from scripts.harness.zygote import NestedZygote, Zygote
 from tests.support import groups
 from tests.support.cli import Cli
 from tests.support.durations import Durations
+from tests.support.early_failures import EarlyFailures
 from tests.support.leaks import Holdings, leaked
 from tests.support.object_server import SERVERS, ObjectServer
 from tests.support.pauses import pausing_daemons
@@ -53,6 +54,7 @@ def pytest_configure(config: pytest.Config) -> None:
     groups.shard([], config.getoption("--shard"))  # report a bad value once, not from every worker
     config.option.loadscopereorder = False  # xdist would order the files by their number of tests
     config.pluginmanager.register(Durations())
+    config.pluginmanager.register(EarlyFailures(config))
     # Test modules are imported later, so their @settings inherit from this profile. The default run tries the same
     # examples every time. Neither run fails because the machine is slow.
     hypothesis.settings.register_profile(
