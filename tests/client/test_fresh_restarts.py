@@ -62,6 +62,7 @@ def daemon() -> Iterator[Daemon]:
         yield running
 
 
+@pytest.mark.sample("baftd_run", "slurm")
 @pytest.mark.parametrize("launcher", [baftd_run, slurm, torchrun, kubernetes])
 def test_a_launch_starts_over_once(daemon: Daemon, launcher) -> None:
     job = uuid4().hex

@@ -15,13 +15,13 @@ pytestmark = pytest.mark.timeout(600)
 IN_CI = {
     V010: {"numpy-deduplicated", "crashed", "redis-rollback-pending", "mindspore"},
     V020: {"rollback", "tags"},
-    V030: {"adapter", "redis-restarted"},
-    V040: {"torch-extra", "roster"},
-    V050: {"redis-crashed", "roster-account", "torch-seek"},
+    V030: {"adapter"},
+    V040: {"roster"},
+    V050: {"redis-crashed"},
     V060: {
         "finished", "deduplicated-crashed", "rollback", "own-rollback-pending", "own-lineage-rollback-pending",
         "redis-restarted", "own-redis-rollback-pending", "tags", "incremental", "roster-account", "torch-replay",
-        "mindspore-files", "mindspore-auto", "jax-extra", "transformers-auto", "lightning", "overflows",
+        "mindspore-auto", "jax-extra",
     },
 }  # fmt: skip
 """The jobs that are resumed without --full. Most are of the newest release, from which most users upgrade."""

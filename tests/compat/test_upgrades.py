@@ -179,6 +179,7 @@ def test_a_released_job_is_upgraded_without_losing_a_step(current: Zygote, old: 
         assert_no_errors(cluster)
 
 
+@pytest.mark.full
 @with_releases
 def test_no_daemon_starts_beside_a_released_trainer(
     current: Zygote, old: Release, run_dirs: RunDirs, tmp_path: Path
@@ -194,6 +195,7 @@ def test_no_daemon_starts_beside_a_released_trainer(
             assert f"the trainers of job job (pid {job.ranks[0].pid}), which use protocol 1" in output
 
 
+@pytest.mark.full
 def test_stop_waits_for_a_released_run_that_is_between_attempts(
     current: Zygote, run_dirs: RunDirs, tmp_path: Path
 ) -> None:

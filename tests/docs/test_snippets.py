@@ -58,7 +58,7 @@ def resumed_step(output):
     return int(re.search(r"resumed from step (\d+)", output)[1])
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_pytorch_example_resumes_after_a_kill_with_the_same_losses(shell):
     script = snippet("README.md", "torch")
     (shell.cwd / "train.py").write_text(script)

@@ -61,6 +61,7 @@ def job(run_dirs, node_zygote):
         assert daemon.status().counters["internal_errors"] == 0
 
 
+@pytest.mark.full
 def test_diverged_steps_are_marked_and_the_good_one_stays_in_view(job):
     with job.run('{"last": 100, "nan": 27, "save": [20, 100]}') as run:
         run.wait_for_text("waiting")

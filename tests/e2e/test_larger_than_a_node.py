@@ -21,7 +21,7 @@ def reshard(cluster, job, step, *flags):
         return launch.steps(0, "global")[step]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(1200)
 def test_recover_convert_and_reshard(node_zygote):
     with (

@@ -72,6 +72,7 @@ def test_what_commands_say_of_copies(node_zygote: Zygote) -> None:
         assert re.search(r"^  1 +peer .*(\.copy-\d|peer replica)$", plan.output, re.M)
 
 
+@pytest.mark.full
 def test_small_state_is_enough_where_other_nodes_have_the_tensors(node_zygote: Zygote) -> None:
     with Cluster(2, zygote=node_zygote, redundancy="none", durable_every="1 h", node_lease="2 s") as cluster:
         node = cluster["node-a"]

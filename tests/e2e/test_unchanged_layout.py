@@ -105,6 +105,7 @@ def test_other_shards_are_refused_after_the_leader_has_restarted(zygote: Zygote)
             assert on_all(ranks, Rank.resume) == [1, 1]
 
 
+@pytest.mark.full
 def test_more_shards_are_resharded_than_there_are_descriptors(run_dirs: RunDirs, zygote: Zygote) -> None:
     world = SHARD_LIST_LENGTH + 8  # so they are also listed in two messages
     descriptors = 128

@@ -16,7 +16,7 @@ PORTS = (CONTROL_PORT, CONTROL_PORT + 1)
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_blocked_bystander_does_not_block_the_recovery_from_a_node_loss(node_zygote: Zygote) -> None:
     settings = {"node_lease": "2 s", "durable_every": "1 h", "copies_every": "1 h"}
     with Cluster(2, zygote=node_zygote, network=True, **settings) as cluster:

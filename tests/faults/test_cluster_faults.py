@@ -305,6 +305,7 @@ def test_the_committed_step_is_restored_with_clocks_an_hour_apart(node_zygote: Z
         rows.append(row)
 
 
+@pytest.mark.full
 def test_a_replaced_node_that_returns_does_not_disturb_the_new_attempt(node_zygote: Zygote, rows: list[Row]) -> None:
     """Its rank and daemon were frozen, so they do not know that the job has resumed on another node."""
     with Cluster(3, zygote=node_zygote, node_lease="1 s", durable_every="3 steps", restore_wait="1 s") as cluster:

@@ -150,6 +150,7 @@ def test_a_job_resumes_while_a_worker_of_the_killed_trainer_is_alive(
 # ---------------------------------------------------------------------------------------------- the daemon
 
 
+@pytest.mark.full
 def test_a_restore_waits_for_the_digest_of_a_snapshot_sealed_before_the_crash(
     run_dirs: RunDirs, zygote: Zygote
 ) -> None:
@@ -246,7 +247,7 @@ def kill_daemon_at(made: list[RunDirs], at: str, *, trainer_too: bool, zygote: Z
     return reached
 
 
-@pytest.mark.sample("first-storage-daemon", "second-journal-both")
+@pytest.mark.sample("first-storage-daemon")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("both", [False, True], ids=["daemon", "both"])
 @pytest.mark.parametrize("kind", ["journal", "storage"])

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.daemon import ROOT
 
 PROGRAM = """
@@ -23,6 +25,7 @@ def test_property(value):
 """
 
 
+@pytest.mark.full
 def test_only_the_full_run_draws_new_examples(tmp_path: Path) -> None:
     (tmp_path / "test_draw.py").write_text(PROGRAM)
 

@@ -287,6 +287,7 @@ def test_tuner_run_takes_no_job(script: Any) -> None:
     assert job.report.attached == ["gpt"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["lightning", *(pytest.param(each, marks=full) for each in FRAMEWORKS[::2])])
 def test_script_can_switch_to_the_integration(script: Any, name: str) -> None:
     job = script(name)

@@ -192,6 +192,7 @@ def test_a_job_moves_with_its_initial_step(jobs: Jobs) -> None:
     assert (values(run, "resumed"), values(run, "final")) == ([4], values(reference, "final"))
 
 
+@pytest.mark.full
 def test_native_checkpoint(jobs: Jobs) -> None:
     config = {"stage": 3, "precision": "bf16", "epochs": 2}
     reference = jobs.run(**config)

@@ -204,6 +204,7 @@ def test_incompatible_layouts_are_refused(jobs: Jobs) -> None:
     assert "saved as BF16 [32, 16] but is loaded as BF16 [64, 16]" in padded.output
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("own", "baftd"), [full(2, 0), (2, 4), (4, 2)])
 def test_the_newer_of_megatrons_and_baftds_checkpoints_wins(jobs: Jobs, own: int, baftd: int) -> None:
     jobs.run(steps=own, save_own=own).check()

@@ -117,6 +117,7 @@ def test_resume_after_a_ramp_a_skipped_iteration_and_an_older_checkpoint(pretrai
         assert run.reports[0]["resume_fields"] == [5, run.reports[0]["operations"]["8"] * 4 / 7]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fallback", [3, pytest.param(5, marks=pytest.mark.full)])
 def test_a_damaged_step_is_not_compared_with_megatrons(
     loop: tuple[Zygote, bool], run_dirs: RunDirs, fallback: int
@@ -230,6 +231,7 @@ def test_auto_attach_extends_a_finished_job(loop: tuple[Zygote, bool], run_dirs:
     assert min(map(int, run.check().reports[0]["iterations"])) == 8
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("loop", ["stand-in"], indirect=True)
 def test_a_request_for_another_gpu_is_the_error_of_its_rank(pretrain: Pretrain, tmp_path: Path) -> None:
     with closing(RankDirectory(tmp_path / "ranks", probes=False)) as ranks:

@@ -221,6 +221,7 @@ def test_resumes_with_the_default_interval_and_extends_a_finished_job(launcher: 
     assert extended["logged"] == list(range(19, 25))
 
 
+@pytest.mark.full
 def test_a_newer_mindformers_checkpoint_wins(launcher: Launcher, reference: Any) -> None:
     options: dict[str, Any] = {"mode": PYNATIVE, "log_every": 2}
     first = launcher.kill(commit=6, kill_before_boundary=8, **options)
@@ -512,6 +513,7 @@ def test_an_import_does_not_replace_the_load(launcher: Launcher, reference: Any,
     assert run["weights"] == reference["weights"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("settings", "skip", "position"),
     [

@@ -83,7 +83,7 @@ def check(dirs: RunDirs, *names: str, **variables: str) -> str:
     return output
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_types_donation_and_errors(daemon: Daemon, run_dirs: RunDirs) -> None:
     names = ("leaf_types", "donation", "no_alias", "scalars", "mismatch", "reshard", "misuse", "python_state")
     assert "template_differs" not in check(run_dirs, *names, "promotion", "extra_values")

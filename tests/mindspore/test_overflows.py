@@ -52,7 +52,7 @@ def daemon(node_zygote: Zygote, run_dirs: RunDirs) -> Iterator[Daemon]:
         yield running
 
 
-@pytest.mark.sample("dynamic")
+@pytest.mark.full
 @pytest.mark.parametrize("name", SCALERS)
 def test_a_stuck_job_goes_back_to_before_its_last_update(zygote: Zygote, daemon: Daemon, name: str) -> None:
     assert resumed_step(Jobs(zygote, PROGRAM, daemon.dirs), overflows=STUCK, **SCALERS[name]) == GOOD

@@ -195,10 +195,9 @@ def test_a_damaged_cache_costs_one_attempt(launch, tmp_path):
     assert run.output.count("the last attempt made no progress") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("flags", [["--nnodes=1"], []], ids=["roster", "launcher"])
-@pytest.mark.sample("roster")
 def test_only_a_failure_keeps_the_run_id(node_zygote, tmp_path, flags):
     with Cluster(1, zygote=node_zygote) as cluster:
         node = cluster["node-a"]

@@ -121,7 +121,7 @@ def test_placeholders_do_not_fail_a_run(launch, run_dirs):
     assert "step 7 of job demo is durable" in run.output
 
 
-@pytest.mark.full
+@full
 @slow
 def test_a_fenced_survivor_does_not_fail_a_finished_run(launch, run_dirs):
     with (
@@ -144,11 +144,12 @@ def test_a_trainer_that_run_cannot_watch_is_judged_by_its_daemon(launch, run_dir
     assert "handle" in run.output.splitlines()[-1]
 
 
+@full
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
-        pytest.param([sys.executable, "-c", ARRAY_JOB, "unsavable"], "handle", id="skipped", marks=full),
-        pytest.param(DIFFERING_RANKS, "differ", id="quarantined", marks=slow),
+        pytest.param([sys.executable, "-c", ARRAY_JOB, "unsavable"], "handle", id="skipped"),
+        pytest.param(DIFFERING_RANKS, "differ", id="quarantined"),
     ],
 )
 def test_check_gives_the_reason_instead_of_checking_the_saved_steps(command, reason):

@@ -104,6 +104,7 @@ LIBRARIES = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", HARMLESS)
 def test_the_prefix_continues_past_harmless_code(job, name):
     job.write(HARMLESS[name], **LIBRARIES)
@@ -140,6 +141,7 @@ ASKING = {
 }  # fmt: skip
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", ASKING)
 def test_the_prefix_ends_before_the_script_asks_the_system(job, name):
     body, reason = ASKING[name]
@@ -170,6 +172,7 @@ UNSAFE_TO_FORK = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("reason", UNSAFE_TO_FORK)
 def test_a_process_is_not_copied_after_an_import_that_a_copy_would_lose(job, reason):
     body = "import lib_a\nseen.update(importer=lib_a.PID, is_traced=sys.gettrace() is not None)"
@@ -237,6 +240,7 @@ def test_warnings_and_tracebacks_of_imports_are_those_of_a_plain_start(job):
     assert "train.py:3: DeprecationWarning: old" in printed
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("change", "reason"),
     [

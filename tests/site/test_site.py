@@ -2,32 +2,24 @@
 
 import pytest
 
-from tests.site.further_cases import ESSENTIAL_CASES, FURTHER_CASES
 from tests.site.registry import MEASURED
 from tests.site.runner import TIMEOUT, describe_failure, run
 from tests.site.scenarios import EXPECTED_FAILURES, SCENARIOS
+from tests.site.selection import IN_CI, QUICK
 from tests.support import bench
 
 pytestmark = pytest.mark.timeout(TIMEOUT + 10)
-
-QUICK = {"killed_rank", "restart_during_a_write_on_one_node"}
 
 
 class KnownDefect(Exception):
     pass
 
 
-def runs_in_ci(name):
-    if SCENARIOS[name].full:
-        return name in ESSENTIAL_CASES
-    return name not in FURTHER_CASES
-
-
 def marks(name):
     if name in EXPECTED_FAILURES:
         yield pytest.mark.xfail(raises=KnownDefect, strict=True, reason=SCENARIOS[name].run.__doc__)
     if name not in QUICK:
-        yield pytest.mark.slow if runs_in_ci(name) else pytest.mark.full
+        yield pytest.mark.slow if name in IN_CI else pytest.mark.full
 
 
 @pytest.mark.parametrize(
@@ -41,12 +33,7 @@ def test_scenario(name, redis_server):
 
 
 def test_the_selection_names_existing_scenarios():
-    assert not (QUICK | FURTHER_CASES | ESSENTIAL_CASES) - SCENARIOS.keys()
-
-
-def test_every_name_in_the_selection_takes_effect():
-    assert [name for name in ESSENTIAL_CASES if not SCENARIOS[name].full] == []
-    assert [name for name in FURTHER_CASES if SCENARIOS[name].full] == []
+    assert not (QUICK | IN_CI) - SCENARIOS.keys()
 
 
 @pytest.mark.full

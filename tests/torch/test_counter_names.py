@@ -38,6 +38,7 @@ def resume(dirs: RunDirs, request: pytest.FixtureRequest) -> Any:
     return resume
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("outer", "inner"), [("pass", "batch_in_epoch"), ("epoch", "batch")])
 def test_a_fetched_batch_is_not_skipped(resume: Any, outer: str, inner: str, caplog: Any) -> None:
     trained = []

@@ -37,6 +37,7 @@ def train(ckpt: baft_torch.Checkpointer, loop: Loop, steps: int) -> None:
         ckpt.step()
 
 
+@pytest.mark.sample(1)
 def test_code_after_the_last_step_is_not_saved(attach: Attach) -> None:
     def run(job: str, limit: int) -> list[object]:
         random.seed(0)
@@ -60,6 +61,7 @@ def test_code_after_the_last_step_is_not_saved(attach: Attach) -> None:
         assert run(job, 3) + run(job, 5) == expected, job
 
 
+@pytest.mark.sample(1)
 def test_weights_written_through_data_are_not_saved(attach: Attach, caplog: pytest.LogCaptureFixture) -> None:
     for job, step in {"all": 1, "one": 1, "not-restored": 1, "rounded": 3}.items():
         loop = Loop()

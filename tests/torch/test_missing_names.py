@@ -76,6 +76,7 @@ def train_one_step(daemon, job):
         return ckpt.steps
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("feature", "package", "name"),
     [

@@ -41,6 +41,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+@pytest.mark.sample("before the barrier-1", "paused-2")
 @pytest.mark.parametrize(("case", "step"), [("before the barrier", 1), ("after the barrier", 1), ("paused", 2)])
 def test_a_resume_never_loads_swapped_weights(daemon, case, step):
     command = [sys.executable, "-c", SCRIPT, case]

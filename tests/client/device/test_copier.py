@@ -50,6 +50,7 @@ def finish(job: DeviceJob, step: int) -> None:
     assert job.restore() == step
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("mode", MODES)
 def test_every_snapshot_is_exact_in_any_stream_order(new_job: NewJob, vendor: str, mode: str) -> None:
     options, plan = MODES[mode]

@@ -195,6 +195,7 @@ def test_plan_assumes_the_default_tier(cli):
     assert plan() == plan("--durable") != plan("--no-durable")
 
 
+@pytest.mark.full
 def test_a_store_that_init_has_made_is_not_taken_for_empty(run_dirs, cli):
     assert cli("init", "--redis", "redis://127.0.0.1:1")[0] == 0
     (run_dirs.base / "baftd.toml").unlink()

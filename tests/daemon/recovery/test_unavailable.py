@@ -372,7 +372,7 @@ def test_verify_lifts_a_quarantine_for_good(node_zygote, kind):
         assert site.train(size=5000).value == 4
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_node_without_a_key_neither_abandons_a_step_nor_blocks_the_others(node_zygote):
     with Cluster(2, zygote=node_zygote, keys=True, node_lease="2 s") as cluster:
         site = Deployment(list(cluster.nodes.values()))

@@ -107,6 +107,7 @@ def test_third_slot_lasts_as_long_as_a_durable_write(run_dirs: RunDirs, node_zyg
         assert (resumed.weights == rank.step % 256).all()
 
 
+@pytest.mark.full
 def test_snapshots_are_skipped_if_the_third_slot_does_not_fit(run_dirs: RunDirs, node_zygote: Zygote) -> None:
     settings = {"durable_dir": str(run_dirs.durable), "durable_every": "1 steps", "durable_rate": "16 MB/s"}
     with Daemon(run_dirs, zygote=node_zygote, memory_limit="80 MiB", **settings) as daemon, trainer(run_dirs) as rank:

@@ -178,7 +178,7 @@ def page_job(daemon):
     return jobs[0] if jobs else {}
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_all_nodes_agree_on_a_job_with_a_stopped_rank(node_zygote):
     with Cluster(3, zygote=node_zygote, http_listen="127.0.0.1:0") as cluster:
         seen = []

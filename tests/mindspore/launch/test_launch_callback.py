@@ -61,8 +61,8 @@ def job(daemon: Daemon, launcher: Launcher, tmp_path: Path) -> Job:
     return Job(daemon, launcher, tmp_path)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("kind", "updates"), [("model", STEPS), ("loop", STEPS - 3), ("decay", STEPS)])
-@pytest.mark.sample(1)
 def test_the_first_write_waits_for_the_copy(job: Job, kind: str, updates: int) -> None:
     output = job.run(kind).check().outputs[0]
     result = job.result()

@@ -11,7 +11,7 @@ from tests.support.auto_parallel import GraphJobs
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.sample("stage-2", "unknown_owner-2")
+@pytest.mark.sample("stage-2")
 @pytest.mark.parametrize(("check", "world"), [("stage", 2), ("unknown_owner", 2), ("one_device", 1)])
 def test_check(check: str, world: int, graphs: Zygote, daemon: Daemon) -> None:
     jobs = GraphJobs(graphs, daemon.dirs, program="tests.support.programs.mindspore_auto_parallel_job")

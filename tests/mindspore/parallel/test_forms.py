@@ -28,7 +28,7 @@ def forms(graphs: Zygote, daemon: Daemon) -> GraphJobs:
     return GraphJobs(graphs, daemon.dirs, program="tests.support.programs.mindspore_forms_job")
 
 
-@pytest.mark.sample("carried_state", "sinking")
+@pytest.mark.sample("sinking")
 @pytest.mark.parametrize("form", FORMS)
 def test_resumes_bit_for_bit(forms: GraphJobs, form: str) -> None:
     _, restart = assert_resumes(forms, kill=9, **FORMS[form])

@@ -34,7 +34,7 @@ def loaded(run):
     return sum(report["is_cached"] for report in run.reports)
 
 
-@pytest.mark.sample("operators", "tied-sinking")
+@pytest.mark.full
 @pytest.mark.parametrize(
     "layout",
     [

@@ -27,6 +27,7 @@ def test_every_restart_has_another_layout(jobs: GraphJobs) -> None:
         first += 3
 
 
+@pytest.mark.full
 def test_another_layout_needs_reshard(jobs: GraphJobs) -> None:
     jobs.run(job="job", kill=3, **OPERATORS).check_killed()
     for layout in (OPTIMIZER, STAGES):
@@ -78,6 +79,7 @@ def test_a_job_continues_from_the_files_of_model_checkpoint(jobs: GraphJobs, cli
         assert losses_of(run) == pytest.approx({step: expected[step] for step in (7, 8, 9)}, rel=1e-5), job
 
 
+@pytest.mark.full
 def test_a_loss_scale_and_moving_averages_move_to_another_layout(jobs: GraphJobs, cli: Cli) -> None:
     """MindSpore's layout calls moving averages replicated, but each replica computes its own."""
     options: dict[str, Any] = {"job": "job", "overflow": True, "norm": True, "baft": {"reshard": True}}

@@ -42,7 +42,7 @@ def test_eight_ranks(jobs: GraphJobs) -> None:
     assert losses_of(reference) == pytest.approx(losses_of(jobs.run(tied=True).check()), rel=1e-5)
 
 
-@pytest.mark.sample("stages")
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["operators", "stages"])
 def test_overflows(name: str, jobs: GraphJobs) -> None:
     reference, restart = assert_resumes(jobs, world=2, epochs=2, kill=6, overflow=True, **LAYOUTS[name])
@@ -53,6 +53,7 @@ def test_overflows(name: str, jobs: GraphJobs) -> None:
         assert (before["state"]["column.weight"] == after["state"]["column.weight"]) == after["overflow"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "name",
     ["tied", *(pytest.param(name, marks=pytest.mark.full) for name in ("optimizer", "wrapped-cell"))],

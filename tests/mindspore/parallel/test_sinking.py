@@ -64,6 +64,7 @@ def test_resumes_sharded_data(sharded: GraphJobs, options: dict[str, Any]) -> No
     assert_resumes(sharded, world=2, kill=10, **options)
 
 
+@pytest.mark.full
 def test_resumes_shuffled_files_in_a_later_epoch(sharded: GraphJobs) -> None:
     assert_resumes(sharded, world=2, kill=10, sink_size=2, files=True)
 

@@ -44,7 +44,7 @@ def runner() -> Iterator[Runner]:
         yield opened
 
 
-@pytest.mark.sample("plain_source", "relabeled_workers", "sinking_stream", "changed_operation")
+@pytest.mark.sample("relabeled_workers", "sinking_stream")
 @pytest.mark.parametrize("name", EXACT)
 def test_an_exact_case(runner: Runner, name: str) -> None:
     case, claims = EXACT[name]

@@ -19,15 +19,15 @@ TRAITS = {
 EVERYWHERE = (*SITES, *(f"{name} attended" for name in SITES))
 
 
-def variants(*names, ci="", **spec):
-    """Register a scenario for each name, which is a site and any traits. Only the variant `ci` runs in CI."""
+def variants(*names, **spec):
+    """Register a scenario for each name, which is a site and any traits."""
 
     def register(function):
         for name in names:
             fields = {"ranks_per_node": 1, "shard_gb": 1, "start_seconds": 2, "settings": UNATTENDED, **spec}
             for word in name.split():
                 fields |= (SITES | TRAITS)[word]
-            scenario(name=f"{function.__name__}-{name.replace(' ', '-')}", full=name != ci, **fields)(function)
+            scenario(name=f"{function.__name__}-{name.replace(' ', '-')}", **fields)(function)
         return function
 
     return register

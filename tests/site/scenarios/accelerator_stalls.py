@@ -45,7 +45,7 @@ def host_stalls_below_forward_while_a_rank_waits_unseen(site):
     _expect_trial(site)
 
 
-@variants("three", ci="three", early_waits={0: "fused_update"}, recorder="started", **ACCELERATORS)
+@variants("three", early_waits={0: "fused_update"}, recorder="started", **ACCELERATORS)
 def stalled_device_is_located(site):
     assert "n1 probably stalled: its device has not reached" in _break(site, "device_hang", 3)
     _expect_trial(site)

@@ -83,33 +83,33 @@ def impaired_member(site, impair, newest=None):
         assert (loss.tier, loss.why, loss.left_out, loss.late) == ("peer", "", "", False)
 
 
-@scenario(**THREE | {"full": True})
+@scenario(**THREE)
 def replication_around_a_blocked_port(site):
     impaired_member(site, site.impair.block_port)
 
 
-@scenario(**THREE | {"full": True})
+@scenario(**THREE)
 def replication_around_a_partitioned_node(site):
     impaired_member(site, site.impair.partition)
 
 
-@scenario(**THREE | {"nodes": [4], "nnodes": (4, 4), "full": True})
+@scenario(**THREE | {"nodes": [4], "nnodes": (4, 4)})
 def replication_around_a_slow_link(site):
     impaired_member(site, site.impair.slow_link)
     assert {read_status(node)[0] for node in site.members} == {"healthy"}
 
 
-@scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4), "full": True})
+@scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4)})
 def parity_around_a_blocked_port(site):
     impaired_member(site, site.impair.block_port)
 
 
-@scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4), "full": True})
+@scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4)})
 def parity_around_a_partitioned_node(site):
     impaired_member(site, site.impair.partition)
 
 
-@scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4), "full": True})
+@scenario(**THREE | PARITY | {"nodes": [4], "nnodes": (4, 4)})
 def parity_around_a_slow_link(site):
     impaired_member(site, site.impair.slow_link)
 
@@ -126,7 +126,7 @@ def node_lost_beside_a_slow_parity_member(site):
     site.impair.end()
 
 
-@scenario(**THREE | {"nodes": [4], "nnodes": (4, 4), "settings": PAIRS, "full": True})
+@scenario(**THREE | {"nodes": [4], "nnodes": (4, 4), "settings": PAIRS})
 def parity_pairs_around_a_slow_link(site):
     """At first, neither node of the slow pair can tell whose link it is."""
     settle(site)
@@ -142,7 +142,7 @@ def parity_pairs_around_a_slow_link(site):
     site.impair.end()
 
 
-@scenario(**TYPICAL | PARITY | {"nodes": [3], "full": True})
+@scenario(**TYPICAL | PARITY | {"nodes": [3]})
 def parity_waits_if_all_links_are_slow(site):
     for node in site.nodes:
         site.impair.slow_link(node, 0.055)
@@ -152,7 +152,7 @@ def parity_waits_if_all_links_are_slow(site):
     site.impair.end()
 
 
-@scenario(**THREE | {"full": True})
+@scenario(**THREE)
 def replication_with_a_stalling_daemon(site):
     """The daemon misses most snapshots, so the replicas are compared with the newest commit."""
     impaired_member(site, site.impair.stall, lambda: site.committed["memory"])
@@ -171,7 +171,7 @@ def healthy_node_lost_beside_a_slow_link(site):
     site.impair.end()
 
 
-@scenario(**THREE | {"full": True})
+@scenario(**THREE)
 def node_lost_while_it_is_left_out(site):
     """It costs no more than if the last step with its replicas had been kept."""
     settle(site, spares=1)
@@ -183,7 +183,7 @@ def node_lost_while_it_is_left_out(site):
     site.impair.end()
 
 
-@scenario(**THREE | {"local_disks": True, "full": True})
+@scenario(**THREE | {"local_disks": True})
 def slow_node_is_awaited_without_shared_storage(site):
     """Nothing else would survive its loss."""
     settle(site)
@@ -205,7 +205,7 @@ def slow_link_between_two_nodes_is_reported(site):
     site.impair.end()
 
 
-@scenario(**TYPICAL | {"nodes": [3], "full": True})
+@scenario(**TYPICAL | {"nodes": [3]})
 def long_rounds_are_healthy(site):
     """All links are equally slow, so a round takes 200 s, and the replicated step gets twice as old."""
     for node in site.nodes:
@@ -280,7 +280,6 @@ for redundancy in ("auto", "parity"):
             nodes=[2],
             nnodes=(2, 2),
             settings=UNATTENDED | {"redundancy": redundancy},
-            full=(redundancy, fault) != ("auto", "partition"),
             **TYPICAL,
         )(partial(impaired_pair, fault=fault))
 
@@ -306,12 +305,11 @@ for nodes, redundancy in ((2, "auto"), (3, "auto"), (2, "parity")):
                 nodes=[nodes],
                 nnodes=(nodes, nodes),
                 settings=UNATTENDED | {"redundancy": redundancy},
-                full=(nodes, fault, seconds) != (3, "partition", 9),
                 shard_gb=1,
             )(partial(stranded_replicas, fault=fault, seconds=seconds, node_rank=node_rank))
 
 
-@scenario(**TYPICAL, settings={"durable_every": "1h"}, full=True)
+@scenario(**TYPICAL, settings={"durable_every": "1h"})
 def failing_pair_keeps_a_recent_durable_step(site):
     settle(site)
     site.impair.partition(site.nodes[1])
@@ -320,7 +318,7 @@ def failing_pair_keeps_a_recent_durable_step(site):
     site.impair.end()
 
 
-@scenario(**TYPICAL, settings={"redundancy": "none"}, data_parallel=True, full=True)
+@scenario(**TYPICAL, settings={"redundancy": "none"}, data_parallel=True)
 def partition_without_redundancy_causes_no_write(site):
     settle(site)
     site.impair.partition(site.nodes[1])
@@ -329,7 +327,7 @@ def partition_without_redundancy_causes_no_write(site):
     site.impair.end()
 
 
-@scenario(**THREE | {"shard_gb": 1, "full": True})
+@scenario(**THREE | {"shard_gb": 1})
 def abandoned_step_leaves_a_slow_link_to_the_restore(site):
     """Nothing is durable yet. A shard takes 80 s, and twice as long if the slow node still sends its own."""
     settle(site, spares=1)
@@ -355,14 +353,14 @@ def abandoned_parity_leaves_a_slow_link_to_the_restore(site):
     site.impair.end()
 
 
-@scenario(**THREE | {"settings": UNATTENDED | {"durable_every": "1h"}, "full": True})
+@scenario(**THREE | {"settings": UNATTENDED | {"durable_every": "1h"}})
 def restore_waits_for_a_slow_transfer_that_beats_redoing(site):
     _, replicated, sender = lose_node_behind_a_slow_holder(site, 100)
     site.lose(sender)
     assert step_resumed_after_repair(site) >= replicated
 
 
-@scenario(**THREE | {"full": True})
+@scenario(**THREE)
 def restore_waits_for_a_slow_transfer_if_storage_fails(site):
     _, replicated, sender = lose_node_behind_a_slow_holder(site, 2)
     site.impair.break_storage(next(node for node in site.members[::2] if node is not sender), "fail")
@@ -371,7 +369,7 @@ def restore_waits_for_a_slow_transfer_if_storage_fails(site):
     site.impair.end()
 
 
-@scenario(**THREE | {"full": True})
+@scenario(**THREE)
 def restore_waits_for_the_step_that_an_operator_selected(site):
     _, _, sender = lose_node_behind_a_slow_holder(site, 2)
     site.sleep(5)
@@ -399,6 +397,4 @@ def broken_storage(site, how):
 
 
 for how in ("fail", "hang"):
-    scenario(name=f"storage_{how}s_on_one_node", **THREE | OFTEN_DURABLE | {"full": True})(
-        partial(broken_storage, how=how)
-    )
+    scenario(name=f"storage_{how}s_on_one_node", **THREE | OFTEN_DURABLE)(partial(broken_storage, how=how))

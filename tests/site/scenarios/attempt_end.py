@@ -55,7 +55,7 @@ def end_by_dead_rank_and_signal(site):
     assert not site.log.find("last_step_not_committed")
 
 
-@scenario(**SPARSE, full=True)
+@scenario(**SPARSE)
 def end_by_exception(site):
     committed, _ = _train(site)
     for node in site.nodes:
@@ -77,7 +77,7 @@ def end_by_drain(site):
     assert _saved(site) == (step, 0, 0)
 
 
-@scenario(**ROSTER, full=True)
+@scenario(**ROSTER)
 def end_by_drain_and_shutdown(site):
     _, finished = _train(site)
     site.nodes[0].roster("drain", "n0", force=True)
@@ -87,7 +87,7 @@ def end_by_drain_and_shutdown(site):
     site.boot()
 
 
-@scenario(**ROSTER, full=True)
+@scenario(**ROSTER)
 def end_by_lost_node(site):
     _train(site)
     site.lose(site.nodes[1])
@@ -106,7 +106,7 @@ def shutdown_while_training(site):
     assert site.committed["peer"] == committed
 
 
-@scenario(**SPARSE, full=True)
+@scenario(**SPARSE)
 def end_by_crash(site):
     committed, _ = _train(site)
     kill_job(site)
@@ -115,7 +115,7 @@ def end_by_crash(site):
     _start_job(site)
 
 
-@scenario(**SPARSE, full=True)
+@scenario(**SPARSE)
 def end_by_crash_and_shutdown(site):
     committed, _ = _train(site)
     kill_job(site)
@@ -125,7 +125,7 @@ def end_by_crash_and_shutdown(site):
     _start_job(site)
 
 
-@scenario(**ROSTER | {"start_seconds": 420}, full=True)
+@scenario(**ROSTER | {"start_seconds": 420})
 def end_by_crash_with_a_slow_restart(site):
     committed, _ = _train(site)
     site.send(SIGKILL, site.ranks[0])

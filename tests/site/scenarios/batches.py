@@ -34,7 +34,7 @@ def reports_are_batched(site):
         assert batches == [[*range(RANKS)]] * len(batches), f"{tier}: {batches}"
 
 
-@scenario(ranks_per_node=RANKS, shard_gb=1, skew=0.4, device=False, full=True)
+@scenario(ranks_per_node=RANKS, shard_gb=1, skew=0.4, device=False)
 def batches_delay_no_commit(site):
     """Host ranks digest their own shards, so a step can be committed as soon as the last rank has sealed it."""
     site.wait_for_commit("peer")

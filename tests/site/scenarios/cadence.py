@@ -32,7 +32,7 @@ def slow_digests(site):
     assert len(site.log.find("dead")) == aborted
 
 
-@scenario(**SLOW_DIGESTS | {"skew": 2.5, "settings": {"redundancy": "none", "interval": "1 steps"}}, full=True)
+@scenario(**SLOW_DIGESTS | {"skew": 2.5, "settings": {"redundancy": "none", "interval": "1 steps"}})
 def slow_digests_with_a_configured_interval(site):
     """Slots become free between the ranks' boundaries. The resulting aborts must not hold them for a whole digest."""
     for _ in range(2):  # the ranks split over their second slot, until a longer interval takes effect
@@ -42,7 +42,7 @@ def slow_digests_with_a_configured_interval(site):
     assert site.log.find("digest_canceled")
 
 
-@scenario(**REFERENCE, settings={"durable_every": "4 min"}, full=True)
+@scenario(**REFERENCE, settings={"durable_every": "4 min"})
 def scheduled_writes_cost_no_snapshot(site):
     """Four slots suffice only if a write takes the step that is being replicated."""
     site.sleep(190)

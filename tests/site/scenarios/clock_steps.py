@@ -38,7 +38,7 @@ def clock_that_is_set_forward_ends_no_lease(site):
     assert site.attempt == 1
 
 
-@scenario(nodes=[2], **SMALL, full=True)
+@scenario(nodes=[2], **SMALL)
 def lease_expires_after_clock_is_set_forward(site):
     survivor, lost = start(site, spares=0)
     site.lose(lost)
@@ -48,7 +48,7 @@ def lease_expires_after_clock_is_set_forward(site):
     site.boot()
 
 
-@scenario(nodes=[2], nnodes=(2, 3), **SMALL, data_parallel=True, full=True)
+@scenario(nodes=[2], nnodes=(2, 3), **SMALL, data_parallel=True)
 def run_starts_although_clock_is_set_back(site):
     """It waits 30 s for a third node."""
     site.sleep(10)
@@ -56,7 +56,7 @@ def run_starts_although_clock_is_set_back(site):
     site.wait_for_resume(within=35)
 
 
-@scenario(nodes=[2], nnodes=(2, 2), **SMALL, full=True)
+@scenario(nodes=[2], nnodes=(2, 2), **SMALL)
 def next_run_shows_the_corrected_time(site):
     start(site, spares=0)
     site.impair.step_clock(-HOUR)

@@ -68,7 +68,7 @@ def one_node_asks_for_all(site):
     assert_few_ask_all(site, asked, most=3)
 
 
-@scenario(nodes=[8], nnodes=(8, 8), **SMALL, full=True)
+@scenario(nodes=[8], nnodes=(8, 8), **SMALL)
 def replication_leaves_other_nodes_alone(site):
     start(site, spares=2)
     site.sleep(10)
@@ -79,7 +79,7 @@ def replication_leaves_other_nodes_alone(site):
     assert probes == {leader(site).name: members - {leader(site).name}}
 
 
-@scenario(nodes=[8], **SPARSE, full=True)
+@scenario(nodes=[8], **SPARSE)
 def ranks_of_all_nodes_die_together(site):
     site.wait_for_commit("peer")
     asked = watch_requests(site)
@@ -89,7 +89,7 @@ def ranks_of_all_nodes_die_together(site):
     assert_few_ask_all(site, asked)
 
 
-@scenario(nodes=[6], data_parallel=True, **SMALL, full=True)
+@scenario(nodes=[6], data_parallel=True, **SMALL)
 def snapshot_is_salvaged_from_a_few_twins(site):
     site.wait_for_commit("peer")
     asked, step = watch_requests(site), site.step
@@ -102,7 +102,7 @@ def snapshot_is_salvaged_from_a_few_twins(site):
     assert len(asked[victim.node.name, "InventoryRequest"]) == 3
 
 
-@scenario(nodes=[6], **SPARSE, full=True)
+@scenario(nodes=[6], **SPARSE)
 def death_is_announced_past_a_hung_delegate(site):
     site.wait_for_commit("peer")
     hung = leader(site)
@@ -116,7 +116,7 @@ def death_is_announced_past_a_hung_delegate(site):
     site.wait_for_resume(within=60)
 
 
-@scenario(nodes=[8], **SPARSE, full=True)
+@scenario(nodes=[8], **SPARSE)
 def large_job_is_preempted_without_redis(site):
     site.wait_for_commit("peer")
     site.redis.kill()
@@ -125,7 +125,7 @@ def large_job_is_preempted_without_redis(site):
     site.redis.start()
 
 
-@scenario(nodes=[8], nnodes=(8, 8), **SMALL, full=True)
+@scenario(nodes=[8], nnodes=(8, 8), **SMALL)
 def one_node_persists_a_step_that_nobody_has_loaded(site):
     """A node without shards is already gone, but still has its lease."""
     start(site, spares=1)
@@ -145,7 +145,7 @@ def one_node_persists_a_step_that_nobody_has_loaded(site):
         site.boot()
 
 
-@scenario(nodes=[8], **SMALL, full=True)
+@scenario(nodes=[8], **SMALL)
 def one_node_persists_a_job_that_has_lost_its_leader(site):
     site.wait_for_commit("peer")
     replicated, asked = site.committed["peer"], watch_requests(site)

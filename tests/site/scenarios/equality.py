@@ -66,7 +66,7 @@ def own_optimizer_state_is_not_deduplicated(site):
     assert differing == equal * 5 // 4, "only the tensor that differs is saved twice"
 
 
-@scenario(nodes=[1], **JOB, differing="optimizer", settings=EVERY_STEP, full=True)
+@scenario(nodes=[1], **JOB, differing="optimizer", settings=EVERY_STEP)
 def own_optimizer_state_in_full_copies(site):
     expect_own_state(site)
 
@@ -98,7 +98,7 @@ def early_difference_leaves_a_checkpoint_beyond_doubt(site):
     finish(site)
 
 
-@scenario(nodes=[1], **JOB, differing="word", steps=12, settings=DEDUPLICATED, full=True)
+@scenario(nodes=[1], **JOB, differing="word", steps=12, settings=DEDUPLICATED)
 def one_word_differs_before_deduplication(site):
     expect_report(site, "'w0'")
     finish(site)
@@ -123,7 +123,7 @@ def samples_miss_a_difference(site):
 
 
 @scenario(
-    nodes=[1], **JOB, differing="word", defect_at=21, steps=50, full=True,
+    nodes=[1], **JOB, differing="word", defect_at=21, steps=50,
     settings=DEDUPLICATED | {"interval": "5 steps", "durable_every": "5 steps"},
 )  # fmt: skip
 def samples_miss_a_difference_while_every_snapshot_is_durable(site):
@@ -132,7 +132,7 @@ def samples_miss_a_difference_while_every_snapshot_is_durable(site):
     finish(site)
 
 
-@scenario(nodes=[1], **JOB, device=False, differing="word", defect_at=12, steps=400, settings=DEDUPLICATED, full=True)
+@scenario(nodes=[1], **JOB, device=False, differing="word", defect_at=12, steps=400, settings=DEDUPLICATED)
 def all_bytes_are_compared_again_in_time(site):
     expect_report(site, "'w0'")
     assert site.log.find("steps_in_doubt")[0].fields["first"] <= 12
@@ -147,7 +147,7 @@ def no_salvage_from_a_rank_that_has_begun_to_differ(site):
     finish(site)
 
 
-@scenario(**JOB, ranks_per_node=1, device=False, defect_at=13, steps=16, settings=ON_DEMAND, full=True)
+@scenario(**JOB, ranks_per_node=1, device=False, defect_at=13, steps=16, settings=ON_DEMAND)
 def no_salvage_from_a_node_that_has_begun_to_differ(site):
     no_salvage_from_a_rank_that_has_begun_to_differ(site)
 
@@ -157,12 +157,12 @@ def no_salvage_of_own_optimizer_state(site):
     assert kill(site, after=14) == 10
 
 
-@scenario(nodes=[1], **JOB, device=False, differing="word", defect_at=18, steps=26, settings=ON_DEMAND, full=True)
+@scenario(nodes=[1], **JOB, device=False, differing="word", defect_at=18, steps=26, settings=ON_DEMAND)
 def no_salvage_after_a_quarantine(site):
     assert kill(site, after=24) == 10
     finish(site)
 
 
-@scenario(nodes=[1], **JOB, device=False, defect_at=10**6, settings=ON_DEMAND, full=True)
+@scenario(nodes=[1], **JOB, device=False, defect_at=10**6, settings=ON_DEMAND)
 def salvage_from_an_equal_rank(site):
     assert kill(site, after=14) == 14

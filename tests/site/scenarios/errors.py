@@ -83,7 +83,7 @@ def node_fails_before_attaching(site):
     expect_out(site, "n1")
 
 
-@variants("roster", "roster attended", "roster gloo", ci="roster attended")
+@variants("roster", "roster attended", "roster gloo")
 def bad_spare_is_replaced_too(site):
     site.inject("illegal_access", train(site, spares=2))
     site.inject("missing_library", site.nodes[2], phases=("warm_up",))
@@ -152,7 +152,7 @@ def _outage(site, *, tries_spares=False, **conditions):
         expect_out(site)
 
 
-@variants(*EVERYWHERE, "roster gloo", ci="plain")
+@variants(*EVERYWHERE, "roster gloo")
 def data_outage(site):
     _outage(site, phases=("warm_up", "step"))
 
@@ -257,7 +257,7 @@ def rank_that_aborts_at_once_is_no_suspect(site):
     expect(site, *[("error", "n1")] * 6)
 
 
-@variants("roster", "roster attended", "roster sockets wide", "roster gloo wide", "roster unknown", ci="roster")
+@variants("roster", "roster attended", "roster sockets wide", "roster gloo wide", "roster unknown")
 def abort_with_a_hardware_error_replaces_its_node_at_once(site):
     site.inject("ecc_abort", train(site), local_rank=0)
     recover(site, 2, within=40)
@@ -270,7 +270,7 @@ def _second_abort_replaces_its_node(site, effect):
     expect(site, *[("error", "n1")] * 2, evicted=["n1"])
 
 
-@variants("roster unknown", "roster unknown wide", "roster gloo", ci="roster unknown")
+@variants("roster unknown", "roster unknown wide", "roster gloo")
 def follower_of_an_abort_is_no_suspect(site):
     _second_abort_replaces_its_node(site, "unknown_abort")
 

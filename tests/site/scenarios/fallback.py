@@ -26,12 +26,12 @@ KINDS = {
 """For each kind of redundancy, the ratio from which three nodes replicate. Headers weigh a lot in shards this small."""
 
 
-def limited(*ratios, full=True, **spec):
+def limited(*ratios, **spec):
     """Register a scenario with one node for each ratio, where 0 is no limit. A replacement is like the first node."""
     spec = SMALL | spec
     limits = [{"memory_limit": f"{ratio * spec['ranks_per_node'] * SLOT:.0f} B"} if ratio else {} for ratio in ratios]
     node_settings = {f"n{index}": limit for index, limit in enumerate([*limits, limits[0]])}
-    return scenario(nodes=[len(ratios)], node_settings=node_settings, full=full, **spec)
+    return scenario(nodes=[len(ratios)], node_settings=node_settings, **spec)
 
 
 def set_limit(site, ratio):
@@ -167,7 +167,7 @@ for mode in ("auto", "parity"):
     for ratio in (2.1, 3.4):
         variant = partial(limited, ratio, ratio, settings={"redundancy": mode})
         variant(name=f"fallback_survives_faults-{mode}-{ratio}", ranks_per_node=2)(_survive_faults)
-        variant(name=f"replication_resumes-{mode}-{ratio}", full=(mode, ratio) != ("auto", 2.1))(_regain_memory)
+        variant(name=f"replication_resumes-{mode}-{ratio}")(_regain_memory)
 
 
 @limited(2.6, 2.6)

@@ -48,14 +48,14 @@ def _replace(site, node):
 # ---------------------------------------------------------------------- size
 
 
-@scenario(nodes=[4], ranks_per_node=8, settings={"durable_every": "5 min"}, full=True)
+@scenario(nodes=[4], ranks_per_node=8, settings={"durable_every": "5 min"})
 def ten_minutes(site):
     site.sleep(600)
     assert site.committed["memory"] >= 180
     assert len(site.oracle.resumes) == 1
 
 
-@scenario(nodes=[4], ranks_per_node=8, shard_gb=48, settings={"interval": "8 steps"}, full=True)
+@scenario(nodes=[4], ranks_per_node=8, shard_gb=48, settings={"interval": "8 steps"})
 def ten_minutes_with_large_shards(site):
     site.sleep(600)
     assert site.committed["memory"] >= 100
@@ -314,7 +314,7 @@ def replaced_nodes(site):
     assert site.wait_for_resume(within=120).step == step
 
 
-@scenario(nodes=[3], compile_seconds=45, settings={"redundancy": "parity"}, full=True)
+@scenario(nodes=[3], compile_seconds=45, settings={"redundancy": "parity"})
 def replaced_nodes_with_parity(site):
     replaced_nodes(site)
 

@@ -42,5 +42,4 @@ for name in KINDS:
                 nnodes=(nodes, nodes),
                 shard_gb=1,
                 settings=UNATTENDED | {"durable_every": "20s"},
-                full=True,
             )(partial(restart_despite, name, failure))

@@ -30,14 +30,14 @@ def _hang_once(site, effect):
     return node
 
 
-@variants(*EVERYWHERE, "roster stacks", "plain stacks", "single stacks", ci="plain")
+@variants(*EVERYWHERE, "roster stacks", "plain stacks", "single stacks")
 def rank_hangs_once(site):
     node = _hang_once(site, "hang")
     expect(site, ("hang", node.name))
     expect_suspects(site, node.name)
 
 
-@variants("roster", "plain", "single", ci="single")
+@variants("roster", "plain", "single")
 def rank_is_stopped(site):
     """The termination wakes the rank, which may then finish its step. The stall still counts as lost time."""
     node = _hang_once(site, "stop")
@@ -71,7 +71,7 @@ def node_that_hangs_after_some_steps_is_replaced(site):
     _replace(site, "hang", 820, after=2)
 
 
-@variants("roster", "roster attended", hang_timeout=20, ci="roster")
+@variants("roster", "roster attended", hang_timeout=20)
 def hang_timeout_replaces_the_learned_limits(site):
     _replace(site, "hang", 120, after=0 if is_unattended(site) else 2)
 
@@ -186,7 +186,7 @@ def paused_evaluation_causes_no_restart(site):
     assert (site.attempt, [one for node in site.nodes for one in node.incidents]) == (1, [])
 
 
-@variants("roster", "plain", "single", "roster stacks", "single attended", steps=18, ci="single")
+@variants("roster", "plain", "single", "roster stacks", "single attended", steps=18)
 def long_evaluation_is_ended_once(site):
     _evaluate(site, "evaluation")
     assert site.attempt == 1 + is_unattended(site), f"it took {site.attempt} attempts"

@@ -19,7 +19,7 @@ def only_the_host_is_asked_for_an_interim_coordinator(site):
     site.redis.reconnect()
 
 
-@scenario(nodes=[10], ranks_per_node=1, shard_gb=1, compile_seconds=10, full=True)
+@scenario(nodes=[10], ranks_per_node=1, shard_gb=1, compile_seconds=10)
 def nodes_wait_for_an_unknown_host_of_an_interim_coordinator(site):
     """Before the first commit, no node knows where rank 0 runs."""
     site.wait_for_resume()

@@ -61,7 +61,7 @@ def settings(**changes):
 
 
 LOSSES = {
-    "at_the_second_overflow": (2, {"full": False}),
+    "at_the_second_overflow": (2, {}),
     "at_the_first_overflow": (1, {}),
     "during_the_write_of_the_good_step": (5, {"rates": Rates(disk=0.02)}),
     "during_overflows_without_a_durable_tier": (8, settings(durable_dir="off") | {"steps": 30}),
@@ -70,11 +70,11 @@ LOSSES = {
     "during_overflows_with_twins": (2, settings(redundancy="peer") | {"data_parallel": True}),
 }
 for name, (count, changes) in LOSSES.items():
-    spec = SCALED | {"nodes": [2], "nnodes": (2, 2), "full": True} | changes
+    spec = SCALED | {"nodes": [2], "nnodes": (2, 2)} | changes
     scenario(name=f"node_lost_{name}", **spec)(partial(lose_node_during_overflows, count=count))
 
 
-@scenario(nodes=[2], nnodes=(2, 2), **SCALED, full=True)
+@scenario(nodes=[2], nnodes=(2, 2), **SCALED)
 def node_lost_after_a_crash_during_overflows(site):
     first, *_ = start(site)
     overflow(site, 1)
@@ -85,7 +85,7 @@ def node_lost_after_a_crash_during_overflows(site):
     assert step_after_all_rollbacks(site) >= GOOD - 1
 
 
-@scenario(nodes=[2], nnodes=(2, 2), **SCALED, full=True)
+@scenario(nodes=[2], nnodes=(2, 2), **SCALED)
 def node_drained_during_overflows(site):
     first, *_ = start(site)
     overflow(site, 1)
@@ -93,7 +93,7 @@ def node_drained_during_overflows(site):
     assert step_after_all_rollbacks(site) >= GOOD - 1
 
 
-@scenario(nodes=[2], nnodes=(2, 2), **SCALED, full=True)
+@scenario(nodes=[2], nnodes=(2, 2), **SCALED)
 def node_evicted_during_overflows(site):
     first, *_ = start(site)
     overflow(site, 1)
@@ -101,7 +101,7 @@ def node_evicted_during_overflows(site):
     assert step_after_all_rollbacks(site) >= GOOD - 1
 
 
-@scenario(nodes=[2], nnodes=(2, 2), **FLOATS | {"settings": {"interval": "1 step"}}, rates=Rates(disk=0.02), full=True)
+@scenario(nodes=[2], nnodes=(2, 2), **FLOATS | {"settings": {"interval": "1 step"}}, rates=Rates(disk=0.02))
 def node_lost_while_the_last_finite_step_is_written(site):
     first, *_ = start(site)
     site.inject("nan", every=BAD, once=True)
@@ -121,9 +121,7 @@ def healthy_overflows_delay_replicas_briefly(site):
 
 for slots in ("2", "3", "5"):
     spec = SCALED | settings(slots=slots) | {"bad_batches": (10, 11, 20, 21), "save_at": 21, "steps": 30}
-    scenario(name=f"healthy_overflows_with_{slots}_slots", nodes=[2], full=True, **spec)(
-        healthy_overflows_delay_replicas_briefly
-    )
+    scenario(name=f"healthy_overflows_with_{slots}_slots", nodes=[2], **spec)(healthy_overflows_delay_replicas_briefly)
 
 
 LATE_REPORTS = SCALED | settings(copies_every="1 s") | {"reports_late": True, "shard_gb": 0.01}
@@ -137,7 +135,7 @@ def last_good_replicas_outlast_a_late_report(site):
     assert resume_after_verdict(site) == 3
 
 
-@scenario(nodes=[2], **LATE_REPORTS, full=True)
+@scenario(nodes=[2], **LATE_REPORTS)
 def late_reports_delay_replicas_briefly(site):
     site.wait_until(lambda: site.step >= 10, "a steady pace")
     lags = []
@@ -150,7 +148,7 @@ def late_reports_delay_replicas_briefly(site):
     assert not site.log.find("durable")
 
 
-@scenario(nodes=[2], **SCALED, bad_batches=(10, 11, 12), full=True)
+@scenario(nodes=[2], **SCALED, bad_batches=(10, 11, 12))
 def long_evaluation_during_overflows(site):
     """The job stays healthy. Replication continues once the good step is written."""
     site.inject("paused_evaluation", every=12, seconds=100)
@@ -162,13 +160,13 @@ def long_evaluation_during_overflows(site):
     assert site.committed["peer"] == site.committed["memory"]
 
 
-@scenario(nodes=[2], **SCALED | settings(durable_dir="off"), bad_batches=(10, 11, 12), steps=12, full=True)
+@scenario(nodes=[2], **SCALED | settings(durable_dir="off"), bad_batches=(10, 11, 12), steps=12)
 def job_without_a_durable_tier_ends_during_overflows(site):
     assert set(statuses(site)) == {0}
     site.wait_until(lambda: site.committed["peer"] == 12, "replicas of the last step", 20)
 
 
-@scenario(nodes=[1, 2], **SCALED, full=True)
+@scenario(nodes=[1, 2], **SCALED)
 def last_good_step_of_an_earlier_attempt_becomes_durable(site):
     overflow(site, 2)
     site.send(signal.SIGKILL, site.ranks[0])
@@ -178,7 +176,7 @@ def last_good_step_of_an_earlier_attempt_becomes_durable(site):
     assert resume_after_verdict(site) == GOOD
 
 
-@scenario(nodes=[1, 2], **SCALED, full=True)
+@scenario(nodes=[1, 2], **SCALED)
 def last_good_step_survives_a_preemption_at_the_first_overflow(site):
     overflow(site, 1)
     _preempt(site, grace=60)
@@ -186,7 +184,7 @@ def last_good_step_survives_a_preemption_at_the_first_overflow(site):
     assert resume_after_verdict(site) == GOOD
 
 
-@scenario(nodes=[2], **SCALED, full=True)
+@scenario(nodes=[2], **SCALED)
 def last_good_step_is_requested_again_from_an_emptied_redis(site):
     site.impair.break_storage(site.nodes[1], "hang")
     overflow(site, 5)
@@ -202,7 +200,7 @@ def last_good_step_is_requested_again_from_an_emptied_redis(site):
 RUNS_OF_FOUR = tuple(step for step in range(30, 70) if step % 8 < 4)
 
 
-@scenario(nodes=[2], **SCALED, bad_batches=(*range(1, 9), 14, 20, 21, *RUNS_OF_FOUR), steps=72, full=True)
+@scenario(nodes=[2], **SCALED, bad_batches=(*range(1, 9), 14, 20, 21, *RUNS_OF_FOUR), steps=72)
 def healthy_overflows_cost_one_write(site):
     """A warm-up and runs of one or two cost none. Of the runs of four, only the first does."""
     assert set(statuses(site)) == {0}

@@ -54,6 +54,6 @@ def late_ranks_cost_no_commit(site):
     _commit_every_step(site, 12)
 
 
-@scenario(nodes=[8], **TYPICAL_RANK, jitter=0.5, full=True)
+@scenario(nodes=[8], **TYPICAL_RANK, jitter=0.5)
 def late_ranks_cost_no_commit_for_long(site):
     _commit_every_step(site, 100)

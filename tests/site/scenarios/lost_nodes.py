@@ -5,7 +5,7 @@ import signal
 from tests.site.registry import scenario
 from tests.site.scenarios.membership import SMALL, names, printed, start, statuses
 
-ROSTER = {"nnodes": (2, 2), "full": True, **SMALL}
+ROSTER = {"nnodes": (2, 2), **SMALL}
 
 
 def replace_node(site, within):
@@ -33,7 +33,7 @@ def node_lost_in_first_step(site):
     replace_node(site, within=75)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def node_lost_in_first_step_without_roster(site):
     site.wait_for_resume()
     replace_node(site, within=330)

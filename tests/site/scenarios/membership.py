@@ -29,7 +29,7 @@ def statuses(site):
     return [node.supervisor.status for node in site.nodes]
 
 
-@scenario(nnodes=(2, 2), ranks_per_node=8, shard_gb=1, start_seconds=10, full=True)
+@scenario(nnodes=(2, 2), ranks_per_node=8, shard_gb=1, start_seconds=10)
 def start_and_restart_are_quiet(site):
     """Rank 0 adds one line to each, which names the step that it resumes from."""
     nodes = start(site, spares=0)
@@ -64,7 +64,7 @@ def broken_node_is_evicted(site):
     assert first.roster("readmit", "n1").roles()["n1"] == ("spare", None)
 
 
-@scenario(nnodes=(1, 2), data_parallel=True, full=True, **SMALL)
+@scenario(nnodes=(1, 2), data_parallel=True, **SMALL)
 def job_shrinks_without_a_spare(site):
     first, _ = start(site, spares=0)
     first.is_broken = True
@@ -76,7 +76,7 @@ def job_shrinks_without_a_spare(site):
     assert names(site) == ["n1", "n2"]
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def failure_follows_the_rank(site):
     nodes = start(site)
     site.buggy_rank = 1
@@ -89,7 +89,7 @@ def failure_follows_the_rank(site):
         node.start_job()
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def health_check_fails(site):
     _, member, spare = start(site)
     member.health_problem = spare.health_problem = "a GPU has fallen off the bus"
@@ -101,7 +101,7 @@ def health_check_fails(site):
     assert names(site) == ["n0", "n2"]
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def drain_needs_a_spare(site):
     first, _ = start(site, spares=0)
     assert "has no spare" in str(first.roster("drain", "n0"))
@@ -129,7 +129,7 @@ def roster_outlives_redis(site):
     assert names(site) == ["n0", "n2"]
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def member_trains_without_its_daemon(site):
     member = start(site)[1]
     site.send(signal.SIGKILL, member.daemon)
@@ -139,7 +139,7 @@ def member_trains_without_its_daemon(site):
     assert len(site.endpoints) == 1
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def returning_node_is_fenced(site):
     frozen = start(site)[1]
     site.pause(60, *frozen.processes)
@@ -147,7 +147,7 @@ def returning_node_is_fenced(site):
     assert (names(site), len(site.endpoints)) == (["n0", "n2"], 2)
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def preempted_node_is_replaced(site):
     member = start(site)[0]
     reached = site.step
@@ -157,7 +157,7 @@ def preempted_node_is_replaced(site):
     site.nodes.remove(member)
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def new_run_prefers_the_shards(site):
     site.lose(start(site, spares=2)[0])
     site.wait_for_resume()
@@ -173,7 +173,7 @@ def new_run_prefers_the_shards(site):
     assert names(site) == ["n2", "n1"]
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def new_process_never_joins_the_old_attempt(site):
     nodes = start(site, spares=0)
     for killed in (nodes[:1], nodes):
@@ -186,7 +186,7 @@ def new_process_never_joins_the_old_attempt(site):
     assert (names(site), len(site.endpoints)) == (["n0", "n1"], 3)
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def stopped_job_is_drained_once_it_is_durable(site):
     nodes = start(site, spares=0)
     site.send(signal.SIGKILL, *(one for node in nodes for one in node.processes if one is not node.daemon))
@@ -198,13 +198,13 @@ def stopped_job_is_drained_once_it_is_durable(site):
     site.boot()
 
 
-@scenario(nnodes=(2, 2), steps=8, full=True, **SMALL)
+@scenario(nnodes=(2, 2), steps=8, **SMALL)
 def spare_exits_with_the_job(site):
     start(site)
     assert (statuses(site), site.committed["durable"]) == ([0, 0, 0], 8)
 
 
-@scenario(nodes=[1], nnodes=(1, 1), full=True, **SMALL)
+@scenario(nodes=[1], nnodes=(1, 1), **SMALL)
 def spare_replaces_the_only_node(site):
     only, _ = start(site)
     saved = only.save().step

@@ -98,7 +98,7 @@ def cancel_after_a_loss(site, is_due):
     site.boot()
 
 
-@variants("roster", "roster three", ci="roster")
+@variants("roster", "roster three")
 def cancel_ends_a_job_that_waits_for_a_node(site):
     cancel_after_a_loss(site, lambda: True)
 
@@ -108,7 +108,7 @@ def cancel_waits_for_the_crash_flush(site):
     cancel_after_a_loss(site, lambda: site.nodes[0].service.jobs["job"].token.is_provisional)
 
 
-@variants(*SITES, "roster gloo", "plain gloo", ci="plain gloo", settings={"interval": "7 steps"}, crash_loop_limit=1)
+@variants(*SITES, "roster gloo", "plain gloo", settings={"interval": "7 steps"}, crash_loop_limit=1)
 def restart_is_no_failure(site):
     step = train_between_snapshots(site)
     for _ in range(2):
@@ -122,7 +122,7 @@ def restart_is_no_failure(site):
     assert site.account.totals["restart"].steps_lost <= (0 if site.spec.nnodes else 1)
 
 
-@variants("roster gloo", "plain gloo", ci="roster gloo")
+@variants("roster gloo", "plain gloo")
 def rank_that_fails_during_a_restart_is_not_counted(site):
     """One rank is killed while the attempt ends, and the other fails in its collective."""
     node = train(site, spares=0)
@@ -135,7 +135,7 @@ def rank_that_fails_during_a_restart_is_not_counted(site):
         assert (record.deaths, activity.counts(record).failures) == ([], 0), record.deaths
 
 
-@variants(*SITES, "roster gloo", "plain gloo", ci="roster", crash_loop_limit=1)
+@variants(*SITES, "roster gloo", "plain gloo", crash_loop_limit=1)
 def forced_restore_restarts_the_job(site):
     train(site)
     good = site.nodes[0].save().step

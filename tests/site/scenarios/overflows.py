@@ -38,12 +38,12 @@ def overflows_recur(site):
     expect_stop(site, 11)
 
 
-@scenario(nodes=[1], **SCALED | {"settings": UNATTENDED | {"interval": "10 steps"}}, full=True)
+@scenario(nodes=[1], **SCALED | {"settings": UNATTENDED | {"interval": "10 steps"}})
 def overflows_with_rare_snapshots(site):
     assert expect_rollback(site, "overflow", 35, within=VERDICT_SECONDS) == 30
 
 
-@scenario(nodes=[1], **SCALED | {"settings": TWO_SLOTS}, steps=60, full=True)
+@scenario(nodes=[1], **SCALED | {"settings": TWO_SLOTS}, steps=60)
 def overflows_leave_no_slot_for_another_snapshot(site):
     assert expect_rollback(site, "overflow", 12, within=VERDICT_SECONDS + 50) == 11
     assert statuses(site) == [0]
@@ -66,7 +66,7 @@ def restart_during_overflows(site):
     assert resume_after_verdict(site) == 11
 
 
-@scenario(nodes=[1], **SCALED | {"settings": EVERY_STEP | {"durable_every": "5 steps"}}, full=True)
+@scenario(nodes=[1], **SCALED | {"settings": EVERY_STEP | {"durable_every": "5 steps"}})
 def daemon_restart_during_overflows(site):
     overflow_from(site, 12)
     (node,) = site.nodes
@@ -76,7 +76,7 @@ def daemon_restart_during_overflows(site):
     assert resume_after_verdict(site) == 11
 
 
-@scenario(nodes=[2], nnodes=(2, 2), **SCALED | {"settings": EVERY_STEP | {"durable_every": "5 steps"}}, full=True)
+@scenario(nodes=[2], nnodes=(2, 2), **SCALED | {"settings": EVERY_STEP | {"durable_every": "5 steps"}})
 def node_loss_during_overflows(site):
     first, *_ = start(site)
     overflow_from(site, 13)

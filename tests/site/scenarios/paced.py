@@ -62,7 +62,7 @@ def full_nodes_restore_a_step_from_unrecorded_replicas(site):
     assert not site.log.find("restore_failed")
 
 
-@scenario(nodes=[3], **PACED, full=True)
+@scenario(nodes=[3], **PACED)
 def full_nodes_keep_the_replicated_step_if_the_newer_one_is_damaged(site):
     from baftd.checkpoint.model.ids import CheckpointId
     from baftd.memory.slot_file import IMAGE_OFFSET
@@ -79,7 +79,7 @@ def full_nodes_keep_the_replicated_step_if_the_newer_one_is_damaged(site):
     assert not site.log.find("restore_failed")
 
 
-@scenario(nodes=[3], **SIZE, settings=PACED["settings"] | {"redundancy": "parity"}, full=True)
+@scenario(nodes=[3], **SIZE, settings=PACED["settings"] | {"redundancy": "parity"})
 def full_nodes_encode_parity_again_after_a_replacement(site):
     """The same memory holds three slots and the parity. The two survivors begin a block of twice the usual size."""
     _replicate(site, 2)
@@ -120,7 +120,7 @@ def save_times_out_while_a_hung_write_on_another_node_holds_its_slot(site):
     assert "no node has moved checkpoint data for 15 s" in failure.fields["why"]
 
 
-@scenario(**PACED, full=True)
+@scenario(**PACED)
 def paced_job_survives_a_daemon_restart(site):
     _replicate(site, 2)
     for number in (SIGKILL, SIGTERM):

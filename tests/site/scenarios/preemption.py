@@ -33,25 +33,25 @@ def _preempt(site, within, *, save_last_step=True):
     return seconds
 
 
-@scenario(nodes=[1, 2, 4], **REFERENCE, full=True)
+@scenario(nodes=[1, 2, 4], **REFERENCE)
 def preemption_at_any_time(site):
     site.sleep(150 + kernel.random.uniform(0, 40))
     _preempt(site, GOAL_SECONDS)
 
 
-@scenario(nodes=[1, 2], **REFERENCE, settings={"durable_every": "150 s"}, full=True)
+@scenario(nodes=[1, 2], **REFERENCE, settings={"durable_every": "150 s"})
 def preemption_during_a_large_write(site):
     site.sleep(155 + kernel.random.uniform(0, 60))
     _preempt(site, GOAL_SECONDS)
 
 
-@scenario(nodes=[1, 2], **REFERENCE, full=True)
+@scenario(nodes=[1, 2], **REFERENCE)
 def preemption_during_startup(site):
     site.sleep(kernel.random.uniform(5, 100))
     _preempt(site, GOAL_SECONDS + 20, save_last_step=False)
 
 
-@scenario(nodes=[1, 2], **REFERENCE, settings={"slots": "2", "durable_every": "150 s"}, full=True)
+@scenario(nodes=[1, 2], **REFERENCE, settings={"slots": "2", "durable_every": "150 s"})
 def preemption_with_two_slots(site):
     """A write or a replication can hold the only other slot for longer than the trainers wait."""
     site.sleep(120 + kernel.random.uniform(0, 90))
@@ -109,7 +109,7 @@ def last_step_replaces_a_write(site):
     assert len({event.fields["step"] for event in site.log.find("durable")}) == 1
 
 
-@scenario(ranks_per_node=1, full=True)
+@scenario(ranks_per_node=1)
 def daemons_wait_for_the_slowest_disk(site):
     """The write outlasts every fixed timeout. The node that finalizes has long written its own shard."""
     site.wait_until(lambda: site.committed["memory"] >= 5, "commits")
@@ -117,7 +117,7 @@ def daemons_wait_for_the_slowest_disk(site):
     _preempt(site, 900)
 
 
-@scenario(ranks_per_node=1, settings={"redundancy": "none"}, full=True)
+@scenario(ranks_per_node=1, settings={"redundancy": "none"})
 def last_digest_outlasts_the_trainers(site):
     """There are no replicas, because a transfer would look hung while it hashes one of the site's huge pieces."""
     site.wait_until(lambda: site.committed["memory"] >= 5, "commits")
@@ -134,7 +134,7 @@ def preemption_during_a_restore(site):
     _preempt(site, 30, save_last_step=False)
 
 
-@scenario(ranks_per_node=1, trainer_settings={"exit_wait": "200 s"}, full=True)
+@scenario(ranks_per_node=1, trainer_settings={"exit_wait": "200 s"})
 def no_wait_for_a_step_of_a_lost_node(site):
     site.wait_until(lambda: site.step > site.committed["memory"] >= 5, "an uncommitted step")
     site.lose(site.nodes[1])

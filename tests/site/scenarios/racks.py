@@ -11,12 +11,12 @@ from tests.site.spec import JOB, Spec
 SHARD = Spec(**SMALL).shard_bytes + FILE_OVERHEAD
 
 
-def in_racks(racks, *, nodes=4, memory=None, full=True, **spec):
+def in_racks(racks, *, nodes=4, memory=None, **spec):
     """Register a scenario. `racks` has a letter or "-" for each node that boots, and `memory` is in shards, by node."""
     settings = {f"n{index}": {"domain": rack.strip("-")} for index, rack in enumerate(racks)}
     for index, shards in (memory or {}).items():
         settings[f"n{index}"]["memory_limit"] = f"{shards * SHARD:.0f} B"
-    return scenario(nodes=[nodes], nnodes=(nodes, nodes), node_settings=settings, full=full, **SMALL | spec)
+    return scenario(nodes=[nodes], nnodes=(nodes, nodes), node_settings=settings, **SMALL | spec)
 
 
 def replicate(site, rounds=2):
@@ -66,7 +66,7 @@ def falls_back(site, *texts, seconds=10):
     lose(site, "n0")
 
 
-@in_racks("AABBCCDD", twins=2, full=False)
+@in_racks("AABBCCDD", twins=2)
 def rack_of_twins_is_lost(site):
     survives(site, "any one node or any one domain (A, B)")
     replicate(site)
@@ -89,7 +89,7 @@ def rack_with_most_nodes_is_lost(site):
     survives(site, "any one domain (A, B)", ("n0", "n1", "n2"))
 
 
-@in_racks("AABBCC", settings={"redundancy": "parity"}, full=False)
+@in_racks("AABBCC", settings={"redundancy": "parity"})
 def rack_with_parity_is_lost(site):
     survives(site, "any one domain (A, B)")
 
@@ -138,7 +138,7 @@ def rack_twin_still_covers_a_single_node(site):
     assert lose(site, "n0") >= committed - 1
 
 
-@in_racks("AABBA", twins=2, memory=dict.fromkeys(range(5), 3.8), full=False)
+@in_racks("AABBA", twins=2, memory=dict.fromkeys(range(5), 3.8))
 def rack_of_twins_lacks_memory(site):
     falls_back(site, "n2 cannot store the replicas", "`memory_limit`")
 

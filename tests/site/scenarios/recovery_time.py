@@ -35,17 +35,17 @@ def survivor_verifies_the_replicated_step_during_the_lease(site):
     assert "passed_over" in site.log.shown_by_trainers, "committed steps were lost without a warning"
 
 
-@scenario(full=True, settings={"copies_every": "30 s"}, **{**LARGE, "health_check": True})
+@scenario(settings={"copies_every": "30 s"}, **{**LARGE, "health_check": True})
 def health_check_adds_only_its_own_duration(site):
     lose_a_node(site)
     assert site.log.find("prefetched")[0].time < restart_time(site)
 
 
-@scenario(data_parallel=True, full=True, **LARGE)
+@scenario(data_parallel=True, **LARGE)
 def data_parallel_job_redoes_at_most_one_step(site):
     assert lose_a_node(site) <= 1
 
 
-@scenario(data_parallel=True, full=True, settings={"redundancy": "peer", "copies_every": "30 s"}, **LARGE)
+@scenario(data_parallel=True, settings={"redundancy": "peer", "copies_every": "30 s"}, **LARGE)
 def survivor_verifies_the_step_of_the_auxiliary_replicas(site):
     assert lose_a_node(site) <= 1

@@ -32,7 +32,7 @@ def writes_keep_their_pace_while_redis_is_emptied(site):
     _expect_writes_despite_restarts(site, empty=True)
 
 
-@scenario(**SMALL, settings={"durable_every": "25 s"}, full=True)
+@scenario(**SMALL, settings={"durable_every": "25 s"})
 def writes_keep_their_pace_while_redis_restarts(site):
     _expect_writes_despite_restarts(site, empty=False)
 
@@ -64,12 +64,12 @@ def long_writes_end_while_redis_is_emptied(site):
     _expect_long_copies_to_end(site, "durable")
 
 
-@scenario(nodes=[3], **SLOW_WRITES, full=True)
+@scenario(nodes=[3], **SLOW_WRITES)
 def long_writes_end_while_redis_restarts(site):
     _expect_long_copies_to_end(site, "durable", empty=False)
 
 
-@scenario(nodes=[3], **SLOW_WRITES, full=True)
+@scenario(nodes=[3], **SLOW_WRITES)
 def long_writes_end_while_an_interim_coordinator_comes_and_goes(site):
     _expect_long_copies_to_end(site, "durable", outage=5)
     assert site.log.find("interim_ended")
@@ -80,7 +80,7 @@ def long_replications_end_while_redis_is_emptied(site):
     _expect_long_copies_to_end(site, "peer")
 
 
-@scenario(nodes=[3], **SLOW_REPLICATION, settings={"redundancy": "parity"}, full=True)
+@scenario(nodes=[3], **SLOW_REPLICATION, settings={"redundancy": "parity"})
 def long_rounds_of_parity_end_while_redis_restarts(site):
     _expect_long_copies_to_end(site, "peer", empty=False)
     replicated = site.committed["peer"]
@@ -89,13 +89,13 @@ def long_rounds_of_parity_end_while_redis_restarts(site):
     assert site.wait_for_resume().step >= replicated
 
 
-@scenario(nodes=[3], **SLOW_REPLICATION, full=True)
+@scenario(nodes=[3], **SLOW_REPLICATION)
 def long_replications_end_while_an_interim_coordinator_comes_and_goes(site):
     _expect_long_copies_to_end(site, "peer", outage=5)
     assert site.log.find("interim_ended")
 
 
-@scenario(**SLOW_WRITES | {"settings": {"durable_every": "60 s"}}, full=True)
+@scenario(**SLOW_WRITES | {"settings": {"durable_every": "60 s"}})
 def write_that_a_restarted_daemon_has_forgotten_is_repeated(site):
     node = site.nodes[1]
     site.wait_for_commit("memory")
@@ -107,7 +107,7 @@ def write_that_a_restarted_daemon_has_forgotten_is_repeated(site):
     site.wait_until(lambda: site.committed["durable"], "a durable checkpoint", 40)
 
 
-@scenario(nnodes=(2, 2), **SMALL, full=True)
+@scenario(nnodes=(2, 2), **SMALL)
 def node_is_lost_while_redis_is_emptied(site):
     _, lost, _ = start(site)
     site.sleep(5)
@@ -167,17 +167,17 @@ def crash_early_in_a_hang_of_redis(site):
 DELAYS = (0.5, 1, 1.5, 2, 2.5, 4, 6, 9)
 
 
-@scenario(nodes=[3], **SHORT_STEPS, full=True)
+@scenario(nodes=[3], **SHORT_STEPS)
 def crash_at_any_time_in_an_outage(site):
     _expect_small_losses(site, site.redis.kill, DELAYS)
 
 
-@scenario(nodes=[3], **SHORT_STEPS, full=True)
+@scenario(nodes=[3], **SHORT_STEPS)
 def crash_at_any_time_in_a_hang_of_redis(site):
     _expect_small_losses(site, site.impair.hang_redis, DELAYS)
 
 
-@scenario(**SHORT_STEPS | {"step_seconds": 2}, full=True)
+@scenario(**SHORT_STEPS | {"step_seconds": 2})
 def crash_in_a_hang_of_redis_with_longer_steps(site):
     _expect_small_losses(site, site.impair.hang_redis, (2, 4, 6, 8, 11))
 
@@ -197,12 +197,12 @@ def _expect_small_losses_in_repeated_outages(site, begin_outage, pause):
     _expect_small_losses(site, begin_last_outage, [3])
 
 
-@scenario(**SHORT_STEPS, full=True)
+@scenario(**SHORT_STEPS)
 def crash_in_repeated_outages(site):
     _expect_small_losses_in_repeated_outages(site, site.redis.kill, 6)
 
 
-@scenario(**SHORT_STEPS, full=True)
+@scenario(**SHORT_STEPS)
 def crash_in_repeated_hangs_of_redis(site):
     """The pauses are long enough for the job to return to Redis."""
     _expect_small_losses_in_repeated_outages(site, site.impair.hang_redis, 60)
@@ -214,17 +214,17 @@ STEPS_OF_A_HANG = 0.75 / 0.1
 """Until then, a hang cannot be told from a lost packet."""
 
 
-@scenario(**VERY_SHORT_STEPS, full=True)
+@scenario(**VERY_SHORT_STEPS)
 def crash_early_in_an_outage_with_very_short_steps(site):
     _expect_small_losses(site, site.redis.kill, (0.1, 0.2, 0.3, 0.5, 0.7, 1.5))
 
 
-@scenario(**VERY_SHORT_STEPS, full=True)
+@scenario(**VERY_SHORT_STEPS)
 def crash_early_in_a_hang_with_very_short_steps(site):
     _expect_small_losses(site, site.impair.hang_redis, (0.5, 0.7, 0.9, 1.5), allowed=2 + STEPS_OF_A_HANG)
 
 
-@scenario(**VERY_SHORT_STEPS, full=True)
+@scenario(**VERY_SHORT_STEPS)
 def crash_in_a_hang_that_begins_before_the_first_step(site):
     """The step time is not known yet when the first report is sent."""
     site.wait_for_resume()
@@ -235,7 +235,7 @@ def crash_in_a_hang_that_begins_before_the_first_step(site):
     assert lost <= usual + 2 + STEPS_OF_A_HANG, f"{lost} steps are lost, and {usual} without an outage"
 
 
-@scenario(**SHORT_STEPS, full=True)
+@scenario(**SHORT_STEPS)
 def repeated_stalls_of_redis_move_the_job_once(site):
     start(site, spares=0)
     for _ in range(5):
@@ -244,7 +244,7 @@ def repeated_stalls_of_redis_move_the_job_once(site):
     assert len(site.log.find("interim_coordinator")) <= site.spec.nodes
 
 
-@scenario(**SHORT_STEPS, full=True)
+@scenario(**SHORT_STEPS)
 def stalled_daemon_does_not_blame_redis(site):
     start(site, spares=0)
     site.redis.slowdown = 100

@@ -42,5 +42,5 @@ def record(warm_up, steps, site):
     print("figures", json.dumps(figures))
 
 
-scenario(name="redis_mix", nodes=[3], nnodes=(3, 3), full=True, **JOB)(partial(record, 8, 10))
-scenario(name="brief_redis_mix", nodes=[2], nnodes=(2, 2), full=True, **JOB)(partial(record, 3, 2))
+scenario(name="redis_mix", nodes=[3], nnodes=(3, 3), **JOB)(partial(record, 8, 10))
+scenario(name="brief_redis_mix", nodes=[2], nnodes=(2, 2), **JOB)(partial(record, 3, 2))

@@ -39,4 +39,4 @@ def run_with_repeats(original, site):
 
 for function in REPEATED:
     name = function.__name__
-    SCENARIOS[f"{name}-repeated"] = SCENARIOS[name]._replace(run=partial(run_with_repeats, function), full=False)
+    SCENARIOS[f"{name}-repeated"] = SCENARIOS[name]._replace(run=partial(run_with_repeats, function))

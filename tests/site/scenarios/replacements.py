@@ -10,11 +10,11 @@ from tests.site.scenarios.operations import kinds
 from tests.site.scenarios.spares import PAIR, _start, _take_over
 from tests.site.spec import UNATTENDED
 
-ELASTIC = {**SMALL, "nnodes": (1, 2), "data_parallel": True, "full": True}
+ELASTIC = {**SMALL, "nnodes": (1, 2), "data_parallel": True}
 SLOW_DISK = {**PAIR, "rates": Rates(node_disk=0.02)}
 
 
-@scenario(**PAIR, full=True)
+@scenario(**PAIR)
 def idle_spare_repeats_its_health_check(site):
     first, _, spare = start(site)
     site.sleep(5)
@@ -26,7 +26,7 @@ def idle_spare_repeats_its_health_check(site):
     assert (kinds(site), site.attempt) == (["unhealthy"], 1)
 
 
-@scenario(**PAIR, full=True)
+@scenario(**PAIR)
 def prepared_spare_wins_despite_a_slower_check(site):
     first, _, prepared, _ = _start(site, spares=2)
     prepared.check_seconds = 8
@@ -34,7 +34,7 @@ def prepared_spare_wins_despite_a_slower_check(site):
     _take_over(site, prepared, within=35)
 
 
-@scenario(**{**PAIR, "start_seconds": 800}, full=True)
+@scenario(**{**PAIR, "start_seconds": 800})
 def prefetched_shards_outlast_a_long_start(site):
     site.wait_until(lambda: site.attempt, "the first attempt")
     site.sleep(300)
@@ -44,7 +44,7 @@ def prefetched_shards_outlast_a_long_start(site):
     assert spare.service.trainers.shards.prefetcher._running["job"].shards[0].digests
 
 
-@scenario(**PAIR, full=True)
+@scenario(**PAIR)
 def spare_of_an_earlier_launch_stays_out(site):
     *members, spare = start(site)
     for node in members:  # so the spare replaces the first
@@ -79,23 +79,23 @@ def _preempt(site, processes, within):
     site.lose(leaving)
 
 
-@scenario(**SLOW_DISK, full=True)
+@scenario(**SLOW_DISK)
 def job_does_not_wait_for_a_preempted_node(site):
     _preempt(site, lambda node: [node.supervisor], 12)
 
 
-@scenario(**SLOW_DISK, full=True)
+@scenario(**SLOW_DISK)
 def job_does_not_wait_for_a_preempted_daemon(site):
     _preempt(site, lambda node: node.processes, 12)
 
 
-@scenario(**SLOW_DISK, full=True)
+@scenario(**SLOW_DISK)
 def job_does_not_wait_for_the_last_write_of_a_survivor(site):
     """The signal also reaches the other node's ranks, so the daemon that stays has a durable write to wait for."""
     _preempt(site, lambda node: [node.supervisor, site.ranks[0]], 12)
 
 
-@scenario(**SLOW_DISK, settings={"redundancy": "none"}, full=True)
+@scenario(**SLOW_DISK, settings={"redundancy": "none"})
 def preempted_node_without_replicas_hands_over(site):
     site.wait_for_resume()
     site.boot()
@@ -122,7 +122,7 @@ def _staggered_preemption(seconds):
             site.lose(node)
             site.boot()
 
-    scenario(name=f"preemption_reaches_the_other_nodes_after_{seconds}_s", **SLOW_DISK, full=True)(run)
+    scenario(name=f"preemption_reaches_the_other_nodes_after_{seconds}_s", **SLOW_DISK)(run)
 
 
 for _seconds in (1, 4, 6, 8, 11):

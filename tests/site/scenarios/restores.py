@@ -87,7 +87,7 @@ def relaunch(site):
     return site.wait_for_resume()
 
 
-@scenario(nodes=[4, 16], ranks_per_node=2, shard_gb=11, step_seconds=6, full=True)
+@scenario(nodes=[4, 16], ranks_per_node=2, shard_gb=11, step_seconds=6)
 def restore_of_a_durable_step(site):
     site.wait_for_commit("memory")
     step = site.nodes[0].save().step
@@ -116,7 +116,7 @@ def restore_uses_the_nodes_that_are_up(site):
     assert relaunch(site).step == step
 
 
-@scenario(nodes=[3], **SLOW_DISK, full=True)
+@scenario(nodes=[3], **SLOW_DISK)
 def node_is_lost_while_it_verifies(site):
     step = save_older_step(site)
     reboot_all(site)
@@ -220,8 +220,8 @@ for name, redundancy, spec in (
     ("twin", "auto", SMALL | {"data_parallel": True}),
 ):
     spec = spec | {"nodes": [3], "settings": EVERY_STEP | {"redundancy": redundancy}}
-    scenario(name=f"{name}_is_saved_in_place", **spec, full=name == "replica")(lost_shard_is_saved_in_place)
-    scenario(name=f"rollback_preserves_a_{name}", **spec, full=name != "replica")(rollback_after_a_loss_is_undone)
+    scenario(name=f"{name}_is_saved_in_place", **spec)(lost_shard_is_saved_in_place)
+    scenario(name=f"rollback_preserves_a_{name}", **spec)(rollback_after_a_loss_is_undone)
 
 
 @scenario(nodes=[3], **SMALL, settings=EVERY_STEP)
@@ -238,7 +238,7 @@ def failed_write_in_place_is_repeated(site):
     assert relaunch(site).step == step
 
 
-@scenario(nodes=[3], **SLOW_DISK, settings=EVERY_STEP, full=True)
+@scenario(nodes=[3], **SLOW_DISK, settings=EVERY_STEP)
 def restart_does_not_wait_for_a_write_in_place(site):
     attempt = start(site)
     step = lose_node_of_hanging_job(site, attempt)
@@ -250,7 +250,7 @@ def restart_does_not_wait_for_a_write_in_place(site):
     site.wait_until(lambda: site.committed["durable"] >= step, "the write that the restart has fenced", within=120)
 
 
-@scenario(nodes=[3], **SMALL, settings=EVERY_STEP, full=True)
+@scenario(nodes=[3], **SMALL, settings=EVERY_STEP)
 def new_node_saves_a_step_from_replicas(site):
     attempt = start(site)
     step = lose_node_of_hanging_job(site, attempt)

@@ -6,7 +6,7 @@ from tests.site.scenarios.restores import durable_steps
 from tests.site.system import replace
 
 
-@scenario(nodes=[1], full=True, ranks_per_node=1, shard_gb=0.1, step_seconds=60, save_at=25)
+@scenario(nodes=[1], ranks_per_node=1, shard_gb=0.1, step_seconds=60, save_at=25)
 def rollback_reaches_back_an_hour(site):
     site.wait_until(lambda: site.step >= 130, "two hours of training", within=3 * 3600)
     kept, now = durable_steps(site), site.step

@@ -57,12 +57,12 @@ def transient_nan(site):
     assert {job_health(reply, JOB) for reply in replies} == {"healthy"}
 
 
-@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01}, step_seconds=0.2, full=True)
+@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01}, step_seconds=0.2)
 def transient_nan_with_short_steps(site):
     assert expect_rollback(site, "nan", 15, within=10) == 14
 
 
-@scenario(nnodes=(2, 2), **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, step_seconds=6, full=True)
+@scenario(nnodes=(2, 2), **FLOATS | {"settings": UNATTENDED | {"interval": "20 steps"}}, step_seconds=6)
 def transient_nan_with_rare_snapshots(site):
     assert expect_rollback(site, "nan", 40) == 20
 
@@ -96,13 +96,13 @@ def nan_in_the_last_step(site):
     assert statuses(site) == [0, 0]
 
 
-@scenario(nodes=[1, 2], **SLOW_WRITES, steps=8, full=True)
+@scenario(nodes=[1, 2], **SLOW_WRITES, steps=8)
 def nan_in_the_last_step_during_a_write(site):
     assert expect_rollback(site, "nan", 8, within=40) == 7
     assert set(statuses(site)) == {0}
 
 
-@scenario(nnodes=(2, 2), **FLOATS, steps=12, full=True)
+@scenario(nnodes=(2, 2), **FLOATS, steps=12)
 def nan_in_the_first_step(site):
     assert expect_rollback(site, "nan", 1) == 0
     assert statuses(site) == [0, 0]
@@ -174,12 +174,12 @@ def daemon_stalls_as_a_repaired_job_exits(site):
     assert (statuses(site), site.attempt) == ([0], 1)
 
 
-@scenario(nnodes=(2, 2), **SLOW_WRITES, full=True)
+@scenario(nnodes=(2, 2), **SLOW_WRITES)
 def rollback_waits_for_no_write(site):
     assert expect_rollback(site, "nan", 8, within=30) == 7
 
 
-@scenario(nnodes=(2, 2), **SLOW_WRITES, full=True)
+@scenario(nnodes=(2, 2), **SLOW_WRITES)
 def nan_recurs_during_a_write(site):
     site.inject("nan", every=8)
     expect_stop(site, 7)
@@ -200,13 +200,13 @@ def script_saves_the_first_diverged_step_during_a_write(site):
     assert site.log.find("durable", step=7)
 
 
-@scenario(**FLOATS, full=True)
+@scenario(**FLOATS)
 def nan_recurs_in_the_first_step(site):
     site.inject("nan")
     expect_stop(site, 0)
 
 
-@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01, "settings": TWO_SLOTS}, step_seconds=0.2, steps=100, full=True)
+@scenario(nodes=[1], **FLOATS | {"shard_gb": 0.01, "settings": TWO_SLOTS}, step_seconds=0.2, steps=100)
 def nan_leaves_no_slot_with_short_steps(site):
     assert expect_rollback(site, "nan", 15, within=15) == 14  # After SIGTERM, the rank waits 5 s for a slot.
     assert statuses(site) == [0]
@@ -237,9 +237,9 @@ def replicas_keep_differing(site):
 for copies, deduplicate in (("full", "never"), ("deduplicated", "always")):
     spec = REPLICAS | {"settings": EVERY_STEP | {"deduplicate": deduplicate}}
     scenario(name=f"{copies}_replicas_differ_once", nodes=[1], **spec, steps=15)(replicas_differ_once)
-    scenario(name=f"{copies}_replicas_differ_once", nnodes=(2, 2), **spec, steps=15, full=True)(replicas_differ_once)
-    scenario(name=f"{copies}_replicas_differ_at_the_end", **spec, steps=6, full=True)(replicas_differ_once)
-    scenario(name=f"{copies}_replicas_keep_differing", nodes=[1, 2], **spec, full=True)(replicas_keep_differing)
+    scenario(name=f"{copies}_replicas_differ_once", nnodes=(2, 2), **spec, steps=15)(replicas_differ_once)
+    scenario(name=f"{copies}_replicas_differ_at_the_end", **spec, steps=6)(replicas_differ_once)
+    scenario(name=f"{copies}_replicas_keep_differing", nodes=[1, 2], **spec)(replicas_keep_differing)
 
 
 @scenario(nodes=[2], **FLOATS)

@@ -36,13 +36,13 @@ def preempt(site, *nodes):
     site.send(signal.SIGTERM, *(process for node in nodes for process in (node.supervisor, node.daemon)))
 
 
-@scenario(nodes=[2], **SLOW_LINK, full=True)
+@scenario(nodes=[2], **SLOW_LINK)
 def slow_link_replicates_back_to_back(site):
     wait_for_round(site)
     assert mean_seconds_at_risk(site, 64) < 36
 
 
-@scenario(nodes=[2], **REFERENCE, full=True)
+@scenario(nodes=[2], **REFERENCE)
 def time_at_risk(site):
     for _ in range(3):
         wait_for_round(site)
@@ -69,7 +69,7 @@ def announced_loss_between_rounds(site):
     lose_with_notice(site, 45)
 
 
-@scenario(nodes=[2], **SLOW_LINK | {"rates": Rates(node_network=0.25, disk=0.05)}, full=True)
+@scenario(nodes=[2], **SLOW_LINK | {"rates": Rates(node_network=0.25, disk=0.05)})
 def announced_loss_replaces_a_young_round(site):
     """A durable write takes longer than the notice."""
     for _ in range(2):
@@ -77,7 +77,7 @@ def announced_loss_replaces_a_young_round(site):
     lose_with_notice(site, 22)
 
 
-@scenario(nodes=[2], **SLOW_LINK, settings=SPACED, full=True)
+@scenario(nodes=[2], **SLOW_LINK, settings=SPACED)
 def no_daemon_waits_for_replicas_without_a_survivor(site):
     wait_for_round(site)
     site.wait_for_commit("memory")
@@ -97,7 +97,7 @@ def dead_rank_starts_a_replication(site):
     site.wait_until(lambda: site.committed["peer"] >= step, "a replica of the last step", within=5)
 
 
-@scenario(nodes=[3], ranks_per_node=1, settings=SPACED | {"node_lease": "2 min"}, full=True)
+@scenario(nodes=[3], ranks_per_node=1, settings=SPACED | {"node_lease": "2 min"})
 def stopping_daemon_abandons_a_round_that_cannot_end(site):
     wait_for_round(site)
     site.wait_for_commit("memory")

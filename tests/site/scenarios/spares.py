@@ -93,10 +93,10 @@ def _drain_scenario(name, *, within=40, spares=1, is_paced=False, **spec):
         assert site.wait_for_resume(within=20).step >= committed
 
     run.__name__ = name
-    scenario(**{**PAIR, "full": True, "settings": RARELY, **spec})(run)
+    scenario(**{**PAIR, "settings": RARELY, **spec})(run)
 
 
-_drain_scenario("drain_between_snapshots", full=False)
+_drain_scenario("drain_between_snapshots")
 _drain_scenario("drain_host_ranks", device=False)
 _drain_scenario("drain_with_slow_digests", step_seconds=4.9, shard_gb=48, within=60)
 _drain_scenario("drain_with_long_steps", step_seconds=30, within=80)
@@ -109,14 +109,14 @@ _drain_scenario(
 )
 
 
-@scenario(**PAIR, steps=25, settings=RARELY | {"durable_dir": "off"}, full=True)
+@scenario(**PAIR, steps=25, settings=RARELY | {"durable_dir": "off"})
 def drain_without_a_durable_tier(site):
     first, _, spare = _start(site)
     _drain(site, first, spare)
     site.wait_until(lambda: site.step == 25, "the last step")
 
 
-@scenario(**PAIR, full=True)
+@scenario(**PAIR)
 def evicted_node_returns_as_a_spare(site):
     """The oracle checks that the eviction loses no committed step."""
     first, broken, spare = _start(site)
@@ -130,7 +130,7 @@ def evicted_node_returns_as_a_spare(site):
     _take_over(site, broken, within=20)
 
 
-@scenario(**PAIR, full=True)
+@scenario(**PAIR)
 def spare_with_stale_slots(site):
     first, second, spare = _start(site)
     first.roster("drain", first.name)
@@ -155,7 +155,7 @@ def false_alarm_and_then_a_loss(site):
     _take_over(site, spare, within=25)
 
 
-@scenario(nodes=[4], nnodes=(4, 4), shard_gb=1, uneven=True, settings={"copies": "2"}, full=True)
+@scenario(nodes=[4], nnodes=(4, 4), shard_gb=1, uneven=True, settings={"copies": "2"})
 def two_spares_at_once(site):
     nodes = _start(site, spares=2)
     site.lose(nodes[0])
@@ -167,14 +167,14 @@ def two_spares_at_once(site):
         assert needed < size < needed + PIECE
 
 
-@scenario(nodes=[3], nnodes=(3, 3), start_seconds=30, settings={"redundancy": "parity"}, full=True)
+@scenario(nodes=[3], nnodes=(3, 3), start_seconds=30, settings={"redundancy": "parity"})
 def spare_rebuilds_from_parity_during_a_slow_start(site):
     nodes = _start(site)
     site.lose(nodes[1])
     _take_over(site, nodes[3], within=55)
 
 
-@scenario(**PAIR, full=True)
+@scenario(**PAIR)
 def spare_releases_its_slots(site):
     first, _, spare = _start(site)
     first.roster("drain", spare.name)
@@ -185,7 +185,7 @@ def spare_releases_its_slots(site):
     site.wait_until(lambda: not _files(spare), "their release", within=31)
 
 
-@scenario(**PAIR, full=True)
+@scenario(**PAIR)
 def spare_with_less_memory(site):
     site.wait_for_commit("peer")
     site.spec.settings["memory_limit"] = f"{5.1 * (site.spec.shard_bytes + FILE_OVERHEAD):.0f} B"
@@ -196,7 +196,7 @@ def spare_with_less_memory(site):
     _take_over(site, spare, within=20)
 
 
-@scenario(nodes=[4], nnodes=(4, 4), **REFERENCE, full=True)
+@scenario(nodes=[4], nnodes=(4, 4), **REFERENCE)
 def drain_and_loss_at_real_size(site):
     nodes = _start(site, spares=2)
     site.sleep(60)

@@ -22,7 +22,7 @@ def pinning_neither_stalls_nor_splits_ranks(site):
     assert sealed - {max(sealed)} - out_of_slots <= committed
 
 
-@scenario(nodes=[1], **FEW_RANKS, compile_seconds=70, full=True)
+@scenario(nodes=[1], **FEW_RANKS, compile_seconds=70)
 def restarted_ranks_pin_before_their_first_step(site):
     site.wait_for_commit("memory")
     site.send(signal.SIGKILL, site.ranks[0])
@@ -32,6 +32,6 @@ def restarted_ranks_pin_before_their_first_step(site):
     assert len(site.log.find("skipped", kind="pinning")) == skipped
 
 
-@scenario(nodes=[1], **FEW_RANKS, save_at=2, full=True)
+@scenario(nodes=[1], **FEW_RANKS, save_at=2)
 def save_waits_for_pinning(site):
     site.wait_until(lambda: site.log.find("durable", step=2), "the saved step", within=120)

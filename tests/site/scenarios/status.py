@@ -50,7 +50,7 @@ def status_follows_a_replacement(site):
     assert ([*node_issues(status)], first.request(ListRequest()).absent) == ([], "")
 
 
-@scenario(nnodes=(2, 2), full=True, **SMALL)
+@scenario(nnodes=(2, 2), **SMALL)
 def status_follows_an_eviction_and_a_rollback(site):
     from baftd.wire.messages import PinRequest, RestoreRequest
 
@@ -150,7 +150,7 @@ def has_resumed(site):
     return lambda: len(site.oracle.resumes) > count
 
 
-@variants("roster wide", "plain wide", ci="roster wide")
+@variants("roster wide", "plain wide")
 def survivors_of_a_lost_node_have_not_died(site):
     from tests.site.scenarios.faults import restart_daemon
 
@@ -166,14 +166,14 @@ def survivors_of_a_lost_node_have_not_died(site):
     site.boot()
 
 
-@variants("roster wide", "plain wide", "single", ci="single")
+@variants("roster wide", "plain wide", "single")
 def only_the_killed_rank_has_died(site):
     node, rank = train(site, spares=0), site.spec.world - 1
     site.send(signal.SIGKILL, site.ranks[rank])
     assert watch_deaths(site, has_resumed(site)) == ({f"died on {node.name}: rank {rank}"}, 1)
 
 
-@variants(*SITES, ci="plain", hang_timeout=20)
+@variants(*SITES, hang_timeout=20)
 def rank_that_is_killed_for_a_hang_has_not_died(site):
     train(site, spares=0)
     site.inject("freeze", rank=1, once=True)
@@ -233,7 +233,7 @@ WORK = {"step_seconds": 0.05, "skew": 0.0, "shard_gb": 0.1, "twins": 3, "setting
 
 
 @variants("three", device=False, **WORK)
-@scenario(name="slow_device_is_named", nodes=[3], nnodes=(3, 3), full=True, **SMALL | WORK)
+@scenario(name="slow_device_is_named", nodes=[3], nnodes=(3, 3), **SMALL | WORK)
 def slow_node_is_named(site):
     factors = {}
     add_work(site, lambda node: factors.get(node, 1) * kernel.random.gauss(1, 0.03))
@@ -251,7 +251,7 @@ def slow_node_is_named(site):
     expect(site, "training", "healthy", site.step)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def status_says_that_a_job_without_waits_is_not_watched(site):
     first = start(site, spares=0)[0]
     site.wait_until(lambda: site.step > 12, "12 steps")
@@ -275,7 +275,7 @@ def preemption_is_recorded_although_the_daemons_exit_at_once(site):
     assert [entry.outcome for entry in entries] == ["terminated"], entries
 
 
-@scenario(nodes=[2], nnodes=(2, 2), **SMALL, full=True)
+@scenario(nodes=[2], nnodes=(2, 2), **SMALL)
 def vanished_run_claims_no_step_of_an_earlier_one(site):
     nodes = start(site, spares=0)
     site.send(signal.SIGKILL, site.ranks[0])

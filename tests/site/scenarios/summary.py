@@ -114,7 +114,7 @@ def a_new_run_shows_the_crash_and_a_restore_is_no_restart(site):
         assert (incident.steps_lost, end.outcome) == (crashed_at - resumed, "terminated"), progress.account
 
 
-@variants("roster attended", "plain attended", ci="plain attended", step_seconds=1)
+@variants("roster attended", "plain attended", step_seconds=1)
 def a_crash_that_ends_a_run_has_one_cost(site):
     nodes = start(site, spares=0)
     site.wait_until(lambda: site.step >= 6, "steps after a snapshot")
@@ -136,7 +136,7 @@ def a_crash_that_ends_a_run_has_one_cost(site):
         assert abs(incident.seconds_lost - cost.total) < 1, (incident, cost)
 
 
-@variants("roster attended", "plain attended", ci="roster attended", step_seconds=1)
+@variants("roster attended", "plain attended", step_seconds=1)
 def a_vanished_run_is_shown_at_its_last_commit(site):
     nodes = start(site, spares=0)
     resumed = crash(site)
@@ -156,7 +156,7 @@ def a_vanished_run_is_shown_at_its_last_commit(site):
     site.wait_for_resume(within=300)
 
 
-@scenario(**SMALL, full=True)
+@scenario(**SMALL)
 def every_node_drops_a_quarantined_durable_step(site):
     from baftd.wire.messages import VerifyRequest
 

@@ -125,7 +125,7 @@ def paused_job_is_not_replaced(site):
     attempt.is_held = False
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def busy_job_is_replaced_only_once_it_stalls(site):
     attempt = start(site)
     attempt.hold(300, busy=True)
@@ -167,7 +167,7 @@ def working_job_is_replaced_only_once_it_hangs(site):
     site.send(signal.SIGKILL, *attempt.ranks)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def busy_evaluation_is_never_replaced(site):
     attempt = start(site)
     attempt.work = read_batch
@@ -179,7 +179,7 @@ def busy_evaluation_is_never_replaced(site):
     hang_after_work(site, attempt, 35)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def calls_of_another_model_keep_a_job_alive(site):
     attempt = start(site)
     attempt.work = forward
@@ -188,7 +188,7 @@ def calls_of_another_model_keep_a_job_alive(site):
     hang_after_work(site, attempt, 63)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def rare_batches_keep_a_job_alive(site):
     """Nothing tells the wait for the first batch from a hang."""
     attempt = start(site)
@@ -198,7 +198,7 @@ def rare_batches_keep_a_job_alive(site):
     hang_after_work(site, attempt, 300)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def compiler_keeps_a_job_alive(site):
     attempt = start(site)
     attempt.work = partial(compile_for, 800)
@@ -209,7 +209,7 @@ def compiler_keeps_a_job_alive(site):
     hang_after_work(site, attempt, 170)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def work_before_the_first_step_keeps_a_job_alive(site):
     attempt = start(site, tier=None)
     attempt.work = read_batch
@@ -218,7 +218,7 @@ def work_before_the_first_step_keeps_a_job_alive(site):
     hang_after_work(site, attempt, 635)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def hang_inside_a_model_call_is_no_work(site):
     def forward():
         read_batch(0)
@@ -231,7 +231,7 @@ def hang_inside_a_model_call_is_no_work(site):
     take_over(site, attempt, within=10)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def work_does_not_excuse_a_stopped_rank(site):
     attempt = start(site)
     attempt.work = read_batch
@@ -242,7 +242,7 @@ def work_does_not_excuse_a_stopped_rank(site):
     take_over(site, attempt, within=20)
 
 
-@scenario(full=True, settings=UNATTENDED, **SMALL)
+@scenario(settings=UNATTENDED, **SMALL)
 def supervised_work_is_not_replaced(site):
     site.wait_for_commit("memory")
     site.inject("visible_evaluation", rank=0, seconds=200, once=True)
@@ -250,7 +250,7 @@ def supervised_work_is_not_replaced(site):
     assert site.attempt == 1
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def first_step_is_replaced_only_after_a_long_idle_time(site):
     attempt = start(site, tier=None)
     attempt.hold(700, busy=True)
@@ -260,7 +260,7 @@ def first_step_is_replaced_only_after_a_long_idle_time(site):
     take_over(site, attempt, within=10)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def loading_job_is_not_replaced(site):
     from baft_client.session import Session
 
@@ -275,7 +275,7 @@ def loading_job_is_not_replaced(site):
     site.wait_for_resume()
 
 
-@scenario(full=True, steps=3, rates=Rates(disk=0.05), **SMALL | {"shard_gb": 16})
+@scenario(steps=3, rates=Rates(disk=0.05), **SMALL | {"shard_gb": 16})
 def finishing_job_is_not_replaced(site):
     attempt = start(site, "memory")
     site.sleep(20)
@@ -285,7 +285,7 @@ def finishing_job_is_not_replaced(site):
     assert site.committed["durable"] == 3
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def job_with_a_stopped_daemon_is_not_replaced(site):
     start(site)
     site.send(signal.SIGTERM, site.nodes[1].daemon)
@@ -314,12 +314,12 @@ def paused_survivor_is_replaced(site):
     replace_after_each_fault(site, paused=[0, 1])
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def spinning_survivor_is_replaced(site):
     replace_after_each_fault(site, busy=True)
 
 
-@scenario(full=True, **SMALL)
+@scenario(**SMALL)
 def survivor_without_a_commit_is_replaced(site):
     attempt = start(site, tier=None)
     attempt.hold(5, paused=[0], busy=True)
@@ -328,7 +328,7 @@ def survivor_without_a_commit_is_replaced(site):
     take_over(site, attempt, within=20)
 
 
-@scenario(full=True, nnodes=(2, 2), settings={"interval": "10 steps"}, **SMALL)
+@scenario(nnodes=(2, 2), settings={"interval": "10 steps"}, **SMALL)
 def drain_waits_for_an_evaluation(site):
     site.wait_for_resume()
     site.boot()
@@ -368,12 +368,12 @@ def drain_waits_for_work_that_has_just_begun_on_another_node(site):
     drain_during_work(site, 1)
 
 
-@scenario(full=True, nnodes=(2, 2), **RARE_SNAPSHOTS)
+@scenario(nnodes=(2, 2), **RARE_SNAPSHOTS)
 def drain_waits_for_long_work_on_another_node(site):
     drain_during_work(site, 90)
 
 
-@scenario(full=True, **RARE_SNAPSHOTS)
+@scenario(**RARE_SNAPSHOTS)
 def restart_waits_for_work_on_another_node(site):
     begin_work(site)
     site.sleep(40)
@@ -383,7 +383,7 @@ def restart_waits_for_work_on_another_node(site):
     assert site.wait_for_resume(within=60).step >= 15
 
 
-@scenario(full=True, nnodes=(2, 2), **RARE_SNAPSHOTS)
+@scenario(nnodes=(2, 2), **RARE_SNAPSHOTS)
 def drain_does_not_wait_for_a_hang(site):
     site.boot()
     begin_work(site, "hang")

@@ -47,7 +47,7 @@ def resume_behind_slow_digests(site):
     _slow_down(slow)
 
 
-@scenario(**SMALL, steps=3, settings=LOCAL, full=True)
+@scenario(**SMALL, steps=3, settings=LOCAL)
 def finish_behind_slow_disk(site):
     """The rank on the fast node waits for more than ten minutes, in which only the other node writes."""
     _slow_down(site.nodes[1], node_disk=0.006)
@@ -55,7 +55,7 @@ def finish_behind_slow_disk(site):
     assert site.committed["durable"] == 3
 
 
-@scenario(nodes=[1], **SMALL, steps=4, save_at=3, settings={"durable_readback": "true"}, full=True)
+@scenario(nodes=[1], **SMALL, steps=4, save_at=3, settings={"durable_readback": "true"})
 def save_behind_slow_disk(site):
     """The write and its check each take more than ten minutes."""
     _slow_down(site.nodes[0], node_disk=0.006)
@@ -122,7 +122,7 @@ def commands_behind_slow_digests(site):
     node.start_job()
 
 
-@scenario(nodes=[1], **SMALL, shard_gb=24, full=True)
+@scenario(nodes=[1], **SMALL, shard_gb=24)
 def gc_behind_slow_disk(site):
     from baftd.wire.messages import GcRequest
 
@@ -137,7 +137,7 @@ def gc_behind_slow_disk(site):
     assert site.wait_for_resume().tier == "durable"
 
 
-@scenario(**SMALL, settings={**LOCAL, "rendezvous_timeout": "60 s"}, full=True)
+@scenario(**SMALL, settings={**LOCAL, "rendezvous_timeout": "60 s"})
 def rank_that_loads_slowly(site):
     """The other rank waits in restored() for longer than its own timeout."""
     site.wait_for_commit("memory")
@@ -147,7 +147,7 @@ def rank_that_loads_slowly(site):
     _resume(site, "slow_load")
 
 
-@scenario(nodes=[1], **SMALL, full=True)
+@scenario(nodes=[1], **SMALL)
 def save_command_behind_slow_digests(site):
     from baftd.errors import TryAgain
     from baftd.wire.messages import SaveRequest
@@ -171,7 +171,7 @@ def _replace_node(site):
         node.hardware.rates = REFERENCE["rates"]
 
 
-@scenario(nodes=[2, 4], **REFERENCE, full=True)
+@scenario(nodes=[2, 4], **REFERENCE)
 def reference_recoveries(site):
     site.wait_for_commit("peer")
     site.send(SIGKILL, site.ranks[1])
@@ -198,7 +198,7 @@ def reference_recoveries(site):
 SLOW_SITE = {"ranks_per_node": 8, "shard_gb": 80, "step_seconds": 60, "rates": Rates(node_network=1.25, node_disk=1)}
 
 
-@scenario(nodes=[1], **SLOW_SITE, save_at=2, steps=3, full=True)
+@scenario(nodes=[1], **SLOW_SITE, save_at=2, steps=3)
 def slow_site_save_restore_and_finish(site):
     site.wait_until(lambda: site.committed["durable"], "save()", 1800)
     site.lose(site.nodes[0])
@@ -208,11 +208,11 @@ def slow_site_save_restore_and_finish(site):
     assert not site.log.find("last_step_not_saved")
 
 
-@scenario(**SLOW_SITE, full=True)
+@scenario(**SLOW_SITE)
 def slow_site_lost_node(site):
     _replace_node(site)
 
 
-@scenario(nodes=[3], **{**SLOW_SITE, "ranks_per_node": 2}, settings={"redundancy": "parity"}, full=True)
+@scenario(nodes=[3], **{**SLOW_SITE, "ranks_per_node": 2}, settings={"redundancy": "parity"})
 def slow_site_lost_node_with_parity(site):
     _replace_node(site)

@@ -47,7 +47,7 @@ def concurrent_replication(site):
     assert _time_rounds(site, 1)[0] <= 30
 
 
-@scenario(nodes=[2], **REFERENCE, settings={"interval": "8 steps"}, full=True)
+@scenario(nodes=[2], **REFERENCE, settings={"interval": "8 steps"})
 def replication_fills_the_link(site):
     """The link needs 15.4 s. The first two rounds also allocate their buffers."""
     *first, third = _time_rounds(site, 3)
@@ -55,19 +55,19 @@ def replication_fills_the_link(site):
     assert third <= 20, third
 
 
-@scenario(nodes=[2], **REFERENCE | TYPICAL | {"encrypted": True}, settings={"interval": "8 steps"}, full=True)
+@scenario(nodes=[2], **REFERENCE | TYPICAL | {"encrypted": True}, settings={"interval": "8 steps"})
 def replication_with_tls(site):
     """Four streams need 14.7 s, and the link would need 3.5 s."""
     assert 13 <= _time_rounds(site, 3)[-1] <= 20
 
 
-@scenario(nodes=[2], **REFERENCE | {"ranks_per_node": 1, "shard_gb": 384}, settings={"interval": "16 steps"}, full=True)
+@scenario(nodes=[2], **REFERENCE | {"ranks_per_node": 1, "shard_gb": 384}, settings={"interval": "16 steps"})
 def replication_of_one_huge_rank(site):
     """One stream would need 256 s."""
     assert _time_rounds(site, 1)[0] <= 40
 
 
-@scenario(nodes=[2], **SLOW_LINK, settings={"interval": "2 steps", "durable_every": "10 h"}, full=True)
+@scenario(nodes=[2], **SLOW_LINK, settings={"interval": "2 steps", "durable_every": "10 h"})
 def replication_on_a_slow_link(site):
     """The link needs 512 s."""
     assert _time_rounds(site, 1)[0] <= 540
@@ -76,7 +76,7 @@ def replication_on_a_slow_link(site):
         node.hardware.rates = REFERENCE_RATES
 
 
-@scenario(nodes=[4], **REFERENCE, settings={"interval": "8 steps", "redundancy": "parity"}, full=True)
+@scenario(nodes=[4], **REFERENCE, settings={"interval": "8 steps", "redundancy": "parity"})
 def parity_at_real_size(site):
     """Each stream requests two pieces of 6 GB, so the site needs about 10 s for each of the other members."""
     assert _time_rounds(site, 3)[-1] <= 40

@@ -25,14 +25,14 @@ def _run_case(function, words, site):
     function(site, *words)
 
 
-def each(cases, *, ci=(), **spec):
+def each(cases, **spec):
     """Register a scenario for each case, which is a name and the fields of `Spec` that it adds."""
 
     def register(function):
         for name, fields in cases.items():
             run = partial(_run_case, function, name.split())
             label = f"{function.__name__}-{name.replace(' ', '-')}"
-            scenario(name=label, full=name not in ci, **({"settings": UNATTENDED} | spec | fields))(run)
+            scenario(name=label, **({"settings": UNATTENDED} | spec | fields))(run)
         return function
 
     return register
@@ -86,7 +86,7 @@ def add_bystander(site):
 # ---------------------------------------------------------------------- nodes outside the job
 
 
-@each({how: {} for how in IMPAIRMENTS}, ci=["blocked"], nodes=[3], nnodes=(3, 3), **LAGGING)
+@each({how: {} for how in IMPAIRMENTS}, nodes=[3], nnodes=(3, 3), **LAGGING)
 def bystander_delays_no_recovery(site, how):
     start(site)
     IMPAIRMENTS[how](site, add_bystander(site))
@@ -154,7 +154,7 @@ def unreachable_spare_is_not_tried_for_ever(site, how):
     site.impair.end()
 
 
-@each({how: {} for how in IMPAIRMENTS if how != "stalling"}, ci=["blocked"], nodes=[3], nnodes=(3, 3), **SMALL)
+@each({how: {} for how in IMPAIRMENTS if how != "stalling"}, nodes=[3], nnodes=(3, 3), **SMALL)
 def unreachable_spare_is_found_while_it_waits(site, how):
     start(site)
     broken = site.nodes[-1]
@@ -219,7 +219,7 @@ def impair_member(site, how, role):
     return victim
 
 
-@each(MEMBERS, ci=["blocked follower 3"], **SMALL)
+@each(MEMBERS, **SMALL)
 def unreachable_member_is_replaced(site, how, role, _):
     start(site, spares=2)
     victim = impair_member(site, how, role)
@@ -274,7 +274,7 @@ DIRECTIONS = ("both", "inbound", "outbound")
 PAIRS = {f"{way} {name}": fields for way in DIRECTIONS for name, fields in (("roster", SIZES["3"]), ("plain", {}))}
 
 
-@each(PAIRS, ci=["both roster"], nodes=[3], **SMALL)
+@each(PAIRS, nodes=[3], **SMALL)
 def third_member_leads_two_that_cannot_reach_each_other(site, direction, _):
     start(site, spares=0)
     one, (other, third) = leader(site), followers(site)

@@ -45,7 +45,7 @@ def replicas_begin_to_differ(site):
     assert site.committed["durable"] == 5
 
 
-@scenario(nnodes=(2, 2), **REPLICAS, defect_at=16, finishes=False, full=True)
+@scenario(nnodes=(2, 2), **REPLICAS, defect_at=16, finishes=False)
 def last_step_is_quarantined_after_the_ranks_have_left(site):
     expect_failure(site, "differ")
 
@@ -62,7 +62,7 @@ def weights_turn_nan(site):
     expect_failure(site, "non-finite")
 
 
-@scenario(nnodes=(2, 2), **SHORT, defect="nan", defect_at=1, full=True)
+@scenario(nnodes=(2, 2), **SHORT, defect="nan", defect_at=1)
 def weights_are_nan_from_the_start(site):
     expect_failure(site, "non-finite")
 
@@ -83,7 +83,7 @@ def fenced_job_trains_to_its_end(site):
     assert not site.log.find("skipped", kind="cadence", step=10)
 
 
-@scenario(nnodes=(2, 2), **SHORT, finishes=False, full=True)
+@scenario(nnodes=(2, 2), **SHORT, finishes=False)
 def run_saves_the_last_step_of_ranks_that_have_left(site):
     site.wait_for_resume()
     site.boot()

@@ -43,7 +43,7 @@ def one_node_gathers_the_evidence_of_a_hang(site):
     recover(site, 2, within=80)
 
 
-@scenario(nnodes=(SIZE, SIZE), full=True, **LARGE)
+@scenario(nnodes=(SIZE, SIZE), **LARGE)
 def delegate_passes_on_a_pause(site):
     train(site, spares=0)
     asked = record_questions(site)
@@ -52,7 +52,7 @@ def delegate_passes_on_a_pause(site):
     assert (site.attempt, len(asked)) == (1, 1), (site.attempt, sorted(asked))
 
 
-@scenario(nnodes=(SIZE, SIZE), full=True, **LARGE)
+@scenario(nnodes=(SIZE, SIZE), **LARGE)
 def delegate_is_the_lost_node(site):
     train(site)
     leader = site.nodes[0].service.context.leaders[JOB]
@@ -107,7 +107,7 @@ def status_names_a_node_that_reports_late(site):
     assert holdbacks(site) == [(slow.name, "late")]
 
 
-@scenario(full=True, **EVERY_STEP)
+@scenario(**EVERY_STEP)
 def status_names_a_node_that_does_not_report(site):
     stuck = start(site, spares=0)[1]
     delays = [60.0]
@@ -118,7 +118,7 @@ def status_names_a_node_that_does_not_report(site):
     assert holdbacks(site) == []
 
 
-@scenario(full=True, **EVERY_STEP)
+@scenario(**EVERY_STEP)
 def status_names_a_node_that_skips(site):
     start(site, spares=0)
     replace(Spec, has_defect=lambda spec, defect, step, rank=None: (defect, rank, step % 3) == ("skips", 2, 0))

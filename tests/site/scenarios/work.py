@@ -16,7 +16,7 @@ def _work_once(site, seconds):
     site.repair()
 
 
-@variants(*EVERYWHERE, steps=10, ci="plain")
+@variants(*EVERYWHERE, steps=10)
 def work_is_no_hang(site):
     train(site)
     _work(site, 200, every=8)

@@ -158,14 +158,13 @@ with baft_torch.attach(model, optimizer, job="loop") as ckpt:
 """
 
 
+@full
 @pytest.mark.parametrize(
     ("line", "result", "words"),
     [
-        pytest.param("best = min(best, 1.0) if step > 10 else best", "incomplete", "`best`", marks=slow),
-        pytest.param(
-            "count += 1; optimizer.param_groups[0]['lr'] = 0.1 / count", "mismatch", "+= ckpt.steps", marks=full
-        ),
-        pytest.param("inputs = next(cycled)", "incomplete", "feeds training", marks=full),
+        ("best = min(best, 1.0) if step > 10 else best", "incomplete", "`best`"),
+        ("count += 1; optimizer.param_groups[0]['lr'] = 0.1 / count", "mismatch", "+= ckpt.steps"),
+        ("inputs = next(cycled)", "incomplete", "feeds training"),
     ],
     ids=["best loss", "counter", "cycled loader"],
 )
@@ -177,7 +176,8 @@ def test_a_loop_that_starts_over_is_not_exact(line: str, result: str, words: str
     assert any(words in cause["text"] for cause in checked.document["causes"]), checked.out
 
 
-@pytest.mark.parametrize("last_line", [pytest.param("pass", marks=full), pytest.param("str(step)", marks=slow)])
+@full
+@pytest.mark.parametrize("last_line", ["pass", "str(step)"])
 def test_a_model_that_writes_its_weights_in_the_forward_pass_is_exact(last_line):
     script = f"""
 import torch, baft_torch
@@ -196,7 +196,8 @@ with baft_torch.attach(model, optimizer, job="renorm") as ckpt:
     assert (document["result"], document["causes"]) == ("exact", [])
 
 
-@pytest.mark.parametrize("is_in_time", [pytest.param(False, marks=slow), pytest.param(True, marks=full)])
+@full
+@pytest.mark.parametrize("is_in_time", [False, True])
 def test_a_manual_update_must_precede_the_end_of_its_step(is_in_time):
     """The check seals each snapshot at once, which must not hide that a real run would drop it."""
     script = f"""

@@ -101,6 +101,7 @@ def test_second_change_that_cannot_be_undone_warns(daemon: Daemon, name: str, ca
     assert f"{name} changed between resume()" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("stop", [("step", 6), ("step", 8), ("end", 8), ("fetch", 8)], ids=str)
 def test_guarded_work_runs_once(daemon: Daemon, stop: tuple[str, int], caplog: pytest.LogCaptureFixture) -> None:
     def work(script: Script) -> None:

@@ -117,6 +117,7 @@ WORK = {
 STOPS = [("step", 2), ("step", 4), ("step", 6), ("end", 8), ("step", 10), ("step", 13)]
 
 
+@pytest.mark.sample(7)
 @pytest.mark.filterwarnings("ignore:Detected call of")
 @pytest.mark.parametrize("from_zero", [False, True])
 @pytest.mark.parametrize("work", WORK)

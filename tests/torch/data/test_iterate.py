@@ -64,6 +64,7 @@ def job(daemon):
     return ckpt, lambda: update(model, optimizer, torch.ones(3))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "kinds", [("shuffled", "noisy"), ("sampler", "stream"), pytest.param(("noisy", "workers"), marks=pytest.mark.slow)]
 )

@@ -70,9 +70,9 @@ LOADERS = {
 CASES = [(holder, kind) for holder in LOADERS for kind in GENERATORS if holder != "argument" or kind == "torch"]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("is_seeded_per_epoch", [False, True])
 @pytest.mark.parametrize(("holder", "kind"), CASES)
-@pytest.mark.sample(7)
 def test_it_resumes_inside_and_between_epochs(daemon, caplog, holder, kind, is_seeded_per_epoch):
     def build():
         model = make_model()
@@ -161,9 +161,9 @@ def is_undecidable(holder, form):
     return form == ("new for each epoch" if holder == "argument" else "after ckpt.epoch")
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("form", ["reseeded", "new for each epoch", "after resume()", "after ckpt.epoch"])
 @pytest.mark.parametrize(("holder", "kind"), CASES)
-@pytest.mark.sample(10)
 def test_one_seed_is_used_once_or_for_each_epoch(daemon, caplog, holder, kind, form):
     stops = [1, 2] if is_undecidable(holder, form) else [0, 1, 2]
     resumed, expected = train_with_one_seed(daemon, holder, kind, form, stops)
@@ -269,6 +269,7 @@ SCRIPTS = {
 }
 
 
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("is_seeded", [True, False])
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_the_order_continues_between_epochs(daemon, caplog, script, is_seeded):

@@ -124,6 +124,7 @@ def launch(daemon, job, name, style, steps, crash_at=None):
                 ckpt.save(durable=False)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "style"), CASES)
 def test_short_epochs_resume_exactly(daemon, name, style, caplog):
     job, steps = uuid4().hex, []

@@ -93,6 +93,7 @@ def launch(daemon, tmp_path, monkeypatch):
     return train
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("make", "loop", "stop"),
     [(from_torch, one_call, 3), (from_numpy, named, 11), (from_python, by_epoch, 3), (nested, by_epoch, 8)],
@@ -114,6 +115,7 @@ def test_a_longer_run_of_a_finished_job_is_stopped(launch):
     assert len(launch(from_torch, 2, None, by_epoch, accept="other_samples")) == 16
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_order", [True, False])
 def test_the_error_exports_the_saved_indices(launch, monkeypatch, has_order):
     if not has_order:
@@ -218,6 +220,7 @@ def test_a_share_of_the_ranks_is_no_split():
     assert watch.record is None
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("front_end", ["lightning", "transformers"])
 def test_integrations_stop_another_split(daemon, tmp_path, monkeypatch, front_end):
     pytest.importorskip(front_end)

@@ -14,6 +14,7 @@ from tests.torch.generator.oracle import INEXACT, NOT_RESUMABLE, UNVERIFIED, His
 WITHOUT_TRAINERS = "--front-end batches --front-end epoch_loop --front-end attached --front-end accelerate"
 
 
+@pytest.mark.sample("quick-regressions")
 @pytest.mark.timeout(1900)
 @pytest.mark.parametrize(
     "arguments",

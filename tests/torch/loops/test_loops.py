@@ -9,7 +9,7 @@ from scripts.harness.daemon import ROOT
 
 
 @pytest.mark.timeout(1900)
-@pytest.mark.parametrize("seeds", ["0:12", pytest.param("12:300", marks=pytest.mark.full)])
+@pytest.mark.parametrize("seeds", ["0:4", pytest.param("4:300", marks=pytest.mark.full)])
 def test_generated_scripts(seeds):
     command = [sys.executable, "-m", "tests.torch.loops", seeds]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1800, check=False)

@@ -141,6 +141,7 @@ def resumes_exactly(daemon: Daemon, set_up: Callable[[Training], None]) -> bool:
         return second.train(range(4, 6), ckpt).equals(Training(set_up).train(range(6)))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "set_up",
     [

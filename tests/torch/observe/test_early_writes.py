@@ -143,6 +143,7 @@ def events(caplog):
     return {record.msg.name for record in caplog.records} - {"starting_over"}
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize(("loop", "place"), [(Script.train, "top"), (Script.train_on, "in_forward")])
 def test_a_write_of_the_next_step_is_left_out(daemon, caplog, loop, place, write):

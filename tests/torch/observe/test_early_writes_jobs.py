@@ -22,6 +22,7 @@ def zygote(make_torch_zygote):
         yield running
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("signal_name", "start", "arguments"),
     [

@@ -56,6 +56,7 @@ def train(work, rate, *, daemon=None, job="", stop=None, from_zero=False, set_to
     return rates
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("from_zero", [False, True])
 @pytest.mark.parametrize("stop", [("step", 4), ("end", 6)], ids=["in an epoch", "between epochs"])
 @pytest.mark.parametrize("work", ["decay", "decay at the end", "assignment", "scheduler", "plateau"])

@@ -187,6 +187,7 @@ OBJECTS = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("twice", OBJECTS)
 def test_objects(daemon, twice):
     assert_exact(daemon, "plain", "batches", OBJECTS[twice])
@@ -236,6 +237,7 @@ DATA_CASES = [
 ]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("loader", "part", "way"), DATA_CASES)
 def test_data(daemon, loader, part, way):
     assert_exact(daemon, loader, way, DATA_PARTS[part])

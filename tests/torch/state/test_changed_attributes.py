@@ -278,6 +278,7 @@ STATE = [Layer, Data, Tensors, Queue, Initialized, Shared, Recurrent, Series]
 CACHES = [Rotary, Unnamed, SetUpOnce, Outputs]
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("kind", "optimizer", "reshard"),
     [*((kind, None, False) for kind in STATE + CACHES), (Layer, Guarded, False), (Queue, Guarded, True)],
@@ -482,7 +483,7 @@ with baft_torch.attach(model, optimizer, job="checked") as ckpt:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("layers", "result"), [("Tensors Rotary Unnamed SetUpOnce Outputs Declared", "exact"), ("Average", "mismatch")]
 )
