@@ -17,7 +17,6 @@ from baft_client.policy import FIRST_STEPS
 from baft_torch._observe import aliases
 from baftd.errors import Degraded, NotResumable
 from scripts.harness.daemon import Daemon, RunDirs
-from tests.support.engines import soon
 from tests.support.framework_jobs import digest
 from tests.support.torch_jobs import shared_daemon
 
@@ -371,9 +370,8 @@ def test_a_swap_through_data_that_is_undone_can_still_be_saved(daemon, idle_daem
     script = Script()
     with script.attach(node := daemon if has_snapshot else idle_daemon, audit=0):
         script.train(4)
-        if has_snapshot:
-            session = script.ckpt._session
-            soon(lambda: session._layout.writer.has_read_state(session._snapshots.snapshot), "the copy")
+        if has_snapshot:  # Once the daemon's plan has arrived, the copy waits for a window.
+            assert script.ckpt._session._layout.writer.flush(20.0)
         script.weight.data.neg_()
         script.weight.data.neg_()
         script.ckpt.save(durable=False)
