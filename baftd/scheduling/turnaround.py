@@ -18,7 +18,7 @@ from statistics import median_low
 from baftd.scheduling.interval import LONGEST
 from baftd.scheduling.steady import Hysteresis
 
-__all__ = ["PACED_MARGIN", "Turnaround", "steps_to_commit"]
+__all__ = ["PACED_MARGIN", "Turnaround", "is_short_of_slots", "steps_to_commit"]
 
 SAMPLES = 5
 MAX_GROWTH = 4
@@ -41,6 +41,11 @@ def steps_to_commit(seconds: float, step_seconds: float) -> int:
     A commit that takes less than a step overlaps the next snapshot, at the price of one more slot.
     """
     return 1 if seconds <= step_seconds else min(LONGEST, ceil(1 + seconds / step_seconds))
+
+
+def is_short_of_slots(waiting_share: float) -> bool:
+    """Return whether a rank is short of slots if this share of its snapshots, evenly spread, has to wait for one."""
+    return ceil(waiting_share * WINDOW) >= MISSES
 
 
 @dataclass

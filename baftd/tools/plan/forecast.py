@@ -84,7 +84,7 @@ def forecast(
 ) -> Forecast:
     """Predict the job under its first valid schedule. With `bounce`, each rank copies through a bounce buffer."""
     from baftd.scheduling.final_save import final_save_seconds
-    from baftd.scheduling.turnaround import PACED_MARGIN, SHRINK_MARGIN, steps_to_commit
+    from baftd.scheduling.turnaround import PACED_MARGIN, SHRINK_MARGIN, is_short_of_slots, steps_to_commit
     from baftd.storage.io.writer import THREADS
     from baftd.system.threads import MAX_THREADS_PER_PASS
 
@@ -117,7 +117,9 @@ def forecast(
         elif slots == 3:  # two hold the replicated step and its successor, so one snapshot commits during a round
             intervals["memory"] = round(replication / step)
         elif slots == 4 and digest and period > step and bubbles.interval is None:
-            intervals["commit"] = max(2, intervals["commit"])  # no slot is left for a snapshot that overlaps a digest
+            # Once a step has committed during a round, no slot is left for a snapshot that overlaps a digest.
+            if is_short_of_slots(1 - step / period):
+                intervals["commit"] = max(2, intervals["commit"])
         seconds = max(intervals.values()) * step
         slot_wait = replication if slots < 4 else 0.0
         # Unless each commit is replicated at once, a round starts with one that has been waiting.

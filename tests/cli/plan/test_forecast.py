@@ -34,6 +34,12 @@ def test_interval_and_memory(cli, monkeypatch, flags, steps, limit, copies):
     assert found["peak_memory_bytes"] == pytest.approx(copies * STATE, rel=1e-3)
 
 
+@pytest.mark.parametrize(("step_ms", "steps"), [(60_000, 1), (30_000, 2)])
+def test_four_slots_keep_up_if_few_steps_commit_during_a_replication(cli, step_ms, steps):
+    found = forecast(cli, *SIZE, f"--step-ms={step_ms}", "--accelerator", "--interval=auto")
+    assert (round(found["replication_seconds"]), found["interval_steps"]) == (64, steps)
+
+
 def test_tls_limits_the_rate_of_replication_by_default(cli):
     assert forecast(cli, *JOB)["replication_seconds"] == pytest.approx(STATE / (4 * 1.5e9), rel=1e-3)
 
