@@ -32,13 +32,15 @@ def test_a_typical_job_commits_every_step_within_its_budget(redis_server):
     assert max(figures["at_risk_s"], figures["preempt_durable_s"]) < 3 * TYPICAL["step_seconds"]
 
 
+SHORT_OF_MEMORY = {"nodes": 2, "seconds": 1100, "settings": {"exit_wait": "120s"}}
+"""A replication takes over a minute. The interval needs several to settle, and the plan asks for this `exit_wait`."""
 SITES = {
     "few_ranks": Measurement(nodes=2, ranks_per_node=2, shard_gb=8, step_seconds=10, network_gbit=25, seconds=200),
     "slow_link": Measurement(nodes=2, shard_gb=24, network_gbit=25, seconds=500),
     "small_state": Measurement(nodes=2, shard_gb=2, step_seconds=1, seconds=150),
     "long_steps": Measurement(nodes=2, step_seconds=60),
-    "two_slots": Measurement(nodes=2, memory_ratio=4.1, seconds=500),
-    "three_slots": Measurement(nodes=2, memory_ratio=5.1, seconds=500),
+    "two_slots": Measurement(memory_ratio=4.1, **SHORT_OF_MEMORY),
+    "three_slots": Measurement(memory_ratio=5.1, **SHORT_OF_MEMORY),
 }
 MARKS = {"few_ranks": pytest.mark.slow}
 

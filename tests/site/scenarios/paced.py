@@ -98,6 +98,32 @@ def paced_job_saves_and_finishes(site):
     assert not site.log.find("rank_failed")
 
 
+@scenario(**PACED)
+def final_save_keeps_the_replicated_step(site):
+    """The last step has no slot. Taking that of the replicated step would leave nothing if a node were lost next."""
+    _replicate(site, 2)
+    site.wait_for_commit("memory")
+    for node in site.nodes:
+        node.hardware.rates = Rates(node_network=0.2, node_disk=0.3)
+    site.sleep(3 * site.spec.step_seconds)
+    replicated, newest = site.committed["peer"], site.committed["memory"]
+    nodes, ranks = list(site.nodes), list(site.ranks.values())
+    site.send(SIGTERM, *(process for node in nodes for process in node.processes))
+    site.wait_until(lambda: not any(rank.alive for rank in ranks), "the exit of the ranks", 30)
+    assert site.committed["durable"] < replicated < newest < site.step
+    for node in nodes:
+        tables = node.service.jobs[JOB].machine.tables.values()
+        assert [{slot.step for slot in table} for table in tables] == [{replicated, newest}] * site.spec.ranks_per_node
+
+    site.wait_until(lambda: not any(node.processes for node in nodes), "the end of the final save", 120)
+    assert site.committed["durable"] == newest
+    assert sum("which was not saved" in event.fields["text"] for event in site.log.find("run")) == len(nodes)
+    for node in nodes:
+        site.lose(node)
+        site.boot()
+    assert site.wait_for_resume().step == newest
+
+
 @scenario(**PACED, save_at=20, save_timeout=15, steps=20)
 def save_outlasts_its_timeout_while_a_replication_moves_data(site):
     site.wait_for_commit("peer")
