@@ -116,10 +116,9 @@ def forecast(
             intervals["memory"] = steps_to_commit(SHRINK_MARGIN * turnaround, step)
         elif slots == 3:  # two hold the replicated step and its successor, so one snapshot commits during a round
             intervals["memory"] = round(replication / step)
-        elif slots == 4 and digest and period > step and bubbles.interval is None:
+        elif slots == 4 and digest and bubbles.interval is None and is_short_of_slots(1 - step / max(period, step)):
             # Once a step has committed during a round, no slot is left for a snapshot that overlaps a digest.
-            if is_short_of_slots(1 - step / period):
-                intervals["commit"] = max(2, intervals["commit"])
+            intervals["commit"] = max(2, intervals["commit"])
         seconds = max(intervals.values()) * step
         slot_wait = replication if slots < 4 else 0.0
         # Unless each commit is replicated at once, a round starts with one that has been waiting.
