@@ -170,7 +170,8 @@ class _Prefix:
             self._obstacles.on_loaded(spec.name)
             self._forker.on_loaded(spec.name)
             is_whole_package = "." not in spec.name
-            if is_whole_package:
+            # Until NumPy has imported ctypes, the threads of its OpenBLAS would be reported as an obstacle.
+            if is_whole_package and "numpy" not in self._importing:
                 self._fork_after(max(GROWTH * self._tried_at, FIRST_FORK * self._min_gain))
 
     def _stop_if_scouted(self, module: str) -> None:

@@ -104,7 +104,6 @@ LIBRARIES = {
 }
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", HARMLESS)
 def test_the_prefix_continues_past_harmless_code(job, name):
     job.write(HARMLESS[name], **LIBRARIES)
@@ -141,7 +140,6 @@ ASKING = {
 }  # fmt: skip
 
 
-@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", ASKING)
 def test_the_prefix_ends_before_the_script_asks_the_system(job, name):
     body, reason = ASKING[name]
@@ -172,7 +170,6 @@ UNSAFE_TO_FORK = {
 }
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("reason", UNSAFE_TO_FORK)
 def test_a_process_is_not_copied_after_an_import_that_a_copy_would_lose(job, reason):
     body = "import lib_a\nseen.update(importer=lib_a.PID, is_traced=sys.gettrace() is not None)"
@@ -183,6 +180,19 @@ def test_a_process_is_not_copied_after_an_import_that_a_copy_would_lose(job, rea
     warm = job.start(**variables)
     assert (warm["warm"], warm["importer"]) == (PARTLY, warm["pid"])
     assert cold["is_traced"] == warm["is_traced"] == ("debugger" in reason)
+
+
+def test_a_slow_import_of_numpy_does_not_hide_the_real_obstacle(job):
+    """For a moment, OpenBLAS has threads that a copy could not start again."""
+    slow_numpy = """
+    import sys, time
+    sys.addaudithook(lambda event, args: event == "import" and args[0].endswith("_umath") and time.sleep(0.5))
+    import numpy.random
+    DRAWN = numpy.random.rand()
+    """
+    job.write("import lib_a", lib_a=slow_numpy)
+    job.start(OPENBLAS_NUM_THREADS="2")
+    job.wait_for("has used the generator of numpy.random")
 
 
 @pytest.mark.parametrize(("library", "distinct"), [("random.random()", 3), ("random.seed(1); random.random()", 1)])
@@ -240,7 +250,6 @@ def test_warnings_and_tracebacks_of_imports_are_those_of_a_plain_start(job):
     assert "train.py:3: DeprecationWarning: old" in printed
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
