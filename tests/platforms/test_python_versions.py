@@ -92,6 +92,7 @@ SUITES = {
 """A path selects the tests that CI runs. A further case needs its exact ID."""
 VERSIONS = {"torch": (OLDEST, NEWEST_WITH_TORCH), "mindspore": (OLDEST,)}
 """The versions for the suites that cannot run on both the oldest and the newest."""
+NEEDS_TORCH = "tests/run/test_warm_scripts.py::test_numpy_and_torch_draw_anew_and_keep_their_threads"
 
 
 @pytest.fixture(scope="module")
@@ -129,7 +130,8 @@ def test_the_installed_command_runs_and_the_modules_import(installed: Callable[[
     ("version", "suite"), [(version, suite) for suite in SUITES for version in VERSIONS.get(suite, (OLDEST, NEWEST))]
 )
 def test_suite(installed: Callable[[str], Platform], version: str, suite: str) -> None:
-    installed(version).pytest(*(f"tests/{name}" for name in SUITES[suite]))
+    options = () if "baft_torch" in PACKAGES[version] else ("--deselect", NEEDS_TORCH)
+    installed(version).pytest(*(f"tests/{name}" for name in SUITES[suite]), *options)
 
 
 def test_a_newer_pythons_wheel_runs_on_the_oldest(wheel: Callable[[str], Path], tmp_path: Path) -> None:
