@@ -154,7 +154,7 @@ def test_a_restart_is_warm_by_default(launch: Launch, daemon: Daemon) -> None:
     assert run.events("finished")[0]["digest"] == state_digest(8)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_flag_turns_it_off(launch: Launch, daemon: Daemon) -> None:
     run = launch(trainer(), "--no-warm-restart")
     pid = run.wait_for("training")[0]["pid"]
@@ -163,7 +163,7 @@ def test_the_flag_turns_it_off(launch: Launch, daemon: Daemon) -> None:
     assert "warm restart" not in run.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_no_template_outlives_a_run_that_finishes(launch: Launch, daemon: Daemon) -> None:
     done = daemon.dirs.base / "done"
     run = launch(trainer(until=str(done)), "--warm-restart")

@@ -245,7 +245,6 @@ DEFAULT = [(Masters, True, False), (LazyMasters, True, True), (Scaled, True, Fal
 CASES = [(kind, is_large, reshard) for kind in KINDS for is_large in (False, True) for reshard in (False, True)]
 
 
-@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("kind", "is_large", "reshard"),
     [
