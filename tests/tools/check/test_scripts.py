@@ -93,14 +93,15 @@ def test_an_unmodified_script_under_msrun(tmp_path: Path) -> None:
         ("train", "exact", []),
         ("sinks ema", "incomplete", [("unsaved_state", "ParameterTuple `shadow`")]),
         ("train dropout", "mismatch", [("rng", "random_operators: Dropout draws")]),
-        ("loop scheduler augment", "mismatch", [("unsaved_state", "StepLR `scheduler`"), ("rng", "other_draws")]),
+        ("loop scheduler", "mismatch", [("unsaved_state", "StepLR `scheduler`")]),
+        ("loop augment", "exact", []),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_mindspore_scripts(arguments: str, result: str, causes: list[tuple[str, str]], tmp_path: Path) -> None:
     command = [sys.executable, ROOT / "tests/support/programs/forgetful_mindspore_job.py", *arguments.split()]
-    # A resume rereads three batches, which after an earlier kill would reproduce the augmentation.
-    kill = ("--steps", "8", "--kill-after", "5") if "augment" in arguments else ONE_KILL
+    # In the second epoch, the augmentation is the same only if the resume replays the first one too.
+    kill = ("--steps", "12", "--kill-after", "7") if "loop" in arguments else ONE_KILL
     document = run_check(command, options=("--json", *kill), cwd=tmp_path).document
     assert (document["result"], [one["kind"] for one in document["causes"]]) == (result, [kind for kind, _ in causes])
     assert all(text in one["text"] for one, (_, text) in zip(document["causes"], causes, strict=True))
