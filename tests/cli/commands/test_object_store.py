@@ -10,7 +10,7 @@ import pytest
 from baftd.cli.doctor import durable_tier
 from baftd.storage.objectstore import multipart_gc
 from baftd.storage.objectstore.tier import ObjectTier
-from scripts.harness.daemon import ROOT, Daemon
+from scripts.harness.daemon import ROOT, Daemon, RunDirs
 from scripts.harness.numpy_trainer import TrainerProcess
 from scripts.harness.redis_server import free_port
 from scripts.harness.zygote import Zygote
@@ -123,6 +123,13 @@ def test_a_command_that_asked_the_store_ends_as_it_should(url: str) -> None:
         assert (done.returncode, done.stdout, done.stderr) == (7, "said\n", "")
 
 
+def train_in_memory(dirs: RunDirs) -> None:
+    """Finish a job although the store is unusable. It exits with 5, because its last step is not durable."""
+    accepted = {"BAFTD_ACCEPT": "durable_unusable"}
+    with TrainerProcess(dirs, job="numpy-job", steps=3, fresh=True, environ=accepted) as trainer:
+        assert (trainer.wait(), trainer.events[-1]["event"]) == (5, "finished"), trainer.events
+
+
 @pytest.mark.full
 def test_a_store_that_refuses_hides_nothing_in_memory(
     cli: Cli, object_server: ObjectServer, node_zygote: Zygote
@@ -131,8 +138,7 @@ def test_a_store_that_refuses_hides_nothing_in_memory(
         durable_url=f"{object_server.scheme}://no-such-bucket/ckpt", durable_endpoint=object_server.endpoint
     )
     with Daemon(cli.dirs, zygote=node_zygote) as daemon:
-        with TrainerProcess(daemon.dirs, job="numpy-job", steps=3, fresh=True) as trainer:
-            assert trainer.wait() == 0, trainer.events
+        train_in_memory(daemon.dirs)
         code, out, err = cli("list")
         assert (code, "memory" in out) == (5, True)
         assert "only in-memory checkpoints are listed: " in err
@@ -179,8 +185,7 @@ def test_a_store_that_hangs_holds_up_no_start(cli: Cli, url: str, object_server:
         job = [sys.executable, str(ROOT / "scripts/examples/numpy_job.py"), "3"]
         done = subprocess.run(job, env=environ, cwd=cli.dirs.base, capture_output=True, text=True, timeout=60)
         assert (done.returncode, "The durable tier could not be read: " in done.stderr) == (1, True)
-        with TrainerProcess(cli.dirs, job="numpy-job", steps=3, fresh=True) as trainer:
-            assert trainer.wait() == 0, trainer.events
+        train_in_memory(cli.dirs)
         code, out, err = cli("verify", "--job", "numpy-job")
         assert (code, "All in-memory shards verified." in out) == (5, True)
         assert "the durable tier could not be read, so its checkpoints were not verified: " in err
