@@ -288,7 +288,7 @@ def test_tuner_run_takes_no_job(script: Any) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("name", ["lightning", *(pytest.param(each, marks=full) for each in FRAMEWORKS[::2])])
+@pytest.mark.parametrize("name", FRAMEWORKS)
 def test_script_can_switch_to_the_integration(script: Any, name: str) -> None:
     job = script(name)
     expected = job.reference()

@@ -118,7 +118,7 @@ def test_resume_after_a_ramp_a_skipped_iteration_and_an_older_checkpoint(pretrai
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("fallback", [3, pytest.param(5, marks=pytest.mark.full)])
+@pytest.mark.parametrize("fallback", [3, 5])
 def test_a_damaged_step_is_not_compared_with_megatrons(
     loop: tuple[Zygote, bool], run_dirs: RunDirs, fallback: int
 ) -> None:

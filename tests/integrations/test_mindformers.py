@@ -518,8 +518,8 @@ def test_an_import_does_not_replace_the_load(launcher: Launcher, reference: Any,
     ("settings", "skip", "position"),
     [
         pytest.param({}, 11, 11, id="host"),
-        pytest.param({}, 13, 13, id="next_epoch", marks=pytest.mark.full),
-        pytest.param(sink(2), 13, 12, id="sink", marks=pytest.mark.full),
+        pytest.param({}, 13, 13, id="next_epoch"),
+        pytest.param(sink(2), 13, 12, id="sink"),
     ],
 )
 def test_data_skip_steps_applies_once_after_a_rollback(

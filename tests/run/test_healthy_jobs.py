@@ -65,7 +65,7 @@ def test_work_between_steps_is_not_cut_short(launch, run_dirs, program):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("program", only_first_in_ci(["polling_in_model", "polling", "spinning"]))
+@pytest.mark.parametrize("program", ["polling_in_model", "polling", "spinning"])
 def test_polling_and_spinning_are_no_progress(launch, program):
     run = start(launch, program, "job", 300, "--unattended")
     assert run.wait() == 124, run.output
@@ -80,7 +80,7 @@ def test_an_explicit_timeout_ends_work_too(launch):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("flags", [["--unattended"], pytest.param([], marks=pytest.mark.full)], ids=str)
+@pytest.mark.parametrize("flags", [["--unattended"], []], ids=str)
 def test_a_diverged_trial_does_not_end_a_sweep(launch, run_dirs, flags):
     run = launch([sys.executable, "-c", SWEEP, "trial", "1", "nan", "1"], f"--durable-dir={run_dirs.durable}", *flags)
     assert run.wait() == 0, run.output

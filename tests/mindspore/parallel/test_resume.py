@@ -54,10 +54,7 @@ def test_overflows(name: str, jobs: GraphJobs) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    "name",
-    ["tied", *(pytest.param(name, marks=pytest.mark.full) for name in ("optimizer", "wrapped-cell"))],
-)
+@pytest.mark.parametrize("name", ["tied", "optimizer", "wrapped-cell"])
 def test_compile_cache(name: str, jobs: GraphJobs) -> None:
     """The killed run fills the cache, and the restart loads its graph from there."""
     options: dict[str, Any] = {"world": 2, **LAYOUTS[name]}
